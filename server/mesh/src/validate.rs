@@ -22,9 +22,17 @@ use extensions::filters::network::tcp_proxy::v3::tcp_proxy::ClusterSpecifier;
 use hcm::HttpConnectionManager as Manager;
 use hcm::http_connection_manager::RouteSpecifier;
 
-/// The result of checking one piece of generated xDS configuration, such as a route or filter. The error explains why a
-/// proxy would reject it.
-pub type ValidationResult = Result<(), String>;
+/// The reason why a proxy would reject a piece of generated xDS configuration.
+#[derive(Debug, thiserror::Error)]
+#[error("{field}: {reason}")]
+pub struct InvalidConfig {
+    /// The name of the invalid field. Its path is omitted, because the path leads through placeholder resources.
+    field: String,
+    reason: String,
+}
+
+/// The result of checking one piece of generated xDS configuration, such as a route or filter.
+pub type ValidationResult = Result<(), InvalidConfig>;
 
 /// The name of the placeholder resources that wrap a piece of configuration, so that the piece can be validated on its
 /// own.
@@ -33,7 +41,10 @@ const PLACEHOLDER_NAME: &str = "trial";
 pub fn summarize<T>(read: Result<T, parse::ParseError>) -> ValidationResult {
     read.map(drop).map_err(|error| {
         let field = error.field.rsplit('.').next().unwrap_or_default();
-        format!("{field}: {}", error.reason)
+        InvalidConfig {
+            field: field.to_owned(),
+            reason: error.reason,
+        }
     })
 }
 

@@ -40,8 +40,24 @@ const SEPARATOR: &str = "----";
 /// The reason that a script fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ScriptError {
-    #[error("{0}")]
-    Step(String),
+    #[error("unknown step: {line}")]
+    UnknownStep { line: String },
+    /// An argument of a step is not the `expected` kind of value, such as "an exit code".
+    #[error("{line}: not {expected}")]
+    InvalidArgument {
+        line: String,
+        expected: &'static str,
+    },
+    #[error("{line}: {cause}")]
+    InvalidCidrs { line: String, cause: String },
+    #[error("{line}: {cause}")]
+    InvalidYaml { line: String, cause: String },
+    #[error("unknown kind {kind:?} in {api_version:?}")]
+    UnknownKind { kind: String, api_version: String },
+    #[error("unknown resource {0:?}")]
+    UnknownResource(String),
+    #[error("{kind} {name} not found")]
+    NotFound { kind: String, name: String },
     #[error(
         "a leader change after write {write} ends in a different state:\n{crashed}\nwithout the leader \
          change:\n{undisturbed}"
@@ -59,7 +75,7 @@ pub fn run(text: &str) -> Result<String, ScriptError> {
     let mut blocks = Vec::new();
     for block in text.trim_end().split("\n\n") {
         let step = block.split_once(SEPARATOR).map_or(block, |(step, _)| step);
-        let outcome = runner.run_step(step).map_err(ScriptError::Step)?;
+        let outcome = runner.run_step(step)?;
         blocks.push(match outcome {
             None => block.to_owned(),
             Some(outcome) => format!("{}\n{SEPARATOR}\n{outcome}", step.trim_end()),
@@ -76,9 +92,7 @@ pub fn crashes(text: &str) -> Result<u64, ScriptError> {
         let mut runner = Runner::default();
         runner.world.crash_after = crash_after;
         for block in text.trim_end().split("\n\n") {
-            runner
-                .run_step(block.split_once(SEPARATOR).map_or(block, |(step, _)| step))
-                .map_err(ScriptError::Step)?;
+            runner.run_step(block.split_once(SEPARATOR).map_or(block, |(step, _)| step))?;
         }
         Ok::<_, ScriptError>((summary(&runner.world), runner.world.writes))
     };
@@ -119,17 +133,26 @@ impl Default for Runner {
 impl Runner {
     /// Runs one step of a script, and returns the text that lists the controller's resulting writes. Returns
     /// `None` for a step that only sets up the test, such as `node a`.
-    fn run_step(&mut self, step: &str) -> Result<Option<String>, String> {
+    fn run_step(&mut self, step: &str) -> Result<Option<String>, ScriptError> {
         let mut lines = step.lines().filter(|line| !line.starts_with('#'));
         let mut outcome = None;
         while let Some(line) = lines.next() {
             let words: Vec<&str> = line.split_whitespace().collect();
             let body = || {
                 let body: Vec<&str> = lines.clone().collect();
-                let (value, _) = schema::parse_yaml(body.join("\n").as_bytes())
-                    .map_err(|error| format!("{line}: {error}"))?;
-                Ok::<Value, String>(value)
+                let parsed = schema::parse_yaml(body.join("\n").as_bytes());
+                parsed
+                    .map(|(value, _)| value)
+                    .map_err(|error| ScriptError::InvalidYaml {
+                        line: line.to_owned(),
+                        cause: error.to_string(),
+                    })
             };
+            let invalid_argument = |expected| ScriptError::InvalidArgument {
+                line: line.to_owned(),
+                expected,
+            };
+
             let result = match words.as_slice() {
                 [] => continue,
                 ["controller", name] => {
@@ -146,9 +169,7 @@ impl Runner {
                     continue;
                 }
                 ["end", code] => {
-                    let code = code
-                        .parse()
-                        .map_err(|_| format!("{line}: not an exit code"))?;
+                    let code = code.parse().map_err(|_| invalid_argument("an exit code"))?;
                     self.world.terminate_pods(code);
                     Ok(())
                 }
@@ -156,7 +177,7 @@ impl Runner {
                     let milli = |text: &str| {
                         let quantity = Quantity::parse(text).ok();
                         let milli = quantity.and_then(|it| i64::try_from(it.milli()).ok());
-                        milli.ok_or_else(|| format!("{line}: not a quantity"))
+                        milli.ok_or_else(|| invalid_argument("a quantity"))
                     };
                     let usage = [("cpu", milli(cpu)?), ("memory", milli(memory)?)];
                     let usage = usage.map(|(resource, milli)| (resource.to_owned(), milli));
@@ -165,8 +186,13 @@ impl Runner {
                     Ok(())
                 }
                 ["ipv6", cidrs] => {
-                    let cidrs: Result<Ipv6, String> = cidrs.parse();
-                    let cidrs = cidrs.map_err(|why| format!("{line}: {why}"))?;
+                    let cidrs =
+                        cidrs
+                            .parse::<Ipv6>()
+                            .map_err(|error| ScriptError::InvalidCidrs {
+                                line: line.to_owned(),
+                                cause: error.to_string(),
+                            })?;
                     self.world.add_ipv6(cidrs);
                     Ok(())
                 }
@@ -201,12 +227,16 @@ impl Runner {
                 ["wait", seconds] => {
                     let seconds = seconds
                         .parse()
-                        .map_err(|_| format!("{line}: not a number of seconds"))?;
+                        .map_err(|_| invalid_argument("a number of seconds"))?;
                     self.world.log.clear();
                     self.world.advance(SignedDuration::from_secs(seconds));
                     return Ok(Some(self.drain_writes()));
                 }
-                _ => return Err(format!("unknown step: {line}")),
+                _ => {
+                    return Err(ScriptError::UnknownStep {
+                        line: line.to_owned(),
+                    });
+                }
             };
             self.world.log.clear();
             if let Err(rejection) = result {
@@ -224,12 +254,13 @@ impl Runner {
         Ok(outcome)
     }
 
-    fn object(&self, kind: &Kind, name: &str) -> Result<Value, String> {
+    fn object(&self, kind: &Kind, name: &str) -> Result<Value, ScriptError> {
         let namespace = if kind.is_namespaced() { "default" } else { "" };
         let found = self.world.get(kind, namespace, name);
-        found
-            .cloned()
-            .ok_or_else(|| format!("{} {name} not found", kind.kind()))
+        found.cloned().ok_or_else(|| ScriptError::NotFound {
+            kind: kind.kind().to_owned(),
+            name: name.to_owned(),
+        })
     }
 
     /// Returns the controller's writes since the step began. Consecutive identical writes are collapsed with a count.
@@ -255,17 +286,20 @@ impl Runner {
     }
 }
 
-fn kind(api_version: &str, name: &str) -> Result<Kind, String> {
+fn kind(api_version: &str, name: &str) -> Result<Kind, ScriptError> {
     let found = Kinds::built_in().find_kind(api_version, name).cloned();
-    found.ok_or_else(|| format!("unknown kind {name:?} in {api_version:?}"))
+    found.ok_or_else(|| ScriptError::UnknownKind {
+        kind: name.to_owned(),
+        api_version: api_version.to_owned(),
+    })
 }
 
 /// Looks up a kind by its resource name as used with `kubectl get`, such as `deployments.apps`.
-fn kind_by_resource(resource: &str) -> Result<Kind, String> {
+fn kind_by_resource(resource: &str) -> Result<Kind, ScriptError> {
     let kinds = Kinds::built_in();
     let mut all = kinds.all().iter();
     let found = all.find(|kind| kind.group_resource() == resource).cloned();
-    found.ok_or_else(|| format!("unknown resource {resource:?}"))
+    found.ok_or_else(|| ScriptError::UnknownResource(resource.to_owned()))
 }
 
 /// Returns an object's name, with the random suffix of a generated name replaced by `*`.

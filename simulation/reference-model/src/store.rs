@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use trireme_state::{
-    Command, Compare, EventKind, MemoryView, Operation, RangeError, RangeRequest, Revision, events,
-    meta, range,
+    Command, Compare, EventKind, MemoryView, Operation, RangeError, RangeRequest, Revision,
+    StateError, events, meta, range,
 };
 
 /// Maps each key to its value, create revision, mod revision and version.
@@ -30,8 +30,21 @@ impl Default for NaiveStore {
 
 /// A difference between the store and its reference model.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Mismatch(String);
+pub enum Mismatch {
+    #[error(transparent)]
+    Metadata(#[from] StateError),
+    #[error(transparent)]
+    Read(#[from] RangeError),
+    /// `found` and `expected` are the `Debug` output of the two values.
+    #[error("{description}: got {found}, expected {expected}")]
+    Differs {
+        description: String,
+        found: String,
+        expected: String,
+    },
+    #[error("reading events after revision {after} made no progress")]
+    EventsStalled { after: Revision },
+}
 
 impl NaiveStore {
     pub fn revision(&self) -> Revision {
@@ -87,11 +100,7 @@ impl NaiveStore {
     /// Reads the keys from `start` to `end` from the real store (`view`) in every supported way, and checks that the
     /// results equal those of this reference model. The error describes the difference.
     pub fn compare(&self, view: &MemoryView, start: &[u8], end: &[u8]) -> Result<(), Mismatch> {
-        self.compare_revisions(view, start, end).map_err(Mismatch)
-    }
-
-    fn compare_revisions(&self, view: &MemoryView, start: &[u8], end: &[u8]) -> Result<(), String> {
-        let meta = meta(view).map_err(|error| error.to_string())?;
+        let meta = meta(view)?;
         check_equal("revision", &meta.revision, &self.revision())?;
         check_equal("compacted", &meta.compacted, &self.compacted)?;
         let all = |revision, limit| RangeRequest {
@@ -113,8 +122,7 @@ impl NaiveStore {
                 continue;
             }
 
-            let found: State = found
-                .map_err(|error| error.to_string())?
+            let found: State = found?
                 .kvs
                 .into_iter()
                 .map(|kv| {
@@ -129,12 +137,12 @@ impl NaiveStore {
                     revision: Some(revision),
                     ..RangeRequest::default()
                 };
-                let one = range(view, &one).map_err(|error| error.to_string())?;
+                let one = range(view, &one)?;
                 let value = one.kvs.first().map(|kv| &kv.value);
                 check_equal("a single-key read", &value, &Some(&entry.0))?;
             }
 
-            let page = range(view, &all(revision, 2)).map_err(|error| error.to_string())?;
+            let page = range(view, &all(revision, 2))?;
             let rest = state.len().saturating_sub(2);
             check_equal("the length of a page", &page.kvs.len(), &state.len().min(2))?;
             check_equal("`more` of a page", &page.more, &(rest > 0))?;
@@ -149,7 +157,7 @@ impl NaiveStore {
                     skip_count: true,
                     ..all(revision, 0)
                 };
-                let page = range(view, &page).map_err(|error| error.to_string())?;
+                let page = range(view, &page)?;
                 check_equal(
                     "the length of a size-limited page",
                     &page.kvs.len(),
@@ -174,11 +182,11 @@ impl NaiveStore {
         start: &[u8],
         end: &[u8],
         after: Revision,
-    ) -> Result<(), String> {
+    ) -> Result<(), Mismatch> {
         let mut state = self.revisions[after as usize].clone();
         let mut at = after;
         loop {
-            let page = events(view, start, end, at, 3).map_err(|error| error.to_string())?;
+            let page = events(view, start, end, at, 3)?;
             for revision_events in page.revisions {
                 for event in revision_events.events {
                     let previous = state.get(&event.kv.key).map(|old| old.0.clone());
@@ -205,9 +213,7 @@ impl NaiveStore {
                 break;
             }
             if page.through <= at {
-                return Err(format!(
-                    "reading events after revision {at} made no progress"
-                ));
+                return Err(Mismatch::EventsStalled { after: at });
             }
             at = page.through;
         }
@@ -219,11 +225,13 @@ fn check_equal<T: PartialEq + std::fmt::Debug>(
     description: &str,
     found: &T,
     expected: &T,
-) -> Result<(), String> {
+) -> Result<(), Mismatch> {
     if found == expected {
         return Ok(());
     }
-    Err(format!(
-        "{description}: got {found:?}, expected {expected:?}"
-    ))
+    Err(Mismatch::Differs {
+        description: description.to_owned(),
+        found: format!("{found:?}"),
+        expected: format!("{expected:?}"),
+    })
 }

@@ -103,7 +103,8 @@ impl Controller for DisruptionController {
                     "CalculateExpectedPodCountFailed",
                     format!("Failed to calculate the number of expected pods: {error}"),
                 ));
-                let conditions = conditions(view, &old, false, "SyncFailed", &error, None);
+                let conditions =
+                    conditions(view, &old, false, "SyncFailed", &error.to_string(), None);
                 PodDisruptionBudgetStatus {
                     disruptions_allowed: Some(0),
                     conditions: Some(conditions),
@@ -158,7 +159,7 @@ fn expected_counts(
     view: &View,
     spec: &PodDisruptionBudgetSpec,
     pods: &[Arc<Pod>],
-) -> Result<ExpectedCounts, String> {
+) -> Result<ExpectedCounts, UnknownScale> {
     let for_selected_pods = |healthy: i32| ExpectedCounts {
         expected: i32::try_from(pods.len()).unwrap_or(i32::MAX),
         healthy,
@@ -203,7 +204,7 @@ fn resolve_rounding_up(amount: &IntOrString, total: i32) -> i32 {
 }
 
 /// Returns the total replica count of the pods' controllers, and whether any pod has no controller.
-fn expected_pods(view: &View, pods: &[Arc<Pod>]) -> Result<(i32, bool), String> {
+fn expected_pods(view: &View, pods: &[Arc<Pod>]) -> Result<(i32, bool), UnknownScale> {
     let mut sizes: BTreeMap<String, i32> = BTreeMap::new();
     let mut seen = BTreeSet::new();
     let mut unmanaged = false;
@@ -230,7 +231,7 @@ fn controller_scale(
     view: &View,
     pod: &ObjectMeta,
     owner: &OwnerReference,
-) -> Result<(String, i32), String> {
+) -> Result<(String, i32), UnknownScale> {
     let mut found = view.by_uid(&owner.uid);
     if let Some(Object::ReplicaSet(set)) = &found
         && let Some(parent) = controller_of(&set.metadata)
@@ -248,21 +249,30 @@ fn controller_scale(
     }
 }
 
-/// Returns the error for a controller whose replica count is unknown, worded as in Kubernetes.
-fn unknown_scale_error(view: &View, pod: &ObjectMeta, owner: &OwnerReference) -> String {
-    let OwnerReference {
-        api_version, kind, ..
-    } = owner;
-    match view.kinds().find_kind(api_version, kind) {
-        None => format!("no matches for kind {kind:?} in version {api_version:?}"),
-        Some(existing) if existing.subresource("scale").is_none() => {
-            let resource = existing.group_resource();
-            format!("{resource} does not implement the scale subresource")
-        }
-        Some(_) => {
-            let pod = pod.name.as_deref().unwrap_or_default();
-            format!("found no controllers for pod {pod:?}")
-        }
+/// The reason why the replica count of a pod's controller is unknown, worded as in Kubernetes.
+#[derive(Debug, thiserror::Error)]
+enum UnknownScale {
+    #[error("no matches for kind {kind:?} in version {api_version:?}")]
+    UnknownKind { kind: String, api_version: String },
+    #[error("{resource} does not implement the scale subresource")]
+    NotScalable { resource: String },
+    #[error("found no controllers for pod {pod:?}")]
+    ControllerNotFound { pod: String },
+}
+
+/// Returns the error for a controller whose replica count is unknown.
+fn unknown_scale_error(view: &View, pod: &ObjectMeta, owner: &OwnerReference) -> UnknownScale {
+    match view.kinds().find_kind(&owner.api_version, &owner.kind) {
+        None => UnknownScale::UnknownKind {
+            kind: owner.kind.clone(),
+            api_version: owner.api_version.clone(),
+        },
+        Some(kind) if kind.subresource("scale").is_none() => UnknownScale::NotScalable {
+            resource: kind.group_resource(),
+        },
+        Some(_) => UnknownScale::ControllerNotFound {
+            pod: pod.name.clone().unwrap_or_default(),
+        },
     }
 }
 

@@ -4,6 +4,7 @@
 mod behavior;
 mod calculation;
 mod custom_metrics;
+mod error;
 
 use std::sync::Arc;
 
@@ -27,6 +28,7 @@ pub use custom_metrics::metric_queries;
 
 use behavior::ScaleLimiter;
 use calculation::{Failure, MetricContext, Proposal, propose};
+use error::{ReplicasError, TargetError};
 
 const NAME: &str = "horizontal-pod-autoscaler";
 /// The kinds that an HPA can scale.
@@ -56,7 +58,7 @@ impl Controller for HpaController {
         }
         // Enqueue an HPA only when the workload that it scales is created or deleted. Other changes to the workload are
         // handled by the reconciliation that runs when the next metrics arrive.
-        let ((None, Some(target)) | (Some(target), None)) = (before, after) else {
+        let Some(target) = before.xor(after) else {
             return Vec::new();
         };
         if !SCALABLE_KINDS.contains(&kind) {
@@ -89,7 +91,7 @@ impl Controller for HpaController {
                     &format!(
                         "the HPA controller was unable to get the target's current scale: {cause}"
                     ),
-                    &cause,
+                    &cause.to_string(),
                 );
                 return report.into_plan();
             }
@@ -167,16 +169,17 @@ fn reconcile_autoscaler(
         behavior: spec.behavior.as_ref(),
     };
     let desired = match ambiguous_selector_error(view, key, target, &pods) {
-        Some(cause) => {
-            report.fail(SCALING_ACTIVE, "AmbiguousSelector", &cause, &cause);
-            Err(cause)
+        Some(error) => {
+            let message = error.to_string();
+            report.fail(SCALING_ACTIVE, "AmbiguousSelector", &message, &message);
+            Err(error)
         }
         None => compute_replicas(&context, &mut report),
     };
     let (desired, metric) = match desired {
         Ok(desired) => desired,
         Err(cause) => {
-            report.warn("FailedComputeMetricsReplicas", &cause);
+            report.warn("FailedComputeMetricsReplicas", &cause.to_string());
             let mut plan = report.into_plan();
             plan.recommended = recommended;
             return plan;
@@ -215,7 +218,7 @@ fn reconcile_autoscaler(
 fn compute_replicas(
     context: &MetricContext<'_>,
     report: &mut StatusBuilder<'_>,
-) -> Result<(i32, String), String> {
+) -> Result<(i32, String), ReplicasError> {
     let autoscaler = report.autoscaler;
     let metrics = autoscaler.spec.metrics.as_deref().unwrap_or_default();
     let mut statuses = vec![MetricStatus::default(); metrics.len()];
@@ -254,7 +257,7 @@ fn compute_replicas(
     }
 
     let Some(first) = failures.first() else {
-        return Err("no metrics are specified".to_owned());
+        return Err(ReplicasError::NoMetrics);
     };
     let cause = &first.message;
     let message = format!("the HPA was unable to compute the replica count: {cause}");
@@ -263,12 +266,11 @@ fn compute_replicas(
         report.warn(failure.reason, &failure.message);
     }
 
-    Err(format!(
-        "invalid metrics ({} invalid out of {}), first error is: {}",
-        failures.len(),
-        metrics.len(),
-        first.message
-    ))
+    Err(ReplicasError::InvalidMetrics {
+        invalid: failures.len(),
+        total: metrics.len(),
+        first: first.message.clone(),
+    })
 }
 
 /// The workload that an HPA scales.
@@ -284,13 +286,13 @@ impl Target {
         view: &View,
         namespace: &str,
         reference: &CrossVersionObjectReference,
-    ) -> Result<Target, String> {
+    ) -> Result<Target, TargetError> {
         let version = reference.api_version.as_deref().unwrap_or_default();
         let mut kinds = SCALABLE_KINDS.into_iter();
         let kind = kinds.find(|kind| kind.is_named_by(version, &reference.kind));
-        let kind = kind.ok_or_else(|| {
-            let kind = &reference.kind;
-            format!("scaling kind {kind:?} in version {version:?} is not supported")
+        let kind = kind.ok_or_else(|| TargetError::UnsupportedKind {
+            kind: reference.kind.clone(),
+            version: version.to_owned(),
         })?;
         let name = &reference.name;
         let found = view.get(kind, &ObjectKey::new(namespace, name));
@@ -325,7 +327,10 @@ impl Target {
                 selector,
             })
         });
-        found.ok_or_else(|| format!("{} {name:?} not found", kind.group_resource()))
+        found.ok_or_else(|| TargetError::NotFound {
+            resource: kind.group_resource(),
+            name: name.clone(),
+        })
     }
 
     fn pods(&self, view: &View, namespace: &str) -> Vec<Arc<Pod>> {
@@ -343,7 +348,7 @@ fn ambiguous_selector_error(
     key: &ObjectKey,
     target: &Target,
     pods: &[Arc<Pod>],
-) -> Option<String> {
+) -> Option<ReplicasError> {
     let all = in_namespace(&view.objects.horizontal_pod_autoscalers, &key.namespace);
     let overlapping = |(other, autoscaler): (&ObjectKey, &Arc<HorizontalPodAutoscaler>)| {
         let reference = &autoscaler.spec.scale_target_ref;
@@ -358,11 +363,10 @@ fn ambiguous_selector_error(
     if overlapping.len() < 2 {
         return None;
     }
-    Some(format!(
-        "pods by selector {} are controlled by multiple HPAs: [{}]",
-        custom_metrics::format_selector(&target.selector),
-        overlapping.join(" ")
-    ))
+    Some(ReplicasError::AmbiguousSelector {
+        selector: custom_metrics::format_selector(&target.selector),
+        autoscalers: overlapping,
+    })
 }
 
 /// The HPA status being built, and the events to emit with it.

@@ -172,7 +172,7 @@ fn expose(view: &View, key: &ObjectKey, service: &Service) -> Exposure {
             exposure.event = Some(warning("AllocationFailed", event_message));
             exposure
                 .conditions
-                .push(pool_condition(false, "AllocationFailed", error));
+                .push(pool_condition(false, "AllocationFailed", error.to_string()));
         }
         Allocation::Nodes => match ports::find_conflict(view, service) {
             Some(conflict) => {

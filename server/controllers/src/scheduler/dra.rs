@@ -301,9 +301,9 @@ impl PodRequests {
                     pod_requests.claims.len(),
                     pod_claim_name,
                 );
-                pod_requests
-                    .requests
-                    .extend(requests.map_err(AllocationFailure::general)?);
+                let requests =
+                    requests.map_err(|error| AllocationFailure::general(error.to_string()))?;
+                pod_requests.requests.extend(requests);
             }
             pod_requests.claims.push(claim);
         }

@@ -62,21 +62,31 @@ fn world(seed: u64, nodes: &[&str]) -> World {
     world
 }
 
+/// A pod that is not scheduled.
+#[derive(Debug, PartialEq)]
+struct Pending {
+    /// The message of the pod's `PodScheduled` condition.
+    message: String,
+}
+
 /// Returns the pod's node, or its condition message if it is not scheduled.
-fn node_or_message(world: &World, name: &str) -> Result<String, String> {
+fn node_or_message(world: &World, name: &str) -> Result<String, Pending> {
     let pod = world.get(kinds::POD, "default", name).unwrap();
     if let Some(node) = at(pod, "/spec/nodeName").as_str() {
         return Ok(node.to_owned());
     }
     let message = at(pod, "/status/conditions/0/message");
-    Err(message.as_str().unwrap_or_default().to_owned())
+    Err(Pending {
+        message: message.as_str().unwrap_or_default().to_owned(),
+    })
 }
 
-fn unschedulable(nodes: usize, reason: &str) -> Result<String, String> {
-    Err(format!(
+fn unschedulable(nodes: usize, reason: &str) -> Result<String, Pending> {
+    let message = format!(
         "0/{nodes} nodes are available: {reason}. preemption: 0/{nodes} nodes are available: \
          {nodes} Preemption is not helpful for scheduling."
-    ))
+    );
+    Err(Pending { message })
 }
 
 /// Despite recreated pods, leader failures and watch lag, each PVC gets exactly one PV and its pods run on that PV's
@@ -266,6 +276,7 @@ fn read_write_once_pod_admits_one_pod() {
     let waiting: Vec<String> = ["p", "q"]
         .iter()
         .filter_map(|name| node_or_message(&world, name).err())
+        .map(|pending| pending.message)
         .collect();
     assert_eq!(
         waiting,
@@ -408,7 +419,7 @@ fn scheduling_respects_storage_capacity_and_volume_limits() {
     }
     let nodes = ["one", "two"].map(|name| node_or_message(&world, name).unwrap());
     assert_ne!(nodes[0], nodes[1]);
-    let message = node_or_message(&world, "three").unwrap_err();
+    let message = node_or_message(&world, "three").unwrap_err().message;
     assert!(
         message.starts_with("0/2 nodes are available: 2 node(s) exceed max volume count."),
         "{message}"

@@ -13,7 +13,9 @@ use trireme_reconcile::{
 };
 
 use crate::gateway::api::attachment::{AnyRoute, attached, kinds_of};
-use crate::gateway::api::{ConditionError, ManagedGateway, deployment, route_kinds};
+use crate::gateway::api::{
+    CONFLICT_REASONS, ConditionError, HOSTNAME_CONFLICT, ManagedGateway, deployment, route_kinds,
+};
 use crate::gateway::servers;
 use crate::mesh::Mesh;
 use crate::route::{Context, api_rule};
@@ -327,7 +329,7 @@ fn listener_conditions(
             "Another Gateway or an Ingress already uses this port and hostname on {}",
             gateway.service
         );
-        is_displaced.then_some(("HostnameConflict", message))
+        is_displaced.then_some((HOSTNAME_CONFLICT, message))
     });
     let allowed_kinds = &listener.allowed_routes.kinds;
     let unsupported = allowed_kinds
@@ -351,7 +353,7 @@ fn listener_conditions(
     });
     let conflict = rejection
         .clone()
-        .filter(|(reason, _)| reason.ends_with("Conflict"));
+        .filter(|(reason, _)| CONFLICT_REASONS.contains(reason));
     let mut all = vec![
         true_unless("Accepted", rejection),
         true_unless("ResolvedRefs", certificate.or(unsupported)),
@@ -386,7 +388,7 @@ fn dropped_rules(mesh: &Mesh, route: AnyRoute<'_>) -> Vec<String> {
                         .iter()
                         .filter_map(api_rule::ignored_fields),
                 )
-                .chain(rejected)
+                .chain(rejected.map(|error| error.to_string()))
                 .collect()
         },
     )

@@ -135,7 +135,7 @@ pub fn at_endpoints(
             let server = mesh.workload_of_pod(key)?;
             let uses_mtls = match handshake(mesh, pod, port, client_mtls) {
                 Ok(uses_mtls) => uses_mtls,
-                Err(denial) => return Some(denial),
+                Err(denial) => return Some(denial.to_string()),
             };
             let mut check = AccessCheck::new(mesh, &server, request);
             (check.port, check.peer) = (port, address(client));
@@ -160,13 +160,27 @@ pub fn at_endpoints(
     })
 }
 
+/// A conflict between the mTLS settings of a client and a server. `rule` names the object that configures the client,
+/// and `policy` the object that configures the server.
+#[derive(Debug, thiserror::Error)]
+enum MtlsConflict {
+    #[error("503: {rule} requires mTLS, but pod {pod} has no sidecar on that port")]
+    ServerWithoutSidecar { rule: String, pod: String },
+    #[error("503: {rule} requires mTLS, but {policy} disables it")]
+    DisabledByServer { rule: String, policy: String },
+    #[error("503: {policy} requires mTLS, but {rule} disables it")]
+    DisabledByClient { policy: String, rule: String },
+    #[error("connection closed: {policy} requires mTLS, but the client has no sidecar")]
+    ClientWithoutSidecar { policy: String },
+}
+
 /// Returns whether the connection uses mTLS, or an error if the client and server settings conflict.
 fn handshake(
     mesh: &Mesh,
     pod: &Pod,
     port: u32,
     client_mtls: ClientMtls<'_>,
-) -> Result<bool, String> {
+) -> Result<bool, MtlsConflict> {
     let view = mesh.view();
     let workload_port = WorkloadPort {
         namespace: &pod.namespace,
@@ -185,20 +199,24 @@ fn handshake(
     match (client_mtls, mode) {
         _ if !view.issues_identities() => Ok(false),
         (ClientMtls::Auto, _) => Ok(mtls::accepts_mtls(view, pod, port)),
-        (ClientMtls::Always(rule), None) => Err(format!(
-            "503: {rule} requires mTLS, but pod {} has no sidecar on that port",
-            pod.name
-        )),
-        (ClientMtls::Always(rule), Some(Mode::Plain)) => Err(format!(
-            "503: {rule} requires mTLS, but {policy} disables it"
-        )),
+        (ClientMtls::Always(rule), None) => Err(MtlsConflict::ServerWithoutSidecar {
+            rule: rule.to_owned(),
+            pod: pod.name.clone(),
+        }),
+        (ClientMtls::Always(rule), Some(Mode::Plain)) => Err(MtlsConflict::DisabledByServer {
+            rule: rule.to_owned(),
+            policy,
+        }),
         (ClientMtls::Always(_), _) => Ok(true),
-        (ClientMtls::Disabled(Some(rule)), Some(Mode::Strict)) => Err(format!(
-            "503: {policy} requires mTLS, but {rule} disables it"
-        )),
-        (ClientMtls::Disabled(None), Some(Mode::Strict)) => Err(format!(
-            "connection closed: {policy} requires mTLS, but the client has no sidecar"
-        )),
+        (ClientMtls::Disabled(Some(rule)), Some(Mode::Strict)) => {
+            Err(MtlsConflict::DisabledByClient {
+                policy,
+                rule: rule.to_owned(),
+            })
+        }
+        (ClientMtls::Disabled(None), Some(Mode::Strict)) => {
+            Err(MtlsConflict::ClientWithoutSidecar { policy })
+        }
         (ClientMtls::Disabled(_), _) => Ok(false),
     }
 }

@@ -33,6 +33,11 @@ pub const SHARED_CLASS: &str = "trireme";
 /// Ports that the proxy reserves for its own endpoints.
 const RESERVED_PORTS: [u32; 4] = [15000, 15020, 15021, 15090];
 
+const PROTOCOL_CONFLICT: &str = "ProtocolConflict";
+pub const HOSTNAME_CONFLICT: &str = "HostnameConflict";
+/// The reasons for rejecting a listener that also set its `Conflicted` condition.
+pub const CONFLICT_REASONS: [&str; 2] = [PROTOCOL_CONFLICT, HOSTNAME_CONFLICT];
+
 /// The `reason` and `message` of a status condition that reports a failure. The reason is one of the values that the
 /// Gateway API defines.
 pub type ConditionError = (&'static str, String);
@@ -212,9 +217,9 @@ impl<'a> ManagedGateway<'a> {
                 .iter()
                 .any(|it| ["HTTP", "TCP"].contains(&it.protocol.as_str()))
             {
-                true => Some(("ProtocolConflict", message)),
+                true => Some((PROTOCOL_CONFLICT, message)),
                 false => {
-                    (other.hostname == listener.hostname).then_some(("HostnameConflict", message))
+                    (other.hostname == listener.hostname).then_some((HOSTNAME_CONFLICT, message))
                 }
             }
         })
@@ -328,10 +333,10 @@ pub fn servers(view: &View, workload: &Workload) -> Vec<Server> {
     {
         let key = gateway.key();
         for (index, listener) in gateway.object.spec.listeners.iter().enumerate() {
-            let (None, Ok(certificate)) = (
-                gateway.listener_error(view, listener),
-                gateway.certificate(view, listener),
-            ) else {
+            if gateway.listener_error(view, listener).is_some() {
+                continue;
+            }
+            let Ok(certificate) = gateway.certificate(view, listener) else {
                 continue;
             };
             let protocol = Protocol::parse(&listener.protocol);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use trireme_model::istio::{CustomTag, Duration, TelemetrySpec};
 use trireme_proxy_xds::pb::envoy::config::trace::v3 as trace;
-use trireme_proxy_xds::pb::envoy::r;
+use trireme_proxy_xds::pb::envoy::r#type::tracing::v3 as tags;
 
 use super::mode_applies;
 use crate::listener_class::ListenerClass;

@@ -11,6 +11,7 @@ mod telemetry;
 use serde_json::{Value, json};
 use trireme_mesh::Mesh;
 use trireme_model::schema::{self, FieldValidation};
+use trireme_model::status::{FieldError, Status};
 use trireme_model::{defaults, validate};
 
 use crate::support;
@@ -23,24 +24,34 @@ fn file(name: &str) -> String {
     std::fs::read_to_string(path).expect(name)
 }
 
+/// The reason why admission rejects an object. Scripts match their `refused:` assertions against the message.
+#[derive(Debug, thiserror::Error)]
+enum AdmissionError {
+    #[error("{0:?}")]
+    Schema(Status),
+    #[error("{0:?}")]
+    Invalid(Vec<FieldError>),
+}
+
 /// Returns the object as the API server would store it, or the admission error.
-fn admit(mut object: Value) -> Result<Value, String> {
+fn admit(mut object: Value) -> Result<Value, AdmissionError> {
     let kind = support::kind_of(&object);
     if !kind.is_istio() && object["kind"] != "ConfigMap" {
         return Ok(object);
     }
     object["apiVersion"] = json!(kind.api_version());
-    schema::check(kind, &mut object, FieldValidation::Strict).map_err(|it| format!("{it:?}"))?;
+    schema::check(kind, &mut object, FieldValidation::Strict).map_err(AdmissionError::Schema)?;
     defaults::apply(kind, &mut object);
-    match validate::create(kind, &object).as_slice() {
-        [] => Ok(object),
-        errors => Err(format!("{errors:?}")),
+    let errors = validate::create(kind, &object);
+    match errors.is_empty() {
+        true => Ok(object),
+        false => Err(AdmissionError::Invalid(errors)),
     }
 }
 
 /// Parses the base objects in `cluster.yaml` and the additional objects in `yaml`, and runs all of them through
 /// admission. Returns the objects as they would be stored, or the first admission error.
-fn objects(yaml: &str) -> Result<Vec<Value>, String> {
+fn objects(yaml: &str) -> Result<Vec<Value>, AdmissionError> {
     let all = support::documents(&format!("{}\n---\n{yaml}", file("cluster.yaml")));
     all.into_iter().map(admit).collect()
 }

@@ -155,15 +155,32 @@ fn current_hints(existing: &[&Arc<EndpointSlice>]) -> BTreeMap<String, String> {
     endpoints.filter_map(zone).collect()
 }
 
+/// The reason why endpoints cannot be allocated to zones in proportion to the zones' CPU.
+#[derive(Debug, PartialEq, thiserror::Error)]
+enum HintsError {
+    #[error("an endpoint's node has no zone label")]
+    EndpointWithoutZone,
+    #[error("a node has no zone label or no allocatable CPU")]
+    IncompleteNode,
+    #[error("the nodes are in fewer than two zones")]
+    TooFewZones,
+    #[error("{count} endpoints are too few for {zones} zones")]
+    TooFewEndpoints { count: usize, zones: usize },
+    #[error(
+        "{count} endpoints cannot be distributed across {zones} zones without overloading an endpoint"
+    )]
+    Overload { count: usize, zones: usize },
+}
+
 fn set_proportional_hints(
     view: &View,
     old: &BTreeMap<String, String>,
     endpoints_by_ports: &mut DesiredEndpoints,
-) -> Result<(), String> {
+) -> Result<(), HintsError> {
     let mut home_zones = BTreeMap::new();
     for endpoint in ready(endpoints_by_ports) {
         let Some(zone) = endpoint.zone.clone() else {
-            return Err("an endpoint's node has no zone label".to_owned());
+            return Err(HintsError::EndpointWithoutZone);
         };
         home_zones.insert(identity(endpoint), zone);
     }
@@ -190,21 +207,21 @@ struct ZoneAllocation {
 fn zone_allocations(
     nodes: &[(Option<String>, i128)],
     count: usize,
-) -> Result<BTreeMap<String, ZoneAllocation>, String> {
+) -> Result<BTreeMap<String, ZoneAllocation>, HintsError> {
     let mut cpus: BTreeMap<String, i128> = BTreeMap::new();
     for (zone, cpu) in nodes {
         match zone {
             Some(zone) if *cpu > 0 => *cpus.entry(zone.clone()).or_default() += cpu,
-            _ => return Err("a node has no zone label or no allocatable CPU".to_owned()),
+            _ => return Err(HintsError::IncompleteNode),
         }
     }
 
     let zones = cpus.len();
     if zones < 2 {
-        return Err("the nodes are in fewer than two zones".to_owned());
+        return Err(HintsError::TooFewZones);
     }
     if zones > count {
-        return Err(format!("{count} endpoints are too few for {zones} zones"));
+        return Err(HintsError::TooFewEndpoints { count, zones });
     }
 
     let total: i128 = cpus.values().sum();
@@ -212,9 +229,7 @@ fn zone_allocations(
     let least = |cpu: i128| (desired(cpu) / (1.0 + OVERLOAD_THRESHOLD)).ceil() as usize;
     let reserved: usize = cpus.values().map(|cpu| least(*cpu)).sum();
     let Some(spare) = count.checked_sub(reserved) else {
-        return Err(format!(
-            "{count} endpoints cannot be distributed across {zones} zones without overloading an endpoint"
-        ));
+        return Err(HintsError::Overload { count, zones });
     };
 
     let share = |(zone, cpu): (String, i128)| {
@@ -262,10 +277,10 @@ fn assign_zones(
 
     loop {
         let by_surplus = |one: &(&&str, &f64), other: &(&&str, &f64)| one.1.total_cmp(other.1);
-        let (Some((donor, most)), Some((recipient, least))) = (
-            surplus.iter().max_by(by_surplus),
-            surplus.iter().min_by(by_surplus),
-        ) else {
+        let Some((donor, most)) = surplus.iter().max_by(by_surplus) else {
+            return zones;
+        };
+        let Some((recipient, least)) = surplus.iter().min_by(by_surplus) else {
             return zones;
         };
         let donor = *donor;

@@ -15,6 +15,7 @@ use trireme_model::quantity::Quantity;
 use trireme_reconcile::ObjectKey;
 
 use super::custom_metrics;
+use super::error::MetricError;
 use crate::pod::{condition, is_terminating, phase_of};
 use crate::view::PodUsage;
 
@@ -40,7 +41,7 @@ pub(super) struct MetricContext<'a> {
     pub pods: &'a [Arc<Pod>],
     pub usage: &'a Pods,
     /// Returns the metrics adapter's values for a custom or external metric, in milli-units by object name.
-    pub custom_metric_values: &'a dyn Fn(&MetricSpec) -> Result<Vec<(String, i64)>, String>,
+    pub custom_metric_values: &'a dyn Fn(&MetricSpec) -> Result<Vec<(String, i64)>, MetricError>,
     /// The scale target's `spec.replicas`.
     pub replicas: i32,
     pub behavior: Option<&'a HorizontalPodAutoscalerBehavior>,
@@ -64,10 +65,17 @@ pub(super) fn propose(
     context: &MetricContext<'_>,
     metric: &MetricSpec,
 ) -> Result<Proposal, Failure> {
-    let failed = |reason: &'static str| move |message: String| Failure { reason, message };
     if let Some(source) = &metric.resource {
-        let found = calculate_for_resource(context, &source.name, None, &source.target)
-            .map_err(failed("FailedGetResourceMetric"))?;
+        let found = calculate_for_resource(context, &source.name, None, &source.target).map_err(
+            |error| {
+                resource_failure(
+                    "FailedGetResourceMetric",
+                    &source.name,
+                    &source.target,
+                    &error,
+                )
+            },
+        )?;
         return Ok(found.into_proposal(&source.name, |current| MetricStatus {
             resource: Some(ResourceMetricStatus {
                 current,
@@ -80,7 +88,14 @@ pub(super) fn propose(
     if let Some(source) = &metric.container_resource {
         let container = Some(source.container.as_str());
         let found = calculate_for_resource(context, &source.name, container, &source.target)
-            .map_err(failed("FailedGetContainerResourceMetric"))?;
+            .map_err(|error| {
+                resource_failure(
+                    "FailedGetContainerResourceMetric",
+                    &source.name,
+                    &source.target,
+                    &error,
+                )
+            })?;
         return Ok(found.into_proposal(&source.name, |current| MetricStatus {
             container_resource: Some(ContainerResourceMetricStatus {
                 container: source.container.clone(),
@@ -144,7 +159,7 @@ impl UsageTarget {
     /// Returns three values for the pod usage in `used`. The first is the ratio of current to target usage. The second
     /// is the utilization as a percentage of requests, for a utilization target only. The third is the average usage
     /// per pod.
-    fn ratio(&self, used: &PodValues) -> Result<(f64, Option<i32>, i64), String> {
+    fn ratio(&self, used: &PodValues) -> Result<(f64, Option<i32>, i64), MetricError> {
         let total: i64 = used.values().sum();
         let average = total / i64::try_from(used.len()).unwrap_or(i64::MAX).max(1);
         match self {
@@ -152,7 +167,7 @@ impl UsageTarget {
             UsageTarget::Utilization { percent, requests } => {
                 let requested: i64 = used.keys().filter_map(|pod| requests.get(pod)).sum();
                 if requested == 0 {
-                    return Err("no metrics returned matched known pods".to_owned());
+                    return Err(MetricError::NoMatchingPods);
                 }
                 let utilization =
                     i32::try_from(total.saturating_mul(100) / requested).unwrap_or(i32::MAX);
@@ -179,26 +194,39 @@ fn calculate_for_resource(
     resource: &str,
     container: Option<&str>,
     target: &MetricTarget,
-) -> Result<Calculation, String> {
-    let average = target.average_value.as_ref().and_then(milli);
-    let measure = if average.is_some() {
-        "usage"
-    } else {
-        "utilization"
+) -> Result<Calculation, MetricError> {
+    let (used, groups) = group_pods(context, resource, container)?;
+    let desired = match (average_target(target), target.average_utilization) {
+        (Some(average), _) => UsageTarget::Average(average),
+        (None, Some(percent)) => UsageTarget::Utilization {
+            percent,
+            requests: requests(context.pods, resource, container)?,
+        },
+        (None, None) => return Err(MetricError::NoTarget),
     };
-    let found = || {
-        let (used, groups) = group_pods(context, resource, container)?;
-        let desired = match (average, target.average_utilization) {
-            (Some(average), _) => UsageTarget::Average(average),
-            (None, Some(percent)) => UsageTarget::Utilization {
-                percent,
-                requests: requests(context.pods, resource, container)?,
-            },
-            (None, None) => return Err("the metric has no target value".to_owned()),
-        };
-        calculate_replicas(context, used, &groups, &desired)
+    calculate_replicas(context, used, &groups, &desired)
+}
+
+/// Returns the target average value per pod in milli-units, if the metric has one.
+fn average_target(target: &MetricTarget) -> Option<i64> {
+    target.average_value.as_ref().and_then(milli)
+}
+
+/// Describes an error in the evaluation of a `Resource` or `ContainerResource` metric.
+fn resource_failure(
+    reason: &'static str,
+    resource: &str,
+    target: &MetricTarget,
+    error: &MetricError,
+) -> Failure {
+    let measure = match average_target(target) {
+        Some(_) => "usage",
+        None => "utilization",
     };
-    found().map_err(|error| format!("failed to get {resource} {measure}: {error}"))
+    Failure {
+        reason,
+        message: format!("failed to get {resource} {measure}: {error}"),
+    }
 }
 
 /// Pods grouped by readiness and by whether they have metrics.
@@ -217,7 +245,7 @@ fn group_pods(
     context: &MetricContext<'_>,
     resource: &str,
     container: Option<&str>,
-) -> Result<(PodValues, PodGroups), String> {
+) -> Result<(PodValues, PodGroups), MetricError> {
     let mut groups = PodGroups::default();
     let mut used = PodValues::new();
     let mut is_measured = false;
@@ -241,9 +269,10 @@ fn group_pods(
         if let Some(container) = container
             && !usage.containers.contains_key(container)
         {
-            return Err(format!(
-                "container {container} not present in metrics for pod {key}"
-            ));
+            return Err(MetricError::ContainerNotMeasured {
+                container: container.to_owned(),
+                pod: key,
+            });
         }
 
         let of = usage.containers.iter();
@@ -262,17 +291,16 @@ fn group_pods(
     }
 
     if context.pods.is_empty() {
-        return Err("no pods returned by selector while calculating replica count".to_owned());
+        return Err(MetricError::NoPods);
     }
     if !is_measured {
-        return Err(format!(
-            "unable to get metrics for resource {resource}: no metrics returned from resource metrics API"
-        ));
+        return Err(MetricError::NotMeasured {
+            resource: resource.to_owned(),
+        });
     }
 
     if used.is_empty() {
-        let error = "did not receive metrics for targeted pods (pods might be unready)";
-        return Err(error.to_owned());
+        return Err(MetricError::NoReadyPods);
     }
     Ok((used, groups))
 }
@@ -306,7 +334,7 @@ fn requests(
     pods: &[Arc<Pod>],
     resource: &str,
     container: Option<&str>,
-) -> Result<PodValues, String> {
+) -> Result<PodValues, MetricError> {
     let request = |resources: Option<&ResourceRequirements>| {
         let requests = resources?.requests.as_ref()?;
         requests.get(resource).and_then(milli)
@@ -327,10 +355,12 @@ fn requests(
             if container.is_some_and(|desired| desired != each.name) {
                 continue;
             }
-            let own = request(each.resources.as_ref()).ok_or_else(|| {
-                let container = &each.name;
-                format!("missing request for {resource} in container {container} of Pod {name}")
-            })?;
+            let own =
+                request(each.resources.as_ref()).ok_or_else(|| MetricError::MissingRequest {
+                    resource: resource.to_owned(),
+                    container: each.name.clone(),
+                    pod: name.clone(),
+                })?;
             sum = sum.saturating_add(own);
         }
         all.insert(name, sum);
@@ -365,7 +395,7 @@ pub(super) fn calculate_replicas(
     mut used: PodValues,
     groups: &PodGroups,
     desired: &UsageTarget,
-) -> Result<Calculation, String> {
+) -> Result<Calculation, MetricError> {
     let (ratio, utilization, average) = desired.ratio(&used)?;
     let found = |replicas: i32| Calculation {
         replicas,

@@ -20,6 +20,7 @@ use super::calculation::{
     Calculation, Failure, MetricContext, PodGroups, PodValues, Proposal, UsageTarget,
     calculate_replicas, empty_status, milli, replicas_for_ratio, within_tolerance,
 };
+use super::error::{AdapterError, MetricError};
 use crate::pod::{condition, is_terminating, phase_of};
 use crate::view::{MetricQuery, View};
 
@@ -112,30 +113,27 @@ pub(super) fn metric_values(
     namespace: &str,
     pods: &LabelSelector,
     metric: &MetricSpec,
-) -> Result<Vec<(String, i64)>, String> {
+) -> Result<Vec<(String, i64)>, MetricError> {
     let (api, identifier) = match (&metric.pods, &metric.object, &metric.external) {
         (Some(source), _, _) => ("custom", &source.metric),
         (_, Some(source), _) => ("custom", &source.metric),
         (_, _, Some(source)) => ("external", &source.metric),
-        _ => return Err("the metric has no pods, object or external source".to_owned()),
+        _ => return Err(MetricError::NoSource),
     };
     let cached = build_query(view.kinds(), namespace, pods, metric);
     let cached = cached.and_then(|request| view.metric_response(&request));
     let response = match cached {
-        Some(response) => response.clone().map_err(|error| error.to_string()),
-        None => Err(format!(
-            "no {api} metrics API ({api}.metrics.k8s.io) registered"
-        )),
+        Some(response) => response.clone().map_err(AdapterError::Request),
+        None => Err(AdapterError::NotRegistered { api }),
     };
-    response.map_err(|why| {
-        let name = &identifier.name;
-        format!(
-            "unable to get metric {name}: unable to fetch metrics from {api} metrics API: {why}"
-        )
+    response.map_err(|source| MetricError::Fetch {
+        metric: identifier.name.clone(),
+        api,
+        source,
     })
 }
 
-fn failed(reason: &'static str, source_type: &'static str) -> impl Fn(String) -> Failure {
+fn failed(reason: &'static str, source_type: &'static str) -> impl Fn(MetricError) -> Failure {
     move |error| Failure {
         reason,
         message: format!("failed to get {source_type} metric value: {error}"),
@@ -221,12 +219,12 @@ fn calculate_for_pods(
     context: &MetricContext<'_>,
     metric: &MetricSpec,
     target: &MetricTarget,
-) -> Result<Calculation, String> {
+) -> Result<Calculation, MetricError> {
     let measured: PodValues = (context.custom_metric_values)(metric)?
         .into_iter()
         .collect();
     let target_value =
-        positive_target(target.average_value.as_ref()).ok_or("the metric has no target value")?;
+        positive_target(target.average_value.as_ref()).ok_or(MetricError::NoTarget)?;
     let mut used = PodValues::new();
     let mut groups = PodGroups::default();
     for pod in context.pods {
@@ -245,8 +243,7 @@ fn calculate_for_pods(
     }
 
     if used.is_empty() {
-        let error = "did not receive metrics for targeted pods (pods might be unready)";
-        return Err(error.to_owned());
+        return Err(MetricError::NoReadyPods);
     }
     calculate_replicas(context, used, &groups, &UsageTarget::Average(target_value))
 }
@@ -257,10 +254,10 @@ fn calculate_for_value(
     context: &MetricContext<'_>,
     metric: &MetricSpec,
     target: &MetricTarget,
-) -> Result<(i32, MetricValueStatus), String> {
+) -> Result<(i32, MetricValueStatus), MetricError> {
     let values = (context.custom_metric_values)(metric)?;
     if values.is_empty() {
-        return Err("no metrics were returned".to_owned());
+        return Err(MetricError::NoValues);
     }
     let total: i64 = values.iter().map(|(_, value)| value).sum();
     let size = context.replicas;
@@ -283,7 +280,7 @@ fn calculate_for_value(
     }
 
     let target_value =
-        positive_target(target.average_value.as_ref()).ok_or("the metric has no target value")?;
+        positive_target(target.average_value.as_ref()).ok_or(MetricError::NoTarget)?;
     let pods = total as f64 / target_value as f64;
     let current = MetricValueStatus {
         average_value: Some(raw(total / i64::from(size.max(1)))),

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
-use trireme_model::metallb::{self, IpAddressPool};
+use trireme_model::metallb::{self, AddressRequestError, IpAddressPool};
 use trireme_reconcile::ObjectKey;
 
 use super::{NODES_CLASS, backend, class, has_other_class, ingress_ips, is_load_balancer};
@@ -23,8 +23,24 @@ pub(super) enum Allocation {
         address: Ipv4Addr,
         pool: String,
     },
-    /// The requested IP is unavailable or the pools are exhausted. Contains the error message.
-    Failed(String),
+    Failed(AllocationError),
+}
+
+/// The reason why a Service gets no IP from the address pools.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AllocationError {
+    #[error(transparent)]
+    InvalidRequest(#[from] AddressRequestError),
+    #[error("only a single IPv4 address can be requested")]
+    UnsupportedRequest,
+    #[error("address pool {0:?} does not exist or does not apply to this Service")]
+    UnknownPool(String),
+    #[error("no address pool that applies to this Service contains {0}")]
+    NotInPool(Ipv4Addr),
+    #[error("{address} is already in use by {owner}")]
+    InUse { address: Ipv4Addr, owner: String },
+    #[error("the address pools that apply to this Service are exhausted")]
+    Exhausted,
 }
 
 /// Returns the address pools from which the Service may be allocated a load balancer IP, in priority order.
@@ -85,16 +101,14 @@ fn choose<'a>(
     view: &'a View,
     key: &ObjectKey,
     service: &Service,
-) -> Result<(Ipv4Addr, &'a IpAddressPool), String> {
-    let requested = metallb::requested_addresses(service).map_err(|error| error.to_string())?;
+) -> Result<(Ipv4Addr, &'a IpAddressPool), AllocationError> {
+    let requested = metallb::requested_addresses(service)?;
     let mut pools = pools(view, service);
     match metallb::requested_pool(service) {
         Some(name) => {
             pools.retain(|pool| pool.name() == name);
             if pools.is_empty() {
-                return Err(format!(
-                    "address pool {name:?} does not exist or does not apply to this Service"
-                ));
+                return Err(AllocationError::UnknownPool(name.to_owned()));
             }
         }
         None if requested.is_empty() => {
@@ -112,16 +126,17 @@ fn choose<'a>(
         [] => {}
         [IpAddr::V4(address)] => {
             let Some(pool) = pool_of(address.into()) else {
-                return Err(format!(
-                    "no address pool that applies to this Service contains {address}"
-                ));
+                return Err(AllocationError::NotInPool(address));
             };
             return match in_use.get(&IpAddr::V4(address)) {
-                Some(owner) => Err(format!("{address} is already in use by {owner}")),
+                Some(owner) => Err(AllocationError::InUse {
+                    address,
+                    owner: owner.clone(),
+                }),
                 None => Ok((address, pool)),
             };
         }
-        _ => return Err("only a single IPv4 address can be requested".to_owned()),
+        _ => return Err(AllocationError::UnsupportedRequest),
     }
 
     for address in metallb::allocated_ips_typed(service) {
@@ -136,7 +151,7 @@ fn choose<'a>(
     let before = waiting_before(view, key, service);
     let chosen = free_addresses(&pools, &in_use).nth(before);
     let chosen = chosen.or_else(|| free_addresses(&pools, &in_use).next());
-    chosen.ok_or_else(|| "the address pools that apply to this Service are exhausted".to_owned())
+    chosen.ok_or(AllocationError::Exhausted)
 }
 
 fn free_addresses<'a, 'b>(

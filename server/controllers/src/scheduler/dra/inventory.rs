@@ -222,25 +222,40 @@ impl Inventory {
     }
 }
 
+/// The reason why no device is allocated from a pool. The message follows the pool's name.
+#[derive(Debug, thiserror::Error)]
+enum PoolError {
+    #[error("is incomplete: {existing} of its {announced} ResourceSlices exist")]
+    Incomplete { existing: usize, announced: i64 },
+    #[error("defines counter set {0} more than once")]
+    DuplicateCounterSet(String),
+    #[error("defines device {0} more than once")]
+    DuplicateDevice(String),
+    #[error(
+        "is invalid: a device consumes counter {counter}, which is not defined in counter set {set}"
+    )]
+    UnknownCounter { counter: String, set: String },
+}
+
 /// Returns the devices in the ResourceSlices of one pool, or an error if the pool is incomplete or invalid. Appends the
 /// total amount of each of the pool's shared counters and device capacities to `accounts`.
 fn pool_devices(
     slices: &[&Arc<Slice>],
     accounts: &mut Vec<i128>,
-) -> Result<Vec<DeviceEntry>, String> {
+) -> Result<Vec<DeviceEntry>, PoolError> {
     let mut counters = BTreeMap::new();
     for slice in slices {
         let announced = slice.spec.pool.resource_slice_count;
         if usize::try_from(announced) != Ok(slices.len()) {
-            return Err(format!(
-                "is incomplete: {} of its {announced} ResourceSlices exist",
-                slices.len()
-            ));
+            return Err(PoolError::Incomplete {
+                existing: slices.len(),
+                announced,
+            });
         }
         for set in slice.spec.shared_counters.iter().flatten() {
             for (name, counter) in &set.counters {
                 if counters.insert((&set.name, name), accounts.len()).is_some() {
-                    return Err(format!("defines counter set {} more than once", set.name));
+                    return Err(PoolError::DuplicateCounterSet(set.name.clone()));
                 }
                 accounts.push(amount(&counter.value).nanos());
             }
@@ -252,7 +267,7 @@ fn pool_devices(
     for slice in slices {
         for (index, device) in slice.devices().iter().enumerate() {
             if !names.insert(&device.name) {
-                return Err(format!("defines device {} more than once", device.name));
+                return Err(PoolError::DuplicateDevice(device.name.clone()));
             }
             let mut entry = DeviceEntry {
                 slice: Arc::clone(slice),
@@ -263,8 +278,9 @@ fn pool_devices(
             for used in device.consumes_counters.iter().flatten() {
                 for (name, counter) in &used.counters {
                     let account = counters.get(&(&used.counter_set, name));
-                    let account = account.ok_or_else(|| {
-                        format!("is invalid: a device consumes counter {name}, which is not defined in counter set {}", used.counter_set)
+                    let account = account.ok_or_else(|| PoolError::UnknownCounter {
+                        counter: name.clone(),
+                        set: used.counter_set.clone(),
                     })?;
                     entry.counters.push((*account, amount(&counter.value)));
                 }

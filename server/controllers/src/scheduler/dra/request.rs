@@ -74,6 +74,15 @@ fn exact(alternative: DeviceSubRequest) -> ExactDeviceRequest {
     }
 }
 
+/// A device request names a DeviceClass that does not exist.
+#[derive(Debug, thiserror::Error)]
+#[error("{request}: device class {class} does not exist")]
+pub(super) struct UnknownDeviceClass {
+    /// The request's [`Alternative::title`].
+    request: String,
+    class: ObjectKey,
+}
+
 /// Resolves the requests of a claim. `number` is the claim's index among the pod's claims, and `pod_claim_name` is the
 /// claim's name in the pod spec.
 pub(super) fn requests(
@@ -82,7 +91,7 @@ pub(super) fn requests(
     claim: &ResourceClaim,
     number: usize,
     pod_claim_name: &str,
-) -> Result<Vec<Request>, String> {
+) -> Result<Vec<Request>, UnknownDeviceClass> {
     let Some(devices) = &claim.spec.devices else {
         return Ok(Vec::new());
     };
@@ -104,7 +113,10 @@ pub(super) fn requests(
         let title = format!("claim {pod_claim_name}, request {name}");
         let key = ObjectKey::cluster(&*spec.device_class_name);
         let Some(class) = view.objects.device_classes.get(&key) else {
-            return Err(format!("{title}: device class {key} does not exist"));
+            return Err(UnknownDeviceClass {
+                request: title,
+                class: key,
+            });
         };
         let selectors = class.spec.selectors.iter().chain(&spec.selectors).flatten();
         let constraints = devices.constraints.iter().flatten().cloned().enumerate();
@@ -134,7 +146,7 @@ pub(super) fn requests(
         let resolved = exactly
             .chain(alternatives)
             .map(resolve)
-            .collect::<Result<_, String>>()?;
+            .collect::<Result<_, UnknownDeviceClass>>()?;
         Ok(Request {
             claim: number,
             alternatives: resolved,

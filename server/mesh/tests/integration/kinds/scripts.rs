@@ -67,7 +67,7 @@ pub fn run_case(text: &str) -> Vec<String> {
         assertions[0].strip_prefix("refused: "),
     ) {
         (Ok(objects), None) => mesh_of(&objects),
-        (Err(error), Some(expected)) if error.contains(expected) => return Vec::new(),
+        (Err(error), Some(expected)) if error.to_string().contains(expected) => return Vec::new(),
         (admitted, _) => return vec![format!("admission: {:?}", admitted.map(drop))],
     };
     let mut failures = Vec::new();
