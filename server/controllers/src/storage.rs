@@ -173,7 +173,7 @@ pub(crate) fn is_accessible_from(volume: &PersistentVolume, node: &Node) -> bool
 /// Checks that the PV has the size, volume mode and access modes that the PVC needs. The errors are worded as in
 /// Kubernetes.
 fn fits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), &'static str> {
-    let (Some(volume_spec), Some(claim_spec)) = (volume.spec.as_ref(), claim.spec.as_ref()) else {
+    let Some((volume_spec, claim_spec)) = volume.spec.as_ref().zip(claim.spec.as_ref()) else {
         return Err("the volume or the claim has no spec");
     };
     if size(capacity(volume)) < size(requested(claim)) {

@@ -86,7 +86,9 @@ pub fn service_virtual_hosts(
     port: u32,
 ) -> Vec<pb::VirtualHost> {
     let mut hosts = virtual_hosts(view, scope, workload, port, Some(host));
-    if let (Some(only), Some(service)) = (hosts.first_mut(), scope.service(host)) {
+    if let Some(only) = hosts.first_mut()
+        && let Some(service) = scope.service(host)
+    {
         only.domains = domains_of(scope, service, workload)
             .into_iter()
             .flat_map(|name| [format!("{name}:{port}"), name])

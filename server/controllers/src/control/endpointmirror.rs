@@ -140,10 +140,13 @@ fn desired_slices(view: &View, key: &ObjectKey) -> Vec<EndpointSlice> {
         .endpoints
         .get(key)
         .filter(|list| not_terminating(&list.metadata));
+    let Some(list) = list else {
+        return Vec::new();
+    };
     let service = view
         .service(key)
         .filter(|service| not_terminating(&service.metadata));
-    let (Some(list), Some(service)) = (list, service) else {
+    let Some(service) = service else {
         return Vec::new();
     };
 

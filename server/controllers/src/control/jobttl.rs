@@ -36,12 +36,14 @@ impl Controller for TtlAfterFinishedController {
         let Some(job) = view.job(key).filter(|job| is_finished(job)) else {
             return plan;
         };
-        let seconds = job
-            .spec
-            .as_ref()
-            .and_then(|it| it.ttl_seconds_after_finished);
-        let terminating = job.metadata.deletion_timestamp.is_some();
-        let (Some(seconds), Some(ended), false) = (seconds, finish_time(job), terminating) else {
+        if job.metadata.deletion_timestamp.is_some() {
+            return plan;
+        }
+        let spec = job.spec.as_ref();
+        let Some(seconds) = spec.and_then(|spec| spec.ttl_seconds_after_finished) else {
+            return plan;
+        };
+        let Some(ended) = finish_time(job) else {
             return plan;
         };
 

@@ -44,7 +44,8 @@ impl Controller for ResourceQuotaController {
             .collect();
 
         // Most pod updates change only the status, which does not affect quota usage.
-        if let (Some(Object::Pod(before)), Some(Object::Pod(after))) = (before, after)
+        if let Some(Object::Pod(before)) = before
+            && let Some(Object::Pod(after)) = after
             && quota_relevant_state(before) == quota_relevant_state(after)
         {
             keys.clear();

@@ -34,7 +34,9 @@ fn csi_volumes_of(view: &View, pod: &Pod) -> BTreeSet<(String, String)> {
         let volume = bound_volume(claim).and_then(|name| view.volume(name));
         if let Some(disk) = volume.and_then(|volume| csi_source(volume)) {
             disks.insert((disk.driver.clone(), disk.volume_handle.clone()));
-        } else if let (None, Some(class)) = (volume, class_of(view, claim)) {
+        } else if volume.is_none()
+            && let Some(class) = class_of(view, claim)
+        {
             disks.insert((class.provisioner.clone(), key.to_string()));
         }
     }

@@ -328,7 +328,7 @@ fn host_conflicts(mesh: &Mesh, found: &mut Vec<Finding>) {
                 routing.spec.http.iter().any(|route| {
                     route.r#match.is_empty() || route.r#match.iter().any(is_catch_all)
                 });
-            if let (Some(before), true) = (before, has_catch_all) {
+            if has_catch_all && let Some(before) = before {
                 let mut object_findings = Findings::of("VirtualService", &routing.key);
                 object_findings.add(
                     Concern::Shadowed,

@@ -64,7 +64,9 @@ impl Pod {
         };
         let mut ports = BTreeMap::new();
         for port in containers().filter_map(|it| it.ports.as_ref()).flatten() {
-            if let (Some(name), Ok(number)) = (&port.name, u32::try_from(port.container_port)) {
+            if let Some(name) = &port.name
+                && let Ok(number) = u32::try_from(port.container_port)
+            {
                 ports.entry(name.clone()).or_insert(number);
             }
         }

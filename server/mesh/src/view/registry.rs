@@ -39,10 +39,10 @@ impl SelectorIndex {
     }
 
     fn remove(&mut self, service: &Arc<Service>) {
-        let (Some((name, value)), Some(in_namespace)) = (
-            service.selector.first_key_value(),
-            self.0.get_mut(&service.namespace),
-        ) else {
+        let Some((name, value)) = service.selector.first_key_value() else {
+            return;
+        };
+        let Some(in_namespace) = self.0.get_mut(&service.namespace) else {
             return;
         };
         remove(in_namespace, &(name.clone(), value.clone()), service);

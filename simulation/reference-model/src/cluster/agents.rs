@@ -139,8 +139,11 @@ impl World {
         }
         let mut measured = BTreeMap::new();
         for ((kind, key), pod) in &self.objects {
+            if kind != kinds::POD || !is_ready(pod) {
+                continue;
+            }
             let usage = meta::label(pod, "app").and_then(|app| self.usage.get(app));
-            let (true, Some(usage)) = (kind == kinds::POD && is_ready(pod), usage) else {
+            let Some(usage) = usage else {
                 continue;
             };
             let containers = pod["spec"]["containers"].as_array().into_iter().flatten();

@@ -309,12 +309,16 @@ fn group_pods(
 /// uses more CPU than it does in normal operation.
 fn is_cpu_sample_usable(pod: &Pod, usage: &PodUsage, now: Timestamp) -> bool {
     let status = pod.status.as_ref();
-    let started = status.and_then(|status| status.start_time.as_ref());
-    let ready = condition(pod, "Ready");
-    let changed = ready.and_then(|ready| ready.last_transition_time.as_ref());
-    let (Some(started), Some(ready), Some(changed)) = (started, ready, changed) else {
+    let Some(started) = status.and_then(|status| status.start_time.as_ref()) else {
         return false;
     };
+    let Some(ready) = condition(pod, "Ready") else {
+        return false;
+    };
+    let Some(changed) = &ready.last_transition_time else {
+        return false;
+    };
+
     if started.0 + CPU_INITIALIZATION_PERIOD > now {
         // Truncate the length of the CPU sample window to whole seconds, because the pod's condition timestamps have
         // only that precision.

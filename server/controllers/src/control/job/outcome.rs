@@ -76,7 +76,8 @@ pub(super) fn outcome(
         return failed("BackoffLimitExceeded", message.to_owned());
     }
     let start_time = status.and_then(|status| status.start_time.as_ref());
-    if let (Some(seconds), Some(start_time)) = (spec.active_deadline_seconds, start_time)
+    if let Some(seconds) = spec.active_deadline_seconds
+        && let Some(start_time) = start_time
         && spec.suspend != Some(true)
     {
         let remaining =

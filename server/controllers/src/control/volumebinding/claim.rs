@@ -218,7 +218,9 @@ fn status(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut P
     if !was_bound || annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH) {
         status.capacity = capacity(volume).cloned();
         let before = annotation(&volume.metadata, PRE_RESIZE_CAPACITY);
-        if let (Some(amounts), Some(before)) = (&mut status.capacity, before) {
+        if let Some(amounts) = &mut status.capacity
+            && let Some(before) = before
+        {
             amounts.insert("storage".to_owned(), Amount(before.to_owned()));
         }
     }

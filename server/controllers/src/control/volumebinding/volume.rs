@@ -16,7 +16,7 @@ use crate::storage::{BOUND_BY_CONTROLLER, annotation, reserved_uid};
 use crate::view::View;
 
 pub(super) fn reconcile(view: &View, volume: &Arc<PersistentVolume>, plan: &mut Plan) {
-    let (Some(key), Some(uid)) = (claim_of_volume(volume), reserved_uid(volume)) else {
+    let Some((key, uid)) = claim_of_volume(volume).zip(reserved_uid(volume)) else {
         // The PV is unreserved, or pre-bound to a PVC that does not exist yet.
         set_phase(view, volume, "Available", None, plan);
         return finalize_if_node_deleted(view, volume, plan);
