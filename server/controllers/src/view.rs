@@ -42,7 +42,7 @@ pub use pod_metrics::{MetricQuery, MetricResponse, PodUsage};
 pub(crate) use resource_slice::Pool;
 pub use resource_slice::Slice;
 pub use resources::Resources;
-pub(crate) use store::in_namespace;
+pub(crate) use store::{Store, in_namespace};
 pub use trireme_reconcile::Change;
 pub use usage::{HostPort, NodeUsage, PodDemand};
 

@@ -22,7 +22,7 @@ use super::ownership::{self, Claim, claim, matching_workloads};
 use super::{Controller, is_namespace_terminating};
 use crate::encoding::object_value;
 use crate::pod::{availability, is_active, is_finished};
-use crate::view::{Object, View, controller_of, in_namespace};
+use crate::view::{Object, View, controller_of};
 
 pub(super) use bounds::resolve_int_or_percent;
 
@@ -213,7 +213,11 @@ impl Reconciliation<'_> {
         let owner = &self.deployment.metadata;
         let uid = owner.uid.as_deref().unwrap_or_default();
         let namespace = owner.namespace.as_deref().unwrap_or_default();
-        let orphans = in_namespace(&self.view.objects.replica_sets, namespace)
+        let orphans = self
+            .view
+            .objects
+            .replica_sets
+            .in_namespace(namespace)
             .map(|(_, set)| set)
             .filter(|set| controller_of(&set.metadata).is_none());
         let mut members = Vec::new();

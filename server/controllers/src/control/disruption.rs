@@ -21,7 +21,7 @@ use crate::encoding::{object_value, truncate_to_seconds};
 use crate::labels::{Labels, selects};
 use crate::planted::{self, Bug};
 use crate::pod::{is_ready, is_terminating};
-use crate::view::{Object, View, controller_of, in_namespace};
+use crate::view::{Object, View, controller_of};
 
 const NAME: &str = "disruption-controller";
 /// An evicted pod that is still not terminating after this time counts as healthy again, as in Kubernetes.
@@ -49,7 +49,7 @@ impl Controller for DisruptionController {
             return Vec::new();
         };
         let namespace = metadata.namespace.as_deref().unwrap_or_default();
-        let budgets = in_namespace(&view.objects.pod_disruption_budgets, namespace);
+        let budgets = view.objects.pod_disruption_budgets.in_namespace(namespace);
         if kind == kinds::POD {
             let states = [before, after];
             let selects_pod = |budget: &PodDisruptionBudget| {

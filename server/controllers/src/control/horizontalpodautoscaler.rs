@@ -22,7 +22,7 @@ use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Subresourc
 use super::Controller;
 use crate::encoding::{object_value, truncate_to_seconds};
 use crate::labels::{Labels, selects};
-use crate::view::{Object, View, in_namespace};
+use crate::view::{Object, View};
 
 pub use custom_metrics::metric_queries;
 
@@ -65,7 +65,9 @@ impl Controller for HpaController {
             return Vec::new();
         }
         let ObjectKey { namespace, name } = target.key();
-        in_namespace(&view.objects.horizontal_pod_autoscalers, &namespace)
+        view.objects
+            .horizontal_pod_autoscalers
+            .in_namespace(&namespace)
             .filter(|(_, autoscaler)| autoscaler.spec.scale_target_ref.name == name)
             .map(|(key, _)| key.clone())
             .collect()
@@ -349,7 +351,10 @@ fn ambiguous_selector_error(
     target: &Target,
     pods: &[Arc<Pod>],
 ) -> Option<ReplicasError> {
-    let all = in_namespace(&view.objects.horizontal_pod_autoscalers, &key.namespace);
+    let all = view
+        .objects
+        .horizontal_pod_autoscalers
+        .in_namespace(&key.namespace);
     let overlapping = |(other, autoscaler): (&ObjectKey, &Arc<HorizontalPodAutoscaler>)| {
         let reference = &autoscaler.spec.scale_target_ref;
         let shared_pod = || {

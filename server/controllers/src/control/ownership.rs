@@ -2,8 +2,6 @@
 //! releases objects that stop matching, like the `ControllerRefManager` in Kubernetes.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use serde_json::{Value, json};
@@ -11,7 +9,7 @@ use trireme_model::kinds::Kind;
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Subresource};
 
 use crate::labels::selects;
-use crate::view::{controller_of, in_namespace};
+use crate::view::{Store, controller_of};
 
 /// Returns the owner reference that a controller sets on the objects that it creates.
 pub(crate) fn controller_reference(kind: &Kind, owner: &ObjectMeta) -> OwnerReference {
@@ -27,13 +25,14 @@ pub(crate) fn controller_reference(kind: &Kind, owner: &ObjectMeta) -> OwnerRefe
 
 /// Returns the workloads in the object's namespace whose selector matches the object. Any of these workloads may adopt
 /// the object.
-pub(crate) fn matching_workloads<T>(
-    workloads: &BTreeMap<ObjectKey, Arc<T>>,
+pub(crate) fn matching_workloads<T: Send + Sync + 'static>(
+    workloads: &Store<T>,
     object: &ObjectMeta,
     selector: impl Fn(&T) -> Option<Cow<'_, LabelSelector>>,
 ) -> Vec<ObjectKey> {
     let namespace = object.namespace.as_deref().unwrap_or_default();
-    in_namespace(workloads, namespace)
+    workloads
+        .in_namespace(namespace)
         .filter(|(_, workload)| selector(workload).is_some_and(|it| selects(&it, object)))
         .map(|(key, _)| key.clone())
         .collect()

@@ -38,7 +38,10 @@ impl Controller for ResourceQuotaController {
             let hard = quota.spec.as_ref().and_then(|spec| spec.hard.as_ref());
             hard.is_some_and(|hard| hard.keys().any(|name| charges(kind, name)))
         };
-        let mut keys: Vec<ObjectKey> = in_namespace(&view.objects.resource_quotas, &key.namespace)
+        let mut keys: Vec<ObjectKey> = view
+            .objects
+            .resource_quotas
+            .in_namespace(&key.namespace)
             .filter(|(_, quota)| counts(quota))
             .map(|(key, _)| key.clone())
             .collect();
@@ -119,11 +122,11 @@ fn count(view: &View, kind: &Kind, namespace: &str, tally: &mut Tally<'_>, plan:
             tally.add(kind, Subject::Service(service), now);
         }
     } else if kind == kinds::PERSISTENT_VOLUME_CLAIM {
-        for (_, claim) in in_namespace(&objects.persistent_volume_claims, namespace) {
+        for (_, claim) in objects.persistent_volume_claims.in_namespace(namespace) {
             tally.add(kind, Subject::Claim(claim), now);
         }
     } else if kind == kinds::RESOURCE_CLAIM {
-        for (_, claim) in in_namespace(&objects.resource_claims, namespace) {
+        for (_, claim) in objects.resource_claims.in_namespace(namespace) {
             tally.add(kind, Subject::Devices(claim), now);
         }
     } else {

@@ -1,7 +1,6 @@
 //! Service target controller: reports Services whose selector or target port matches no pod. It sets a condition on the
 //! Service while the problem lasts, and emits an event when the problem first appears.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::SignedDuration;
@@ -15,7 +14,7 @@ use super::{Controller, backend};
 use crate::encoding::object_value;
 use crate::labels::map_selects;
 use crate::pod::is_finished;
-use crate::view::{Object, View, in_namespace};
+use crate::view::{Object, Store, View, in_namespace};
 
 const NAME: &str = "service-target-controller";
 /// Condition type: no pod matches the Service's selector.
@@ -57,12 +56,12 @@ fn source(object: &Object) -> Option<Source> {
 
 /// Returns the pod templates of all top-level workloads in a namespace.
 fn sources(view: &View, namespace: &str) -> Vec<Source> {
-    fn of<T>(
-        all: &BTreeMap<ObjectKey, Arc<T>>,
+    fn of<T: Send + Sync + 'static>(
+        all: &Store<T>,
         namespace: &str,
         object: fn(Arc<T>) -> Object,
     ) -> Vec<Source> {
-        let all = in_namespace(all, namespace);
+        let all = all.in_namespace(namespace);
         all.filter_map(|(_, it)| source(&object(it.clone())))
             .collect()
     }

@@ -19,7 +19,6 @@ use super::node_state::NodeState;
 use super::{SCHEDULER_NAME, filter, priority, scheduler_name_of};
 use crate::control::{budget_covers, disruption_condition};
 use crate::pod::{is_finished, is_terminating};
-use crate::view::in_namespace;
 
 /// Maximum number of candidate nodes to compare. kube-scheduler examines the same number in a cluster of 1,000 nodes.
 const MAX_CANDIDATES: usize = 100;
@@ -198,7 +197,11 @@ fn pdb_violations<'a>(cluster: &Cluster<'a>, pods: &[&'a Arc<Pod>]) -> BTreeSet<
     let mut violating = BTreeSet::new();
     for pod in pods {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        let budgets = in_namespace(&cluster.view.objects.pod_disruption_budgets, namespace);
+        let budgets = cluster
+            .view
+            .objects
+            .pod_disruption_budgets
+            .in_namespace(namespace);
         for (key, budget) in budgets.filter(|(_, budget)| budget_covers(budget, &pod.metadata)) {
             let status = budget.status.as_ref();
             let allowed = status.and_then(|status| status.disruptions_allowed);

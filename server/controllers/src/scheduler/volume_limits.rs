@@ -53,7 +53,7 @@ fn csi_volumes_of(view: &View, pod: &Pod) -> BTreeSet<(String, String)> {
 impl VolumeLimits {
     pub fn of(view: &View) -> VolumeLimits {
         let mut disks = VolumeLimits::default();
-        for (key, node) in &view.objects.csi_nodes {
+        for (key, node) in view.objects.csi_nodes.iter() {
             for driver in &node.spec.drivers {
                 let limit = driver.allocatable.as_ref().and_then(|it| it.count);
                 if let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) {

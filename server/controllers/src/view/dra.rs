@@ -61,7 +61,10 @@ impl DeviceIndexes {
     }
 }
 
-fn lookup<'a, T>(keys: Option<&BTreeSet<ObjectKey>>, store: &'a Store<T>) -> Vec<&'a Arc<T>> {
+fn lookup<'a, T: Send + Sync + 'static>(
+    keys: Option<&BTreeSet<ObjectKey>>,
+    store: &'a Store<T>,
+) -> Vec<&'a Arc<T>> {
     keys.into_iter()
         .flatten()
         .filter_map(|key| store.get(key))
@@ -102,9 +105,10 @@ impl View {
 
     /// Returns the pods that reference a ResourceClaim, whether or not the claim is reserved for those pods.
     pub(crate) fn pods_claiming(&self, claim: &ObjectKey) -> Vec<&Arc<Pod>> {
-        lookup(
-            self.index.devices.pods_by_claim.get(claim),
-            &self.objects.pods,
-        )
+        let keys = self.index.devices.pods_by_claim.get(claim);
+        keys.into_iter()
+            .flatten()
+            .filter_map(|key| self.objects.pods.get(key))
+            .collect()
     }
 }

@@ -84,7 +84,7 @@ impl View {
         &'a self,
         namespace: &'a str,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a Arc<SecretSummary>)> {
-        in_namespace(&self.objects.secrets, namespace)
+        self.objects.secrets.in_namespace(namespace)
     }
 
     pub fn service(&self, key: &ObjectKey) -> Option<&Arc<Service>> {

@@ -41,7 +41,7 @@ use super::certificate::CsrSummary;
 use super::crd::CrdSummary;
 use super::group::PodGroup;
 use super::resource_slice::Slice;
-use super::store::{Store, in_namespace};
+use super::store::{DirectStore, ListKeys, Store};
 
 /// Name of the ConfigMap that contains the cluster's CA in every namespace.
 pub const ROOT_CA_CONFIG_MAP: &str = "kube-root-ca.crt";
@@ -49,7 +49,7 @@ pub const ROOT_CA_CONFIG_MAP: &str = "kube-root-ca.crt";
 /// Generates the enum [`Object`] and the struct [`Objects`], with one variant and one map for each kind that the
 /// controllers' cache stores as a typed struct. To add such a kind, add one line to the macro invocation.
 macro_rules! typed {
-    ($($(#[$doc:meta])* $variant:ident($content:ty): $kind:ident $(named $name:ident)?, in $store:ident;)*) => {
+    ($($(#[$doc:meta])* $variant:ident($content:ty): $kind:ident $(named $name:ident)?, in $store:ident: $map:ident;)*) => {
         /// An object of any kind. Cheap to clone.
         #[derive(Clone, Debug)]
         pub enum Object {
@@ -60,7 +60,7 @@ macro_rules! typed {
         /// All objects in a view, by kind.
         #[derive(Clone, Debug, Default)]
         pub(crate) struct Objects {
-            $(pub $store: Store<$content>,)*
+            $(pub $store: $map<$content>,)*
             /// The metadata of the objects of all kinds that have no typed struct. Garbage collection and namespace
             /// deletion need it.
             pub others: BTreeMap<Kind, Store<PartialObject>>,
@@ -118,18 +118,20 @@ macro_rules! typed {
             /// Returns the keys of all objects of a kind, optionally limited to one namespace.
             pub fn keys(&self, kind: &Kind, namespace: Option<&str>) -> Vec<ObjectKey> {
                 let mut keys = match self.others.get(kind) {
-                    Some(others) => keys_in(others, namespace),
+                    Some(others) => others.list_keys(namespace),
                     None => Vec::new(),
                 };
                 $(if kind == kinds::$kind {
-                    keys.extend(keys_in(&self.$store, namespace));
+                    keys.extend(self.$store.list_keys(namespace));
                 })*
                 keys
             }
 
             pub fn insert(&mut self, key: ObjectKey, object: Object) {
                 match object {
-                    $(Object::$variant(it) => drop(self.$store.insert(key, it)),)*
+                    $(Object::$variant(object) => {
+                        self.$store.insert(key, object);
+                    })*
                     Object::Other(it) => {
                         let others = self.others.entry(it.kind.clone()).or_default();
                         others.insert(key, it);
@@ -139,7 +141,9 @@ macro_rules! typed {
 
             pub fn remove(&mut self, key: &ObjectKey, object: &Object) {
                 match object {
-                    $(Object::$variant(_) => drop(self.$store.remove(key)),)*
+                    $(Object::$variant(_) => {
+                        self.$store.remove(key);
+                    })*
                     Object::Other(it) => {
                         if let Some(objects) = self.others.get_mut(&it.kind) {
                             objects.remove(key);
@@ -152,55 +156,55 @@ macro_rules! typed {
 }
 
 typed! {
-    Namespace(Namespace): NAMESPACE, in namespaces;
-    Node(Node): NODE, in nodes;
-    Pod(Pod): POD, in pods;
-    Service(Service): SERVICE, in services;
-    Endpoints(Endpoints): ENDPOINTS, in endpoints;
-    EndpointSlice(EndpointSlice): ENDPOINT_SLICE, in endpoint_slices;
+    Namespace(Namespace): NAMESPACE, in namespaces: Store;
+    Node(Node): NODE, in nodes: DirectStore;
+    Pod(Pod): POD, in pods: DirectStore;
+    Service(Service): SERVICE, in services: DirectStore;
+    Endpoints(Endpoints): ENDPOINTS, in endpoints: Store;
+    EndpointSlice(EndpointSlice): ENDPOINT_SLICE, in endpoint_slices: Store;
     /// A ConfigMap named [`ROOT_CA_CONFIG_MAP`], which holds the cluster's CA certificate. Only a few ConfigMap names
     /// have their own variant. All other ConfigMaps are stored as [`Object::Other`].
-    RootCa(ConfigMap): CONFIG_MAP named ROOT_CA_CONFIG_MAP, in root_cas;
+    RootCa(ConfigMap): CONFIG_MAP named ROOT_CA_CONFIG_MAP, in root_cas: Store;
     /// A ConfigMap with the name of the scheduler configuration. The one in `kube-system` defines the scheduler
     /// profiles.
-    SchedulerConfig(SchedulerConfig): CONFIG_MAP named SCHEDULER_CONFIG_MAP, in scheduler_configs;
+    SchedulerConfig(SchedulerConfig): CONFIG_MAP named SCHEDULER_CONFIG_MAP, in scheduler_configs: Store;
     /// A ConfigMap named `cluster-info`. The one in `kube-public` is used for cluster discovery.
-    ClusterInfo(ConfigMap): CONFIG_MAP named CLUSTER_INFO, in cluster_infos;
-    Lease(Lease): LEASE, in leases;
-    ReplicaSet(ReplicaSet): REPLICA_SET, in replica_sets;
-    ReplicationController(ReplicationController): REPLICATION_CONTROLLER, in replication_controllers;
-    Deployment(Deployment): DEPLOYMENT, in deployments;
-    DaemonSet(DaemonSet): DAEMON_SET, in daemon_sets;
-    StatefulSet(StatefulSet): STATEFUL_SET, in stateful_sets;
-    ControllerRevision(ControllerRevision): CONTROLLER_REVISION, in controller_revisions;
-    Job(Job): JOB, in jobs;
-    CronJob(CronJob): CRON_JOB, in cron_jobs;
-    HorizontalPodAutoscaler(HorizontalPodAutoscaler): HORIZONTAL_POD_AUTOSCALER, in horizontal_pod_autoscalers;
-    PersistentVolume(PersistentVolume): PERSISTENT_VOLUME, in persistent_volumes;
-    PersistentVolumeClaim(PersistentVolumeClaim): PERSISTENT_VOLUME_CLAIM, in persistent_volume_claims;
-    StorageClass(StorageClass): STORAGE_CLASS, in storage_classes;
-    CsiDriver(CSIDriver): CSI_DRIVER, in csi_drivers;
-    CsiNode(CSINode): CSI_NODE, in csi_nodes;
-    CsiStorageCapacity(CSIStorageCapacity): CSI_STORAGE_CAPACITY, in csi_storage_capacities;
-    VolumeAttachment(VolumeAttachment): VOLUME_ATTACHMENT, in volume_attachments;
-    DeviceClass(DeviceClass): DEVICE_CLASS, in device_classes;
-    ResourceClaim(ResourceClaim): RESOURCE_CLAIM, in resource_claims;
-    ResourceClaimTemplate(ResourceClaimTemplate): RESOURCE_CLAIM_TEMPLATE, in resource_claim_templates;
-    ResourceSlice(Slice): RESOURCE_SLICE, in resource_slices;
-    ResourceQuota(ResourceQuota): RESOURCE_QUOTA, in resource_quotas;
-    PodGroup(PodGroup): POD_GROUP, in pod_groups;
-    CoschedulingPodGroup(PodGroup): COSCHEDULING_POD_GROUP, in coscheduling_groups;
-    PodDisruptionBudget(PodDisruptionBudget): POD_DISRUPTION_BUDGET, in pod_disruption_budgets;
-    Event(EventSummary): EVENT, in events;
-    Secret(SecretSummary): SECRET, in secrets;
-    CertificateRequest(CsrSummary): CERTIFICATE_SIGNING_REQUEST, in certificate_requests;
-    ClusterRole(ClusterRole): CLUSTER_ROLE, in cluster_roles;
-    FlowSchema(FlowSchema): FLOW_SCHEMA, in flow_schemas;
-    PriorityLevel(PriorityLevelConfiguration): PRIORITY_LEVEL_CONFIGURATION, in priority_levels;
-    IpAddress(IPAddress): IP_ADDRESS, in ip_addresses;
-    ServiceCidr(ServiceCIDR): SERVICE_CIDR, in service_cidrs;
-    IpAddressPool(IpAddressPool): IP_ADDRESS_POOL, in ip_address_pools;
-    Definition(CrdSummary): CUSTOM_RESOURCE_DEFINITION, in definitions;
+    ClusterInfo(ConfigMap): CONFIG_MAP named CLUSTER_INFO, in cluster_infos: Store;
+    Lease(Lease): LEASE, in leases: Store;
+    ReplicaSet(ReplicaSet): REPLICA_SET, in replica_sets: Store;
+    ReplicationController(ReplicationController): REPLICATION_CONTROLLER, in replication_controllers: Store;
+    Deployment(Deployment): DEPLOYMENT, in deployments: Store;
+    DaemonSet(DaemonSet): DAEMON_SET, in daemon_sets: Store;
+    StatefulSet(StatefulSet): STATEFUL_SET, in stateful_sets: Store;
+    ControllerRevision(ControllerRevision): CONTROLLER_REVISION, in controller_revisions: Store;
+    Job(Job): JOB, in jobs: Store;
+    CronJob(CronJob): CRON_JOB, in cron_jobs: Store;
+    HorizontalPodAutoscaler(HorizontalPodAutoscaler): HORIZONTAL_POD_AUTOSCALER, in horizontal_pod_autoscalers: Store;
+    PersistentVolume(PersistentVolume): PERSISTENT_VOLUME, in persistent_volumes: Store;
+    PersistentVolumeClaim(PersistentVolumeClaim): PERSISTENT_VOLUME_CLAIM, in persistent_volume_claims: Store;
+    StorageClass(StorageClass): STORAGE_CLASS, in storage_classes: Store;
+    CsiDriver(CSIDriver): CSI_DRIVER, in csi_drivers: Store;
+    CsiNode(CSINode): CSI_NODE, in csi_nodes: Store;
+    CsiStorageCapacity(CSIStorageCapacity): CSI_STORAGE_CAPACITY, in csi_storage_capacities: Store;
+    VolumeAttachment(VolumeAttachment): VOLUME_ATTACHMENT, in volume_attachments: Store;
+    DeviceClass(DeviceClass): DEVICE_CLASS, in device_classes: Store;
+    ResourceClaim(ResourceClaim): RESOURCE_CLAIM, in resource_claims: Store;
+    ResourceClaimTemplate(ResourceClaimTemplate): RESOURCE_CLAIM_TEMPLATE, in resource_claim_templates: Store;
+    ResourceSlice(Slice): RESOURCE_SLICE, in resource_slices: Store;
+    ResourceQuota(ResourceQuota): RESOURCE_QUOTA, in resource_quotas: Store;
+    PodGroup(PodGroup): POD_GROUP, in pod_groups: Store;
+    CoschedulingPodGroup(PodGroup): COSCHEDULING_POD_GROUP, in coscheduling_groups: Store;
+    PodDisruptionBudget(PodDisruptionBudget): POD_DISRUPTION_BUDGET, in pod_disruption_budgets: Store;
+    Event(EventSummary): EVENT, in events: Store;
+    Secret(SecretSummary): SECRET, in secrets: Store;
+    CertificateRequest(CsrSummary): CERTIFICATE_SIGNING_REQUEST, in certificate_requests: Store;
+    ClusterRole(ClusterRole): CLUSTER_ROLE, in cluster_roles: Store;
+    FlowSchema(FlowSchema): FLOW_SCHEMA, in flow_schemas: Store;
+    PriorityLevel(PriorityLevelConfiguration): PRIORITY_LEVEL_CONFIGURATION, in priority_levels: Store;
+    IpAddress(IPAddress): IP_ADDRESS, in ip_addresses: Store;
+    ServiceCidr(ServiceCIDR): SERVICE_CIDR, in service_cidrs: Store;
+    IpAddressPool(IpAddressPool): IP_ADDRESS_POOL, in ip_address_pools: Store;
+    Definition(CrdSummary): CUSTOM_RESOURCE_DEFINITION, in definitions: Store;
 }
 
 /// The metadata of an object whose content no controller reads.
@@ -301,15 +305,6 @@ fn read<T: Typed>(kind: &Kind, value: Value) -> Result<Arc<T>, ViewError> {
             key,
             source,
         })
-}
-
-fn keys_in<T>(map: &BTreeMap<ObjectKey, T>, namespace: Option<&str>) -> Vec<ObjectKey> {
-    match namespace {
-        None => map.keys().cloned().collect(),
-        Some(namespace) => in_namespace(map, namespace)
-            .map(|(key, _)| key.clone())
-            .collect(),
-    }
 }
 
 impl Object {

@@ -31,12 +31,13 @@ pub(super) fn each<T>(
     objects: &Typed<T>,
     check: impl Fn(&T, &mut Findings<'_>),
 ) -> Vec<Finding> {
-    let all = objects.iter().flat_map(|(key, object)| {
+    let mut all = Vec::new();
+    for (key, object) in objects {
         let mut found = Findings::of(kind, key);
         check(object, &mut found);
-        found.found
-    });
-    all.collect()
+        all.append(&mut found.found);
+    }
+    all
 }
 
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {

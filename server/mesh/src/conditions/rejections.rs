@@ -39,14 +39,13 @@ fn items<T>(
     effect: &str,
     check: impl Fn(&T) -> validate::ValidationResult,
 ) -> Vec<String> {
-    let each = all.iter().enumerate();
-    each.filter_map(|(index, it)| {
-        Some(format!(
-            "spec.{field}[{index}] {effect}: {}",
-            check(it).err()?
-        ))
-    })
-    .collect()
+    let mut messages = Vec::new();
+    for (index, item) in all.iter().enumerate() {
+        if let Err(error) = check(item) {
+            messages.push(format!("spec.{field}[{index}] {effect}: {error}"));
+        }
+    }
+    messages
 }
 
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {

@@ -30,7 +30,7 @@ const EXTERNAL: &str = "external.metrics.k8s.io";
 /// Returns the metrics adapter queries that the existing HPAs need.
 pub fn metric_queries(view: &View) -> BTreeSet<MetricQuery> {
     let mut queries = BTreeSet::new();
-    for (key, autoscaler) in &view.objects.horizontal_pod_autoscalers {
+    for (key, autoscaler) in view.objects.horizontal_pod_autoscalers.iter() {
         let spec = &autoscaler.spec;
         let Ok(target) = Target::find(view, &key.namespace, &spec.scale_target_ref) else {
             continue;

@@ -11,7 +11,7 @@ use super::NAME;
 use crate::control::ownership::set_owners;
 use crate::control::pod_control::Parent;
 use crate::encoding::object_value;
-use crate::view::{Object, View, in_namespace};
+use crate::view::{Object, View};
 
 pub(super) fn templates(spec: &StatefulSetSpec) -> impl Iterator<Item = &str> {
     let templates = spec.volume_claim_templates.iter().flatten();
@@ -52,7 +52,9 @@ pub(super) fn sets_for_claim(
         return Vec::new();
     };
     let claim = changed.key();
-    in_namespace(&view.objects.stateful_sets, &claim.namespace)
+    view.objects
+        .stateful_sets
+        .in_namespace(&claim.namespace)
         .filter(|(_, set)| generates_claim(set, &claim.name))
         .map(|(key, _)| key.clone())
         .collect()
