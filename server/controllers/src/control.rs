@@ -178,7 +178,9 @@ pub fn controllers(configuration: &Configuration) -> Vec<Box<dyn Controller>> {
         Box::new(resourceclaimrelease::ResourceClaimReleaseController),
         Box::new(devicetaint::DeviceTaintEvictionController),
     ];
-    all.retain(|it| configuration.load_balancer || it.name() != trireme_model::metallb::CONTROLLER);
+    all.retain(|controller| {
+        configuration.load_balancer || controller.name() != trireme_model::metallb::CONTROLLER
+    });
     all
 }
 

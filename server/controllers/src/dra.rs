@@ -32,7 +32,7 @@ pub(crate) fn is_protected(claim: &ResourceClaim) -> bool {
         .finalizers
         .iter()
         .flatten()
-        .any(|it| it == FINALIZER)
+        .any(|finalizer| finalizer == FINALIZER)
 }
 
 /// Returns the metadata of a ResourceClaim that is generated for a pod. The name is derived deterministically from the
@@ -87,7 +87,7 @@ pub(crate) fn set_finalizer(claim: &ResourceClaim, present: bool) -> Action {
         .iter()
         .flatten()
         .map(String::as_str)
-        .filter(|it| *it != FINALIZER);
+        .filter(|finalizer| *finalizer != FINALIZER);
     let all: Vec<&str> = others.chain(present.then_some(FINALIZER)).collect();
     let ObjectKey { namespace, name } = ObjectKey::of(metadata);
     Action::Patch {
@@ -121,7 +121,7 @@ pub(crate) fn reserve(claim: &mut ResourceClaim, pod: &Pod) {
 /// reservation remains, the update also deallocates the claim, unless the claim was allocated manually.
 pub(crate) fn release(claim: &ResourceClaim, uids: &[&str]) -> Action {
     let mut remaining = consumers(claim).to_vec();
-    remaining.retain(|it| !uids.contains(&it.uid.as_str()));
+    remaining.retain(|consumer| !uids.contains(&consumer.uid.as_str()));
     let mut updated = claim.clone();
     let status = updated.status.get_or_insert_default();
     if remaining.is_empty() && is_protected(claim) {
@@ -143,19 +143,22 @@ pub(crate) fn toleration_expiry(
     let covers = |tolerated: &Option<String>, actual: &str| {
         tolerated
             .as_deref()
-            .is_none_or(|it| it.is_empty() || it == actual)
+            .is_none_or(|value| value.is_empty() || value == actual)
     };
     let value = taint.value.as_deref().unwrap_or_default();
-    let matching = tolerations.iter().filter(|it| {
-        covers(&it.key, &taint.key)
-            && covers(&it.effect, &taint.effect)
-            && (it.operator.as_deref() == Some("Exists")
-                || it.value.as_deref().unwrap_or_default() == value)
+    let matching = tolerations.iter().filter(|toleration| {
+        covers(&toleration.key, &taint.key)
+            && covers(&toleration.effect, &taint.effect)
+            && (toleration.operator.as_deref() == Some("Exists")
+                || toleration.value.as_deref().unwrap_or_default() == value)
     });
 
     // Among the tolerations that match the device taint, take the smallest `tolerationSeconds`. `None` sorts first, so
     // a toleration without a time limit takes precedence over all others.
-    let Some(seconds) = matching.map(|it| it.toleration_seconds).min() else {
+    let Some(seconds) = matching
+        .map(|toleration| toleration.toleration_seconds)
+        .min()
+    else {
         return Some(Timestamp::MIN);
     };
     let seconds = seconds.filter(|_| taint.effect == "NoExecute")?;
@@ -175,10 +178,10 @@ pub(crate) fn eviction(view: &View, claim: &ResourceClaim) -> Option<(Timestamp,
         let devices = slices
             .iter()
             .flat_map(|slice| slice.devices())
-            .filter(|it| it.name == result.device);
+            .filter(|device| device.name == result.device);
         for taint in devices
-            .flat_map(|it| it.taints.iter().flatten())
-            .filter(|it| it.effect == "NoExecute")
+            .flat_map(|device| device.taints.iter().flatten())
+            .filter(|taint| taint.effect == "NoExecute")
         {
             let from = toleration_expiry(taint, result.tolerations.as_deref().unwrap_or_default());
             all.extend(from.map(|at| {

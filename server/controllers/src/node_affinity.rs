@@ -37,13 +37,20 @@ fn unmet<'a>(
     let expressions = term.match_expressions.iter().flatten();
     let fields = term.match_fields.iter().flatten();
     expressions
-        .map(move |it| (it, labels.and_then(|labels| labels.get(&it.key))))
-        .map(|(it, actual)| (it, actual.map(String::as_str)))
-        .filter(|(it, actual)| !requirement_matches(it, *actual))
+        .map(move |requirement| {
+            (
+                requirement,
+                labels.and_then(|labels| labels.get(&requirement.key)),
+            )
+        })
+        .map(|(requirement, actual)| (requirement, actual.map(String::as_str)))
+        .filter(|(requirement, actual)| !requirement_matches(requirement, *actual))
         .chain(
             fields
-                .filter(move |it| it.key != "metadata.name" || !requirement_matches(it, name))
-                .map(move |it| (it, name)),
+                .filter(move |field| {
+                    field.key != "metadata.name" || !requirement_matches(field, name)
+                })
+                .map(move |field| (field, name)),
         )
 }
 
@@ -80,7 +87,7 @@ pub(crate) fn is_allowed_by(scheduler: &Scheduler, node: &Node) -> bool {
 /// Returns true if the pod has a node selector or required node affinity.
 pub(crate) fn has_requirements(spec: &PodSpec) -> bool {
     let selector = spec.node_selector.as_ref();
-    selector.is_some_and(|it| !it.is_empty()) || required(affinity(spec)).is_some()
+    selector.is_some_and(|selector| !selector.is_empty()) || required(affinity(spec)).is_some()
 }
 
 /// Returns true if the node matches the pod's `nodeSelector` and required node affinity.
@@ -117,17 +124,21 @@ pub(crate) fn detail(spec: &PodSpec, node: &Node) -> String {
             format!("requires {name}={value}{}", has(actual.map(String::as_str)))
         })
         .collect();
-    let terms = required(affinity(spec)).map_or(&[][..], |it| &it.node_selector_terms);
+    let terms = required(affinity(spec)).map_or(&[][..], |selector| &selector.node_selector_terms);
     if !terms.iter().any(|term| term_matches(term, node)) {
         let term = |term: &NodeSelectorTerm| {
-            let unmet = unmet(term, node).map(|(it, actual)| {
-                let values = it.values.as_deref().unwrap_or_default().join(", ");
-                let expected = format!("{} {} {values}", it.key, it.operator);
+            let unmet = unmet(term, node).map(|(requirement, actual)| {
+                let values = requirement.values.as_deref().unwrap_or_default().join(", ");
+                let expected = format!("{} {} {values}", requirement.key, requirement.operator);
                 format!("requires {}{}", expected.trim_end(), has(actual))
             });
             unmet.collect::<Vec<_>>().join(" and ")
         };
-        let terms: Vec<String> = terms.iter().map(term).filter(|it| !it.is_empty()).collect();
+        let terms: Vec<String> = terms
+            .iter()
+            .map(term)
+            .filter(|description| !description.is_empty())
+            .collect();
         mismatches.extend((!terms.is_empty()).then(|| terms.join(", or ")));
     }
     mismatches.join("; ")
@@ -138,8 +149,9 @@ pub(crate) fn preference(spec: &PodSpec, scheduler: &Scheduler, node: &Node) -> 
     [affinity(spec), scheduler.added_affinity.as_ref()]
         .into_iter()
         .flatten()
-        .flat_map(|it| {
-            it.preferred_during_scheduling_ignored_during_execution
+        .flat_map(|affinity| {
+            affinity
+                .preferred_during_scheduling_ignored_during_execution
                 .iter()
                 .flatten()
         })

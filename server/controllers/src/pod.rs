@@ -32,7 +32,7 @@ pub(crate) fn finished_at(pod: &Pod) -> Option<Timestamp> {
     let status = pod.status.as_ref();
     let containers = status
         .iter()
-        .flat_map(|it| it.container_statuses.iter().flatten());
+        .flat_map(|status| status.container_statuses.iter().flatten());
     let ends: Option<Vec<Timestamp>> = containers
         .map(|container| {
             let ended = container.state.as_ref()?.terminated.as_ref()?;
@@ -41,7 +41,7 @@ pub(crate) fn finished_at(pod: &Pod) -> Option<Timestamp> {
         .collect();
     let last = ends.and_then(|ends| ends.into_iter().max());
     let unready = || {
-        let ready = condition(pod, "Ready").filter(|it| it.status == "False")?;
+        let ready = condition(pod, "Ready").filter(|ready| ready.status == "False")?;
         ready.last_transition_time.as_ref().map(|at| at.0)
     };
     let metadata = &pod.metadata;

@@ -11,7 +11,10 @@ use trireme_reconcile::ObjectKey;
 pub(crate) fn claims_of(pod: &Pod) -> impl Iterator<Item = (ObjectKey, bool)> + '_ {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let volumes = pod.spec.iter().flat_map(|it| it.volumes.iter().flatten());
+    let volumes = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.volumes.iter().flatten());
     volumes.filter_map(move |volume| {
         let claim = claim_of(name, volume)?;
         Some((ObjectKey::new(namespace, claim), volume.ephemeral.is_some()))
@@ -41,10 +44,10 @@ pub(crate) fn used_by(pod: &Pod) -> impl Iterator<Item = ObjectKey> {
     let extended = pod
         .status
         .as_ref()
-        .and_then(|it| it.extended_resource_claim_status.as_ref());
+        .and_then(|status| status.extended_resource_claim_status.as_ref());
     let names = claims_of(pod).filter_map(|(_, name)| name);
     names
-        .chain(extended.map(|it| it.resource_claim_name.as_str()))
+        .chain(extended.map(|status| status.resource_claim_name.as_str()))
         .map(|name| key_in_pod_namespace(pod, name))
 }
 
@@ -52,6 +55,6 @@ pub(crate) fn consumers(claim: &ResourceClaim) -> &[ResourceClaimConsumerReferen
     claim
         .status
         .as_ref()
-        .and_then(|it| it.reserved_for.as_deref())
+        .and_then(|status| status.reserved_for.as_deref())
         .unwrap_or_default()
 }

@@ -220,13 +220,16 @@ pub(crate) fn candidates<'a>(
         return vec![volume];
     }
 
-    let selector = claim.spec.as_ref().and_then(|it| it.selector.as_ref());
+    let selector = claim.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     let is_free = |volume: &&Arc<PersistentVolume>| {
-        let phase = volume.status.as_ref().and_then(|it| it.phase.as_deref());
+        let phase = volume
+            .status
+            .as_ref()
+            .and_then(|status| status.phase.as_deref());
         let unclaimed = volume
             .spec
             .as_ref()
-            .is_some_and(|it| it.claim_ref.is_none());
+            .is_some_and(|spec| spec.claim_ref.is_none());
         unclaimed && phase == Some("Available") && volume.metadata.deletion_timestamp.is_none()
     };
     let mut found: Vec<&Arc<PersistentVolume>> = view
@@ -235,10 +238,13 @@ pub(crate) fn candidates<'a>(
         .values()
         .filter(is_free)
         .filter(|volume| satisfies(volume, claim).is_ok())
-        .filter(|volume| selector.is_none_or(|it| selects(it, &volume.metadata)))
+        .filter(|volume| selector.is_none_or(|selector| selects(selector, &volume.metadata)))
         .collect();
     found.sort_by_key(|volume| {
-        let modes = volume.spec.as_ref().and_then(|it| it.access_modes.as_ref());
+        let modes = volume
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.access_modes.as_ref());
         let bytes = size(capacity(volume)).map(|size| size.nanos());
         (modes.map_or(0, Vec::len), bytes)
     });
@@ -286,7 +292,9 @@ pub(crate) fn can_provision(
     let allowed = topologies.is_empty()
         || topologies.iter().any(|term| {
             let mut expressions = term.match_label_expressions.iter().flatten();
-            expressions.all(|it| has(&it.key).is_some_and(|value| it.values.contains(value)))
+            expressions.all(|requirement| {
+                has(&requirement.key).is_some_and(|value| requirement.values.contains(value))
+            })
         });
     allowed
         && match class.provisioner.as_str() {

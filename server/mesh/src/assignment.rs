@@ -32,7 +32,7 @@ struct Group {
 pub fn locality_setting(mesh: &MeshConfig, policy: &TrafficPolicy) -> Option<LocalityLbSetting> {
     let load_balancer = policy.load_balancer.as_ref();
     let setting = load_balancer
-        .and_then(|it| it.locality_lb_setting.as_ref())
+        .and_then(|settings| settings.locality_lb_setting.as_ref())
         .or(mesh.locality_lb_setting.as_ref())
         .cloned()
         .unwrap_or_default();
@@ -43,7 +43,7 @@ pub fn locality_setting(mesh: &MeshConfig, policy: &TrafficPolicy) -> Option<Loc
 /// policy.
 pub fn depends_on_locality(mesh: &MeshConfig, policy: &TrafficPolicy) -> bool {
     locality_setting(mesh, policy)
-        .is_some_and(|it| !it.distribute.is_empty() || policy.outlier_detection.is_some())
+        .is_some_and(|setting| !setting.distribute.is_empty() || policy.outlier_detection.is_some())
 }
 
 /// Builds the load assignment of a cluster.
@@ -158,7 +158,10 @@ fn distributed(groups: Vec<Group>, setting: &LocalityLbSetting, client: &Localit
     for (pattern, share) in patterns {
         let mut same = Vec::new();
         for slot in &mut groups {
-            if slot.as_ref().is_some_and(|it| it.locality.matches(pattern)) {
+            if slot
+                .as_ref()
+                .is_some_and(|group| group.locality.matches(pattern))
+            {
                 same.extend(slot.take());
             }
         }

@@ -25,7 +25,7 @@ const SPACE_DELIMITED_CLAIMS: [&str; 2] = ["scope", "permission"];
 /// Returns true if some requests to the port require a JWT.
 pub fn is_required(view: &View, workload: &Workload, port: u32) -> bool {
     let policy = WorkloadPort::of(view, workload, port).policy(view);
-    policy.is_some_and(|it| !it.spec.origins.is_empty() && !it.spec.origin_is_optional)
+    policy.is_some_and(|policy| !policy.spec.origins.is_empty() && !policy.spec.origin_is_optional)
 }
 
 /// Returns a local reply mapper that gives 401 responses the body used by Istio 1.4.
@@ -43,8 +43,8 @@ pub fn legacy_error_body() -> hcm::ResponseMapper {
 /// Builds the `jwt_authn` filter for a port, or returns `None` if no JWT rules apply.
 pub fn filter(view: &View, workload: &Workload, port: u32) -> Option<hcm::HttpFilter> {
     let policy = WorkloadPort::of(view, workload, port).policy(view);
-    let origins = policy.map_or(&[][..], |it| &it.spec.origins);
-    let mut rules: Vec<JwtRule> = origins.iter().map(|it| it.jwt.rule()).collect();
+    let origins = policy.map_or(&[][..], |policy| &policy.spec.origins);
+    let mut rules: Vec<JwtRule> = origins.iter().map(|origin| origin.jwt.rule()).collect();
     for object in targeting(view, &view.request_authentications, workload) {
         rules.extend(object.spec.jwt_rules.iter().cloned());
     }
@@ -73,7 +73,7 @@ pub fn filter(view: &View, workload: &Workload, port: u32) -> Option<hcm::HttpFi
                     .chain(others.clone())
                     .map(require_provider)
                     .collect();
-                if policy.is_some_and(|it| it.spec.origin_is_optional) {
+                if policy.is_some_and(|policy| policy.spec.origin_is_optional) {
                     alternatives.push(requires(RequiresType::AllowMissingOrFailed(
                         protobuf::Empty {},
                     )));
@@ -139,16 +139,16 @@ fn provider(view: &View, workload: &Workload, rule: &JwtRule) -> jwt::JwtProvide
     use jwt::jwt_provider::{JwksSourceSpecifier, NormalizePayload};
     let keys =
         jwks::usable_jwks(view, rule).map_or_else(|| inline(&jwks::reject_all_jwks()), inline);
-    let headers = rule.from_headers.iter().map(|it| jwt::JwtHeader {
-        name: it.name.clone(),
-        value_prefix: it.prefix.clone(),
+    let headers = rule.from_headers.iter().map(|header| jwt::JwtHeader {
+        name: header.name.clone(),
+        value_prefix: header.prefix.clone(),
     });
     let claim_headers = rule
         .output_claim_to_headers
         .iter()
-        .map(|it| jwt::JwtClaimToHeader {
-            header_name: it.header.clone(),
-            claim_name: it.claim.clone(),
+        .map(|mapping| jwt::JwtClaimToHeader {
+            header_name: mapping.header.clone(),
+            claim_name: mapping.claim.clone(),
             ..jwt::JwtClaimToHeader::default()
         });
 

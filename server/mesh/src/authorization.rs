@@ -183,7 +183,10 @@ pub fn needs_identities(spec: &AuthorizationPolicySpec) -> bool {
             "source.serviceAccount",
         ];
         sources.into_iter().any(uses_identity)
-            || rule.when.iter().any(|it| keys.contains(&it.key.as_str()))
+            || rule
+                .when
+                .iter()
+                .any(|condition| keys.contains(&condition.key.as_str()))
     })
 }
 
@@ -201,7 +204,7 @@ pub fn policies<'a>(
     dry_run: bool,
 ) -> Vec<&'a AuthorizationPolicy> {
     let mut all = targeting(view, &view.authorization_policies, workload);
-    all.retain(|it| it.spec.action == action && is_dry_run(it) == dry_run);
+    all.retain(|policy| policy.spec.action == action && is_dry_run(policy) == dry_run);
     all
 }
 
@@ -246,7 +249,11 @@ pub fn origin(text: &str) -> Option<(String, &str)> {
 }
 
 fn provider(policy: &AuthorizationPolicy) -> &str {
-    policy.spec.provider.as_ref().map_or("", |it| &it.name)
+    policy
+        .spec
+        .provider
+        .as_ref()
+        .map_or("", |provider| &provider.name)
 }
 
 fn providers<'a>(view: &'a View, workload: &Workload) -> BTreeSet<&'a str> {
@@ -265,8 +272,8 @@ fn provider_rules(
     is_available: bool,
 ) -> Rules {
     let all = policies(view, workload, AuthorizationAction::Custom, false);
-    let matching = all.into_iter().filter(|it| provider(it) == name);
-    let rules = matching.flat_map(|it| rbac_policies(view, it, http));
+    let matching = all.into_iter().filter(|policy| provider(policy) == name);
+    let rules = matching.flat_map(|policy| rbac_policies(view, policy, http));
     let rules = rules
         .map(|(rule, policy)| (custom::policy_prefix(name) + &rule, policy))
         .collect();
@@ -305,6 +312,6 @@ fn rules(view: &View, workload: &Workload, port: u32, http: bool) -> Vec<Rules> 
                 shadow_prefix,
             }
         });
-    each.filter(|it| it.enforced.is_some() || it.shadow.is_some())
+    each.filter(|rules| rules.enforced.is_some() || rules.shadow.is_some())
         .collect()
 }

@@ -164,5 +164,9 @@ fn service<'a>(mesh: &'a Mesh, host: &str, namespace: &str) -> Option<&'a Servic
     // `*` sorts before all letters and digits, so wildcard hosts come first.
     let wildcards = registry.all().take_while(|(name, _)| name.as_str() < "+");
     let mut wildcards = wildcards.filter(|(name, _)| host::covers(name, host));
-    wildcards.find_map(|(name, _)| registry.visible(name, namespace).map(|it| it.as_ref()))
+    wildcards.find_map(|(name, _)| {
+        registry
+            .visible(name, namespace)
+            .map(|service| service.as_ref())
+    })
 }

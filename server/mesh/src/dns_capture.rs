@@ -17,9 +17,9 @@ const MAX_ATTEMPTS: u64 = 16;
 pub fn allocate_addresses(services: &mut BTreeMap<String, Arc<Service>>, families: IpFamilies) {
     let mut entries: Vec<_> = services
         .values_mut()
-        .filter(|it| it.origin == Origin::ServiceEntry)
+        .filter(|service| service.origin == Origin::ServiceEntry)
         .collect();
-    entries.sort_by_key(|it| it.created);
+    entries.sort_by_key(|entry| entry.created);
     let mut used = BTreeSet::new();
     for entry in entries {
         // With `resolution: NONE`, the proxy connects to the address that the application dialled.
@@ -29,7 +29,7 @@ pub fn allocate_addresses(services: &mut BTreeMap<String, Arc<Service>>, familie
         {
             let mut candidates =
                 (0..MAX_ATTEMPTS).map(|attempt| candidate(&entry.host, attempt, families));
-            let free = candidates.find(|it| !used.contains(it));
+            let free = candidates.find(|candidate| !used.contains(candidate));
             Arc::make_mut(entry).addresses.extend(free);
         }
         used.extend(entry.addresses.iter().cloned());
@@ -46,20 +46,24 @@ fn candidate(host: &str, attempt: u64, families: IpFamilies) -> String {
 
 /// Returns the ServiceEntry hosts of a scope that have addresses. Cluster DNS resolves Kubernetes Services.
 pub fn names(scope: &Scope) -> BTreeMap<String, Vec<IpAddr>> {
-    let services = scope.egress.iter().flat_map(|it| it.services.values());
+    let services = scope
+        .egress
+        .iter()
+        .flat_map(|egress| egress.services.values());
     let entries = services
-        .filter(|it| it.origin == Origin::ServiceEntry)
+        .filter(|service| service.origin == Origin::ServiceEntry)
         .map(|entry| {
-            let addresses = entry.addresses.iter().filter_map(|it| {
-                it.strip_suffix(if it.contains(':') { "/128" } else { "/32" })
-                    .unwrap_or(it)
+            let addresses = entry.addresses.iter().filter_map(|address| {
+                address
+                    .strip_suffix(if address.contains(':') { "/128" } else { "/32" })
+                    .unwrap_or(address)
                     .parse::<IpAddr>()
                     .ok()
             });
             (
                 entry.host.clone(),
                 addresses
-                    .filter(|it| !it.is_unspecified())
+                    .filter(|address| !address.is_unspecified())
                     .collect::<Vec<_>>(),
             )
         });

@@ -91,8 +91,10 @@ impl IpFamilies {
     pub fn bind_all_families(self, listener: &mut listener::Listener) {
         use core::address::Address::SocketAddress;
         use core::socket_address::PortSpecifier::PortValue;
-        let Some(SocketAddress(socket)) =
-            listener.address.as_mut().and_then(|it| it.address.as_mut())
+        let Some(SocketAddress(socket)) = listener
+            .address
+            .as_mut()
+            .and_then(|address| address.address.as_mut())
         else {
             return;
         };

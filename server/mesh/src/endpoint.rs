@@ -44,7 +44,13 @@ pub fn endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
         add_workload_entries(view, service, port, &mut found);
     }
     found.sort_by(|one, other| {
-        let rank = |it: &Endpoint| (it.locality.clone(), it.address.clone(), it.port);
+        let rank = |endpoint: &Endpoint| {
+            (
+                endpoint.locality.clone(),
+                endpoint.address.clone(),
+                endpoint.port,
+            )
+        };
         rank(one).cmp(&rank(other))
     });
     found.dedup_by(|one, other| one.address == other.address && one.port == other.port);
@@ -61,10 +67,16 @@ fn slice_endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint>
         1
     };
 
-    let is_used = |family| service.families.iter().take(count).any(|it| *it == family);
+    let is_used = |family| {
+        service
+            .families
+            .iter()
+            .take(count)
+            .any(|used| *used == family)
+    };
     for slice in view
         .slices_of(&service.source)
-        .filter(|it| is_used(it.family))
+        .filter(|slice| is_used(slice.family))
     {
         let mut ports = slice.ports.iter();
         let Some((_, number)) = ports.find(|(name, _)| *name == port.name) else {
@@ -87,7 +99,7 @@ fn slice_endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint>
             };
             let locality = pod
                 .and_then(|pod| pod.locality_from_label())
-                .or_else(|| on_node().filter(|it| !it.is_unknown()))
+                .or_else(|| on_node().filter(|locality| !locality.is_unknown()))
                 .unwrap_or_else(zone);
             found.push(Endpoint {
                 address: endpoint.address.clone(),
@@ -196,7 +208,7 @@ fn from_workload_entry(
     let label = entry
         .labels
         .get(LOCALITY_LABEL)
-        .map(|it| it.replace('.', "/"));
+        .map(|label| label.replace('.', "/"));
     let locality = match entry.locality.is_empty() {
         true => label.unwrap_or_default(),
         false => entry.locality.clone(),
@@ -243,5 +255,5 @@ pub fn all_accept_mtls(view: &View, service: &Service, port: &Port) -> bool {
     let found = endpoints(view, service, port);
     !found.is_empty()
         && view.mesh.enable_auto_mtls != Some(false)
-        && found.iter().all(|it| it.identity.is_some())
+        && found.iter().all(|endpoint| endpoint.identity.is_some())
 }

@@ -135,7 +135,7 @@ fn through_routes(
     let generated = mesh.generate(workload, Kind::Route, &names);
     let message: Option<pb::RouteConfiguration> = generated
         .first()
-        .and_then(|it| trireme_proxy_xds::unpack(&it.body).ok());
+        .and_then(|resource| trireme_proxy_xds::unpack(&resource.body).ok());
     let Some(message) = message else {
         return explanation
             .with_outcome(format!("404: the proxy has no route configuration {name}"));
@@ -166,7 +166,7 @@ fn through_routes(
         request.random_value,
     );
     for step in trace.steps {
-        let object = step.origin.as_ref().map(|it| it.path().to_owned());
+        let object = step.origin.as_ref().map(|origin| origin.path().to_owned());
         explanation.add(step.subject, step.result, object.as_deref());
     }
 
@@ -185,7 +185,7 @@ fn through_routes(
             .with_outcome("the matched route was not found in the generated configuration");
     };
 
-    let object = matched.origin().map(|it| it.path().to_owned());
+    let object = matched.origin().map(|origin| origin.path().to_owned());
     let object = object.as_deref();
     if let Some(fault) = matched.fault() {
         destination::fault(fault, object, &mut explanation);
@@ -226,9 +226,12 @@ fn envoy_route<'a>(
     let index = host
         .routes
         .iter()
-        .position(|it| Arc::ptr_eq(it, matched.route()))?;
+        .position(|route| Arc::ptr_eq(route, matched.route()))?;
     let mut hosts = message.virtual_hosts.iter();
-    hosts.find(|it| *it.name == *host.name)?.routes.get(index)
+    hosts
+        .find(|candidate| *candidate.name == *host.name)?
+        .routes
+        .get(index)
 }
 
 fn format_duration(duration: &protobuf::Duration) -> String {

@@ -41,21 +41,30 @@ fn filters_for_workload<'a>(view: &'a View, workload: &Workload) -> Vec<&'a Envo
     let mut filters: Vec<&EnvoyFilter> = view
         .envoy_filters
         .values()
-        .map(|it| it.as_ref())
-        .filter(|it| {
+        .map(|filter| filter.as_ref())
+        .filter(|filter| {
             let namespaces = [
                 view.mesh.root_namespace.as_str(),
                 workload.namespace.as_str(),
             ];
-            let selector = it.spec.workload_selector.as_ref();
-            namespaces.contains(&it.namespace())
-                && selector.is_none_or(|it| selects(&it.labels, &workload.labels))
+            let selector = filter.spec.workload_selector.as_ref();
+            namespaces.contains(&filter.namespace())
+                && selector.is_none_or(|selector| selects(&selector.labels, &workload.labels))
         })
         .collect();
-    filters.sort_by_key(|it| {
-        let root = it.namespace() == view.mesh.root_namespace;
-        let created = it.metadata.creation_timestamp.as_ref().map(|it| it.0);
-        (it.spec.priority, !root, created, it.name().to_owned())
+    filters.sort_by_key(|filter| {
+        let root = filter.namespace() == view.mesh.root_namespace;
+        let created = filter
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map(|time| time.0);
+        (
+            filter.spec.priority,
+            !root,
+            created,
+            filter.name().to_owned(),
+        )
     });
     filters
 }
@@ -66,7 +75,13 @@ fn patches<'a>(
     apply_to: ApplyTo,
 ) -> Vec<(&'a EnvoyFilter, &'a ConfigPatch)> {
     let filters = filters_for_workload(view, workload).into_iter();
-    let all = filters.flat_map(|it| it.spec.config_patches.iter().map(move |patch| (it, patch)));
+    let all = filters.flat_map(|filter| {
+        filter
+            .spec
+            .config_patches
+            .iter()
+            .map(move |patch| (filter, patch))
+    });
     all.filter(|(_, patch)| patch.apply_to == apply_to)
         .collect()
 }
@@ -125,17 +140,17 @@ pub fn routes(
         let route_name = patch
             .r#match
             .as_ref()
-            .and_then(|it| it.route_configuration.as_ref())
-            .and_then(|it| it.vhost.as_ref())
-            .and_then(|it| it.route.as_ref())
-            .map(|it| it.name.clone())
+            .and_then(|matched| matched.route_configuration.as_ref())
+            .and_then(|configuration| configuration.vhost.as_ref())
+            .and_then(|host| host.route.as_ref())
+            .map(|route| route.name.clone())
             .unwrap_or_default();
         for host in &mut configuration.virtual_hosts {
             if !matches_virtual_host(patch, host) {
                 continue;
             }
             let routes = host.routes.iter_mut();
-            for route in routes.filter(|it| route_name.is_empty() || it.name == route_name) {
+            for route in routes.filter(|route| route_name.is_empty() || route.name == route_name) {
                 if let Some(route::route::Action::Route(action)) = &mut route.action
                     && let Some(inner) = rate_limit::field(value, "route")
                     && let Some(inner) = inner.as_object()
@@ -183,8 +198,8 @@ fn matches_virtual_host(patch: &ConfigPatch, host: &route::VirtualHost) -> bool 
     let criteria = patch
         .r#match
         .as_ref()
-        .and_then(|it| it.route_configuration.as_ref())
-        .and_then(|it| it.vhost.as_ref());
+        .and_then(|matched| matched.route_configuration.as_ref())
+        .and_then(|configuration| configuration.vhost.as_ref());
     criteria.is_none_or(|criteria| {
         (criteria.name.is_empty() || criteria.name == host.name)
             && (criteria.domain_name.is_empty() || host.domains.contains(&criteria.domain_name))
@@ -213,11 +228,13 @@ pub fn clusters(view: &View, workload: &Workload) -> Vec<Resource> {
         let patch_context = patch
             .r#match
             .as_ref()
-            .map(|it| it.context)
+            .map(|matched| matched.context)
             .unwrap_or_default();
         let Some(value) = &patch.patch else { continue };
         if value.operation != Operation::Add
-            || !contexts.iter().any(|it| it.matches_context(patch_context))
+            || !contexts
+                .iter()
+                .any(|context| context.matches_context(patch_context))
         {
             continue;
         }
@@ -234,11 +251,14 @@ pub fn clusters(view: &View, workload: &Workload) -> Vec<Resource> {
 
 fn matches_listener(patch: &ConfigPatch, context: Context, port: u32) -> bool {
     let matched = patch.r#match.clone().unwrap_or_default();
-    let on_port = matched.listener.as_ref().is_none_or(|it| {
-        let chain = it.filter_chain.as_ref().map_or(0, |it| it.destination_port);
-        [it.port_number, chain]
+    let on_port = matched.listener.as_ref().is_none_or(|listener| {
+        let chain = listener
+            .filter_chain
+            .as_ref()
+            .map_or(0, |chain| chain.destination_port);
+        [listener.port_number, chain]
             .iter()
-            .all(|it| *it == 0 || *it == port)
+            .all(|number| *number == 0 || *number == port)
     });
     context.matches_context(matched.context) && on_port
 }
@@ -252,8 +272,8 @@ pub fn header_limits(
 ) -> HeaderLimits {
     let all = patches(view, workload, ApplyTo::NetworkFilter)
         .into_iter()
-        .filter(|(_, it)| matches_listener(it, context, port));
-    let limits = all.filter_map(|(_, it)| HeaderLimits::read(it.patch.as_ref()?));
+        .filter(|(_, patch)| matches_listener(patch, context, port));
+    let limits = all.filter_map(|(_, patch)| HeaderLimits::read(patch.patch.as_ref()?));
     limits.fold(HeaderLimits::default(), |old, new| HeaderLimits {
         kib: new.kib.or(old.kib),
         count: new.count.or(old.count),

@@ -83,7 +83,11 @@ impl Server {
     pub fn occupies(&self, host: &str) -> bool {
         !host::is_wildcard(host)
             || match self.traffic() {
-                Traffic::Http => self.server.tls.as_ref().is_some_and(|it| it.https_redirect),
+                Traffic::Http => self
+                    .server
+                    .tls
+                    .as_ref()
+                    .is_some_and(|tls| tls.https_redirect),
                 Traffic::Tls => !self.is_tls_passthrough(),
                 Traffic::Tcp => true,
             }
@@ -109,11 +113,19 @@ pub fn gateways_for_workload<'a>(
     let mut gateways: Vec<_> = view
         .gateways
         .values()
-        .filter(|it| selects(&it.spec.selector, &workload.labels))
+        .filter(|gateway| selects(&gateway.spec.selector, &workload.labels))
         .collect();
-    gateways.sort_by_key(|it| {
-        let created = it.metadata.creation_timestamp.as_ref().map(|it| it.0);
-        (created, it.name().to_owned(), it.namespace().to_owned())
+    gateways.sort_by_key(|gateway| {
+        let created = gateway
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map(|time| time.0);
+        (
+            created,
+            gateway.name().to_owned(),
+            gateway.namespace().to_owned(),
+        )
     });
     gateways
 }
@@ -121,12 +133,16 @@ pub fn gateways_for_workload<'a>(
 /// Returns one representative `Workload` for each distinct gateway deployment (namespace and pod labels) in the
 /// cluster, including gateways that have no pods yet.
 pub fn workloads(view: &View) -> Vec<Workload> {
-    let selectors: BTreeSet<_> = view.gateways.values().map(|it| &it.spec.selector).collect();
+    let selectors: BTreeSet<_> = view
+        .gateways
+        .values()
+        .map(|gateway| &gateway.spec.selector)
+        .collect();
     let pods = view.pods.values().filter(|pod| {
         pod.gateway
             || selectors
                 .iter()
-                .any(|it| !it.is_empty() && selects(it, &pod.labels))
+                .any(|selector| !selector.is_empty() && selects(selector, &pod.labels))
     });
     let mut all: Vec<Workload> = pods
         .map(|pod| Workload {
@@ -137,7 +153,7 @@ pub fn workloads(view: &View) -> Vec<Workload> {
     all.extend(ingress::workload(view));
     all.extend(api::workloads(view));
     let mut seen = BTreeSet::new();
-    all.retain(|it| seen.insert((it.namespace.clone(), it.labels.clone())));
+    all.retain(|workload| seen.insert((workload.namespace.clone(), workload.labels.clone())));
     all
 }
 
@@ -167,7 +183,10 @@ pub fn workload_ports(view: &View, workload: &Workload, number: u32) -> Vec<u32>
 pub fn servers(view: &View, workload: &Workload) -> Servers {
     let owners = ownership::enforced(view, workload);
     let add = |servers: &mut Servers, all: Vec<Server>| {
-        for one in all.into_iter().filter_map(|it| owners.restrict(view, it)) {
+        for one in all
+            .into_iter()
+            .filter_map(|server| owners.restrict(view, server))
+        {
             add_if_compatible(
                 view,
                 servers.entry((one.bind.clone(), one.port)).or_default(),
@@ -222,7 +241,9 @@ fn add_if_compatible(view: &View, on_port: &mut Vec<Server>, one: Server) {
     let is_independent = |other: &Server| {
         view.ownership.is_enforced
             && other.source.key.namespace != one.source.key.namespace
-            && [other, &one].iter().all(|it| it.traffic() == Traffic::Tls)
+            && [other, &one]
+                .iter()
+                .all(|server| server.traffic() == Traffic::Tls)
             && (other.is_tls_passthrough() || one.is_tls_passthrough())
     };
     if on_port
@@ -295,8 +316,8 @@ pub fn is_tls_passthrough(server: &istio::Server) -> bool {
 /// Returns true if two servers can share a port: both are HTTP, or both are selected by SNI and have different hosts.
 /// Any other server needs a port of its own.
 fn can_share(old: &Server, new: &Server) -> bool {
-    let http = |it: &Server| it.protocol.treatment() == Treatment::Http;
-    let uses_sni = |it: &Server| it.protocol.is_tls() && it.server.tls.is_some();
+    let http = |server: &Server| server.protocol.treatment() == Treatment::Http;
+    let uses_sni = |server: &Server| server.protocol.is_tls() && server.server.tls.is_some();
     if http(old) && http(new) {
         return true;
     }
@@ -308,8 +329,9 @@ fn can_share(old: &Server, new: &Server) -> bool {
         // the attached VirtualServices.
         return true;
     }
-    let names = |it: &Server| {
-        it.hosts
+    let names = |server: &Server| {
+        server
+            .hosts
             .iter()
             .map(|(_, host)| host.clone())
             .collect::<Vec<_>>()

@@ -49,7 +49,9 @@ pub fn listeners(
             .iter()
             .flat_map(|server| chains_of(view, index, scope, workload, server, &owners))
             .collect();
-        let tls = servers.iter().any(|it| it.traffic() == Traffic::Tls);
+        let tls = servers
+            .iter()
+            .any(|server| server.traffic() == Traffic::Tls);
         let chains = isolation::chains(view, &owners, port, tls, &candidates);
         if chains.is_empty() {
             // Omit a listener without filter chains, since it could not handle any connection.
@@ -186,12 +188,18 @@ fn tcp_route<'a>(
         if !server.connection_hosts().into_iter().all(permits) {
             continue;
         }
-        for route in routing.spec.tcp.iter().filter(|it| !it.route.is_empty()) {
+        for route in routing
+            .spec
+            .tcp
+            .iter()
+            .filter(|route| !route.route.is_empty())
+        {
             let mut matches = route.r#match.iter();
             let applies = route.r#match.is_empty()
-                || matches.any(|it| {
-                    (it.port == 0 || it.port == server.number)
-                        && (it.gateways.is_empty() || it.gateways.contains(&server.gateway))
+                || matches.any(|matched| {
+                    (matched.port == 0 || matched.port == server.number)
+                        && (matched.gateways.is_empty()
+                            || matched.gateways.contains(&server.gateway))
                 });
             if applies {
                 let prefix = format!("{}.{}", routing.key.name, routing.key.namespace);
@@ -210,7 +218,12 @@ fn sni_chains(
 ) -> Vec<(Receiver, Chain)> {
     let mut chains = Vec::new();
     for routing in routings(index, server, context.workload) {
-        for route in routing.spec.tls.iter().filter(|it| !it.route.is_empty()) {
+        for route in routing
+            .spec
+            .tls
+            .iter()
+            .filter(|route| !route.route.is_empty())
+        {
             for matched in &route.r#match {
                 let applies = (matched.port == 0 || matched.port == server.number)
                     && (matched.gateways.is_empty() || matched.gateways.contains(&server.gateway));

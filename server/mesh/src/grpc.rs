@@ -20,13 +20,13 @@ fn ports(scope: &Scope) -> impl Iterator<Item = (&Service, &Port)> {
     let services = scope
         .services
         .values()
-        .filter(|it| it.resolution != Resolution::Alias);
+        .filter(|service| service.resolution != Resolution::Alias);
     services.flat_map(|service| {
         let ports = service
             .ports
             .iter()
-            .filter(|it| it.protocol != Protocol::Udp);
-        let ports = ports.filter(|it| it.protocol.treatment() != Treatment::None);
+            .filter(|port| port.protocol != Protocol::Udp);
+        let ports = ports.filter(|port| port.protocol.treatment() != Treatment::None);
         ports.map(move |port| (service.as_ref(), port))
     })
 }

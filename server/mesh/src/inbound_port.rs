@@ -58,8 +58,10 @@ pub fn inbound_ports(view: &View, scope: &Scope, workload: &Workload) -> Vec<Inb
                     (protocol, _) => protocol,
                 },
                 tls: listener.tls.clone(),
-                services: existing.map(|it| it.services.clone()).unwrap_or_default(),
-                service_port: existing.map_or(port.number, |it| it.service_port),
+                services: existing
+                    .map(|existing| existing.services.clone())
+                    .unwrap_or_default(),
+                service_port: existing.map_or(port.number, |existing| existing.service_port),
                 endpoint: endpoint(listener, workload),
                 connection_pool: pool.or_else(|| existing?.connection_pool.clone()),
                 reference: Some(reference.clone()),
@@ -96,11 +98,11 @@ fn service_ports(view: &View, scope: &Scope, workload: &Workload) -> BTreeMap<u3
     let mut services: Vec<&Arc<Service>> = view
         .registry
         .services_selecting(&workload.namespace, &workload.labels);
-    services.sort_by_key(|it| (it.origin, it.created, it.host.clone()));
+    services.sort_by_key(|service| (service.origin, service.created, service.host.clone()));
     let pool = scope
         .sidecar
         .as_ref()
-        .and_then(|it| it.spec.inbound_connection_pool.clone());
+        .and_then(|sidecar| sidecar.spec.inbound_connection_pool.clone());
     let mut ports: BTreeMap<u32, InboundPort> = BTreeMap::new();
     for service in services {
         debug_assert!(selects(&service.selector, &workload.labels));
@@ -126,7 +128,7 @@ fn service_ports(view: &View, scope: &Scope, workload: &Workload) -> BTreeMap<u3
                         tls: None,
                         connection_pool: pool
                             .clone()
-                            .or(port_policy.and_then(|it| it.connection_pool)),
+                            .or(port_policy.and_then(|policy| policy.connection_pool)),
                         reference: None,
                         bind: None,
                     };

@@ -42,17 +42,17 @@ pub fn urls_to_fetch(view: &View) -> BTreeMap<String, Duration> {
     let new = view
         .request_authentications
         .values()
-        .flat_map(|it| it.spec.jwt_rules.clone());
+        .flat_map(|authentication| authentication.spec.jwt_rules.clone());
     let old = view
         .authentication_policies
         .values()
-        .flat_map(|it| &it.spec.origins);
-    let rules = new.chain(old.map(|it| it.jwt.rule()));
+        .flat_map(|policy| &policy.spec.origins);
+    let rules = new.chain(old.map(|origin| origin.jwt.rule()));
     rules
-        .filter_map(|it| {
+        .filter_map(|rule| {
             Some((
-                url(&it)?,
-                it.timeout.map_or(DEFAULT_FETCH_TIMEOUT, Duration::from),
+                url(&rule)?,
+                rule.timeout.map_or(DEFAULT_FETCH_TIMEOUT, Duration::from),
             ))
         })
         .collect()
@@ -71,12 +71,12 @@ pub fn is_usable(set: &Value) -> bool {
         };
         parts
             .iter()
-            .all(|part| key[*part].as_str().is_some_and(|it| !it.is_empty()))
+            .all(|part| key[*part].as_str().is_some_and(|value| !value.is_empty()))
     })
 }
 
 pub(crate) fn fetched<'a>(view: &'a View, url: &str) -> Option<&'a CachedJwks> {
-    view.jwks.values().find(|it| it.url == url)
+    view.jwks.values().find(|cached| cached.url == url)
 }
 
 /// Returns the JWKS text for a JWT rule, either inline or previously fetched. Returns `None` if it is missing or

@@ -196,11 +196,12 @@ impl Mesh {
     /// gateway.
     fn is_gateway(&self, labels: &BTreeMap<String, String>) -> bool {
         let mut gateways = self.view.gateways.values();
-        gateways.any(|it| !it.spec.selector.is_empty() && selects(&it.spec.selector, labels))
-            || labels.contains_key(trireme_model::istio::gateway_api::NAME_LABEL)
+        gateways.any(|gateway| {
+            !gateway.spec.selector.is_empty() && selects(&gateway.spec.selector, labels)
+        }) || labels.contains_key(trireme_model::istio::gateway_api::NAME_LABEL)
             || labels
                 .get("istio")
-                .is_some_and(|it| it == "ingressgateway" || it == "egressgateway")
+                .is_some_and(|value| value == "ingressgateway" || value == "egressgateway")
     }
 
     /// Generates a workload's xDS resources of type `kind` that match the subscription `names`. Unknown names are
@@ -341,7 +342,7 @@ impl Mesh {
                     .chain(second_address(&self.view, workload))
                 {
                     let name_prefix = format!("{address}_");
-                    listeners.retain(|it| !it.name.starts_with(&name_prefix));
+                    listeners.retain(|listener| !listener.name.starts_with(&name_prefix));
                 }
                 listeners.extend(listener::inbound(&self.view, scope, workload));
                 listeners
@@ -416,7 +417,9 @@ impl Mesh {
             "" => None,
             subset => Some(rule?.subset(subset)?),
         };
-        let policy = rule.map(|it| it.policy(number, subset)).unwrap_or_default();
+        let policy = rule
+            .map(|rule| rule.policy(number, subset))
+            .unwrap_or_default();
         let is_locality_aware = assignment::depends_on_locality(&self.view.mesh, &policy);
         let location = match is_locality_aware || service.node_local {
             true => client_location_key(workload),
@@ -439,8 +442,10 @@ impl Mesh {
         }
 
         let mut found = endpoints(&self.view, service, port);
-        found.retain(|it| subset.is_none_or(|subset| selects(&subset.labels, &it.labels)));
-        found.retain(|it| !service.node_local || it.node == workload.node_name);
+        found.retain(|endpoint| {
+            subset.is_none_or(|subset| selects(&subset.labels, &endpoint.labels))
+        });
+        found.retain(|endpoint| !service.node_local || endpoint.node == workload.node_name);
         let client = client(workload);
         let load = assignment::assignment(name, &found, &self.view.mesh, &policy, client);
         let resource = Resource::new(name, &load);
@@ -473,7 +478,7 @@ fn assignment_names(scope: &Scope, service: &Service) -> Vec<String> {
     let targets = cluster::targets(scope, service).into_iter();
     targets
         .map(|(port, subset)| {
-            let subset = subset.map_or("", |it| it.name.as_str());
+            let subset = subset.map_or("", |subset| subset.name.as_str());
             cluster_name::outbound(port.number, subset, &service.host)
         })
         .collect()

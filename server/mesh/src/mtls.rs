@@ -85,7 +85,7 @@ pub(crate) fn mode_at(view: &View, workload_port: WorkloadPort<'_>) -> Mode {
 }
 
 fn legacy_mode(policy: &Policy) -> Mode {
-    match policy.spec.peers.first().map(|it| it.mtls.mode) {
+    match policy.spec.peers.first().map(|peer| peer.mtls.mode) {
         None => Mode::Plain,
         Some(PeerMode::Strict) if !policy.spec.peer_is_optional => Mode::Strict,
         Some(_) => Mode::Permissive,
@@ -110,27 +110,34 @@ pub(crate) fn peer_authentication<'a>(
         all.extend(in_namespace(&view.peer_authentications, root));
     }
 
-    all.sort_by_key(|&it| it.creation_order());
-    let selects_workload = |it: &PeerAuthentication| {
-        let selector = it.spec.selector.as_ref();
-        selector.is_some_and(|it| !it.match_labels.is_empty() && selects(&it.match_labels, labels))
+    all.sort_by_key(|&policy| policy.creation_order());
+    let selects_workload = |policy: &PeerAuthentication| {
+        let selector = policy.spec.selector.as_ref();
+        selector.is_some_and(|selector| {
+            !selector.match_labels.is_empty() && selects(&selector.match_labels, labels)
+        })
     };
-    let is_namespace_wide = |it: &PeerAuthentication| {
-        let selector = it.spec.selector.as_ref();
-        selector.is_none_or(|it| it.match_labels.is_empty())
+    let is_namespace_wide = |policy: &PeerAuthentication| {
+        let selector = policy.spec.selector.as_ref();
+        selector.is_none_or(|selector| selector.match_labels.is_empty())
     };
-    let general = |it: &'a PeerAuthentication| Some((mode_of(it.spec.mtls.as_ref()?.mode)?, it));
+    let general =
+        |policy: &'a PeerAuthentication| Some((mode_of(policy.spec.mtls.as_ref()?.mode)?, policy));
     let workload_policy = all
         .iter()
         .copied()
-        .find(|it| it.namespace() == namespace && selects_workload(it));
-    let port_mode = workload_policy
-        .and_then(|it| Some((mode_of(it.spec.port_level_mtls.get(&port)?.mode)?, it)));
+        .find(|policy| policy.namespace() == namespace && selects_workload(policy));
+    let port_mode = workload_policy.and_then(|policy| {
+        Some((
+            mode_of(policy.spec.port_level_mtls.get(&port)?.mode)?,
+            policy,
+        ))
+    });
     let namespace_mode = |policy_namespace: &str| {
         let policy = all
             .iter()
             .copied()
-            .find(|it| it.namespace() == policy_namespace && is_namespace_wide(it));
+            .find(|policy| policy.namespace() == policy_namespace && is_namespace_wide(policy));
         policy.and_then(general)
     };
     port_mode
@@ -156,7 +163,7 @@ fn common(alpn: &[&str], names: Vec<tls::SubjectAltNameMatcher>) -> tls::CommonT
     use tls::common_tls_context::{CombinedCertificateValidationContext, ValidationContextType};
     tls::CommonTlsContext {
         tls_params: Some(versions()),
-        alpn_protocols: alpn.iter().map(|it| (*it).to_owned()).collect(),
+        alpn_protocols: alpn.iter().map(|protocol| (*protocol).to_owned()).collect(),
         tls_certificate_sds_secret_configs: vec![sds_config(WORKLOAD_CERT_SECRET.to_owned())],
         validation_context_type: Some(ValidationContextType::CombinedValidationContext(
             CombinedCertificateValidationContext {

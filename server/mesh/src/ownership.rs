@@ -48,8 +48,10 @@ impl Settings {
         let assigned = meta::annotation(namespace, OWNERS_ANNOTATION);
         Settings {
             is_enforced: meta::annotation(namespace, MODE_ANNOTATION)
-                .is_some_and(|it| it != REPORT),
-            assigned: assigned.and_then(|it| owners(it).ok()).unwrap_or_default(),
+                .is_some_and(|mode| mode != REPORT),
+            assigned: assigned
+                .and_then(|text| owners(text).ok())
+                .unwrap_or_default(),
         }
     }
 }
@@ -117,7 +119,7 @@ struct Claimant {
 impl Claimant {
     fn of(kind: &'static Kind, metadata: &ObjectMeta) -> Claimant {
         let annotation = |name: &str| Some(metadata.annotations.as_ref()?.get(name)?.as_str());
-        let revision = annotation(CREATE_REVISION_ANNOTATION).and_then(|it| it.parse().ok());
+        let revision = annotation(CREATE_REVISION_ANNOTATION).and_then(|text| text.parse().ok());
         let version = metadata.resource_version.as_deref().unwrap_or_default();
         let mut by_host: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for (claim, revision) in recorded_claims(annotation(CLAIMS_ANNOTATION), version) {
@@ -128,7 +130,7 @@ impl Claimant {
             source: Source::of(kind, metadata),
             created: (
                 revision.unwrap_or(0),
-                metadata.creation_timestamp.as_ref().map(|it| it.0),
+                metadata.creation_timestamp.as_ref().map(|time| time.0),
             ),
             recorded: by_host,
             shares: shares(metadata),
@@ -141,8 +143,8 @@ impl Claimant {
     fn rank(&self, host: &str, gateway: Option<&str>, port: Option<u32>) -> Rank {
         let all = self.recorded.get(&host.to_ascii_lowercase());
         let matching = all.into_iter().flatten().filter(|(target, listener, _)| {
-            gateway.is_none_or(|it| it == target)
-                && port.is_none_or(|it| listener.starts_with(&format!("{it}/")))
+            gateway.is_none_or(|gateway| gateway == target)
+                && port.is_none_or(|port| listener.starts_with(&format!("{port}/")))
         });
         let revision = matching.map(|(_, _, revision)| *revision).max();
         (revision.unwrap_or(self.created.0), self.created.1)
@@ -152,14 +154,14 @@ impl Claimant {
 /// Returns the namespaces with which an object shares its hosts.
 pub fn shares(metadata: &ObjectMeta) -> Vec<String> {
     let annotations = metadata.annotations.as_ref();
-    let value = annotations.and_then(|it| it.get(GRANT_ANNOTATION));
-    let all = value.into_iter().flat_map(|it| list(it));
+    let value = annotations.and_then(|annotations| annotations.get(GRANT_ANNOTATION));
+    let all = value.into_iter().flat_map(|value| list(value));
     all.map(str::to_owned).collect()
 }
 
 fn includes<'a>(namespaces: impl IntoIterator<Item = &'a String>, namespace: &str) -> bool {
     let mut all = namespaces.into_iter();
-    all.any(|it| it == "*" || it == namespace)
+    all.any(|entry| entry == "*" || entry == namespace)
 }
 
 /// The cache key of a gateway: its namespace, its labels, and whether it is a pod (only pods can have named ports).

@@ -18,15 +18,15 @@ pub fn targeting<'a, S: Default + Targeted>(
     if workload.namespace != view.mesh.root_namespace {
         candidates.extend(in_namespace(objects, &workload.namespace));
     }
-    candidates.retain(|it| match it.spec.targets().as_slice() {
-        [] => it
+    candidates.retain(|policy| match policy.spec.targets().as_slice() {
+        [] => policy
             .spec
             .labels()
-            .is_none_or(|it| selects(it, &workload.labels)),
+            .is_none_or(|labels| selects(labels, &workload.labels)),
         targets => targets.iter().any(|target| {
             let gateway =
-                ManagedGateway::lookup(view, &ObjectKey::new(it.namespace(), &target.name));
-            gateway.is_some_and(|it| it.is_run_by(view, workload))
+                ManagedGateway::lookup(view, &ObjectKey::new(policy.namespace(), &target.name));
+            gateway.is_some_and(|gateway| gateway.is_run_by(view, workload))
         }),
     });
     candidates

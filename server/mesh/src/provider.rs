@@ -24,11 +24,15 @@ impl<'a> ProviderService<'a> {
         let candidates = view.registry.for_host(host).iter();
         // Unless MeshConfig specifies the provider's namespace, only use a service that is defined in the namespace
         // that owns the provider's host.
-        let mut candidates = candidates.filter(|it| {
-            provider.namespace().is_some() || ownership::is_visible(view, it, root, Role::Router)
+        let mut candidates = candidates.filter(|service| {
+            provider.namespace().is_some()
+                || ownership::is_visible(view, service, root, Role::Router)
         });
-        let service =
-            candidates.find(|it| provider.namespace().is_none_or(|only| it.namespace == only))?;
+        let service = candidates.find(|service| {
+            provider
+                .namespace()
+                .is_none_or(|only| service.namespace == only)
+        })?;
         service
             .port(port)
             .map(|_| ProviderService { service, port })
@@ -37,7 +41,7 @@ impl<'a> ProviderService<'a> {
     pub fn supports_grpc(&self) -> bool {
         self.service
             .port(self.port)
-            .is_some_and(|it| it.protocol.is_http2())
+            .is_some_and(|port| port.protocol.is_http2())
     }
 
     fn cluster(&self) -> String {

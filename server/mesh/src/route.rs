@@ -130,7 +130,8 @@ fn virtual_hosts(
     for group in &groups {
         let plain = group.hosts.iter().map(|host| (host, vec![host.clone()]));
         let services = group.services.iter();
-        let served = services.map(|(it, _)| (&it.host, domains_of(scope, it, workload)));
+        let served =
+            services.map(|(service, _)| (&service.host, domains_of(scope, service, workload)));
         for (host, candidates) in plain.chain(served) {
             if !names.insert(host.clone()) {
                 continue;
@@ -178,7 +179,7 @@ fn groups(
         .values()
         .filter(|service| only.is_none_or(|only| service.host == only))
         .filter_map(|service| {
-            let explicit = egress.port.as_ref().map(|it| it.number);
+            let explicit = egress.port.as_ref().map(|port| port.number);
             let found = service
                 .port(port)
                 .or_else(|| match service.ports.as_slice() {
@@ -283,7 +284,7 @@ fn choose<'a>(
             let matched: Vec<&'a str> = match host::is_wildcard(name) {
                 true => on_port
                     .keys()
-                    .filter(|it| host::covers(name, it))
+                    .filter(|host| host::covers(name, host))
                     .copied()
                     .collect(),
                 false => {
@@ -334,7 +335,10 @@ fn domains_of(scope: &Scope, service: &Service, workload: &Workload) -> Vec<Stri
         let subdomains: Vec<String> = names.iter().map(|name| format!("*.{name}")).collect();
         names.extend(subdomains);
     }
-    let addresses = service.addresses.iter().filter(|it| !it.contains('/'));
+    let addresses = service
+        .addresses
+        .iter()
+        .filter(|address| !address.contains('/'));
     names.extend(addresses.map(|address| match address.contains(':') {
         true => format!("[{address}]"),
         false => address.clone(),
@@ -416,7 +420,7 @@ pub fn fallthrough(scope: &Scope, port: u32) -> String {
         _ if !scope.allow_any => BLACK_HOLE.to_owned(),
         None => PASSTHROUGH.to_owned(),
         Some(proxy) => {
-            let to = proxy.port.as_ref().map_or(port, |it| it.number);
+            let to = proxy.port.as_ref().map_or(port, |port| port.number);
             cluster_name::outbound(to, &proxy.subset, &proxy.host)
         }
     }

@@ -34,13 +34,13 @@ impl Routing {
     /// Returns all destinations of the VirtualService, including mirrors.
     pub fn destinations(&self) -> impl Iterator<Item = &istio::Destination> {
         let http = self.spec.http.iter().flat_map(|route| {
-            let routes = route.route.iter().map(|it| &it.destination);
-            let mirrors = route.mirrors.iter().map(|it| &it.destination);
+            let routes = route.route.iter().map(|route| &route.destination);
+            let mirrors = route.mirrors.iter().map(|mirror| &mirror.destination);
             routes.chain(&route.mirror).chain(mirrors)
         });
         let tls = self.spec.tls.iter().flat_map(|route| &route.route);
         let tcp = self.spec.tcp.iter().flat_map(|route| &route.route);
-        http.chain(tls.chain(tcp).map(|it| &it.destination))
+        http.chain(tls.chain(tcp).map(|route| &route.destination))
     }
 
     pub fn for_mesh(&self) -> bool {
@@ -66,7 +66,13 @@ impl RoutingIndex {
             index.all.push(Arc::new(preprocess(view, object)));
         }
         index.all.sort_by(|one, other| {
-            let rank = |it: &Routing| (it.created, it.key.name.clone(), it.key.namespace.clone());
+            let rank = |routing: &Routing| {
+                (
+                    routing.created,
+                    routing.key.name.clone(),
+                    routing.key.namespace.clone(),
+                )
+            };
             rank(one).cmp(&rank(other))
         });
         for routing in &index.all {
@@ -93,9 +99,10 @@ fn uses_source_labels(spec: &istio::VirtualServiceSpec) -> bool {
     let http = spec.http.iter().flat_map(|route| &route.r#match);
     let tls = spec.tls.iter().flat_map(|route| &route.r#match);
     let tcp = spec.tcp.iter().flat_map(|route| &route.r#match);
-    http.clone().any(|it| !it.source_labels.is_empty())
-        || tls.clone().any(|it| !it.source_labels.is_empty())
-        || tcp.clone().any(|it| !it.source_labels.is_empty())
+    http.clone()
+        .any(|matched| !matched.source_labels.is_empty())
+        || tls.clone().any(|matched| !matched.source_labels.is_empty())
+        || tcp.clone().any(|matched| !matched.source_labels.is_empty())
 }
 
 fn preprocess(view: &View, object: &istio::VirtualService) -> Routing {
@@ -139,7 +146,11 @@ fn preprocess(view: &View, object: &istio::VirtualService) -> Routing {
     };
     Routing {
         key: ObjectKey::of(&object.metadata),
-        created: object.metadata.creation_timestamp.as_ref().map(|it| it.0),
+        created: object
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map(|time| time.0),
         hosts: spec
             .hosts
             .iter()
@@ -203,7 +214,12 @@ fn delegated(
     }
 
     let mut routes = Vec::new();
-    for route in object.spec.http.iter().filter(|it| it.delegate.is_none()) {
+    for route in object
+        .spec
+        .http
+        .iter()
+        .filter(|route| route.delegate.is_none())
+    {
         let mut merged = route.clone();
         qualify_http_route(&mut merged, delegate_namespace);
         let mut outer = root.r#match.clone();
@@ -305,7 +321,7 @@ fn intersect(outer: &HttpMatchRequest, inner: &HttpMatchRequest) -> Option<HttpM
         for (name, value) in inner {
             if all
                 .insert(name.clone(), value.clone())
-                .is_some_and(|it| !is_compatible(&it, value))
+                .is_some_and(|previous| !is_compatible(&previous, value))
             {
                 return None;
             }

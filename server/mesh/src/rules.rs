@@ -58,7 +58,12 @@ fn port_policy(policy: Option<&TrafficPolicy>, port: u32) -> TrafficPolicy {
 
 fn port_settings(policy: &TrafficPolicy, port: u32) -> Option<&PortTrafficPolicy> {
     let mut settings = policy.port_level_settings.iter();
-    settings.find(|it| it.port.as_ref().is_some_and(|it| it.number == port))
+    settings.find(|setting| {
+        setting
+            .port
+            .as_ref()
+            .is_some_and(|selector| selector.number == port)
+    })
 }
 
 fn replace_port_settings(policy: &mut TrafficPolicy, specific: PortTrafficPolicy) {
@@ -102,7 +107,11 @@ impl RuleIndex {
     pub fn build(view: &View) -> RuleIndex {
         let mut objects: Vec<_> = view.destination_rules.values().collect();
         objects.sort_by_key(|object| {
-            let created = object.metadata.creation_timestamp.as_ref().map(|it| it.0);
+            let created = object
+                .metadata
+                .creation_timestamp
+                .as_ref()
+                .map(|time| time.0);
             (
                 created,
                 object.name().to_owned(),
@@ -122,7 +131,7 @@ impl RuleIndex {
             let visibility = Visibility::read(export_to.iter().map(String::as_str), &namespace);
             let selector = object.spec.workload_selector.as_ref();
             let selector = selector
-                .map(|it| it.match_labels.clone())
+                .map(|selector| selector.match_labels.clone())
                 .unwrap_or_default();
             uses_workload_selector |= !selector.is_empty();
 

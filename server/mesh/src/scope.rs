@@ -134,7 +134,12 @@ impl Scope {
     pub fn egress_of_port(&self, port: u32) -> Option<&Egress> {
         self.egress
             .iter()
-            .find(|egress| egress.port.as_ref().is_some_and(|it| it.number == port))
+            .find(|egress| {
+                egress
+                    .port
+                    .as_ref()
+                    .is_some_and(|listener_port| listener_port.number == port)
+            })
             .or_else(|| self.catch_all())
     }
 
@@ -147,7 +152,7 @@ impl Scope {
         generate: impl FnOnce() -> Vec<Resource>,
     ) -> Vec<Resource> {
         let key = (slot, name.to_owned());
-        let entries = |it: &Mutex<BTreeMap<_, Vec<Resource>>>| match it.lock() {
+        let entries = |cache: &Mutex<BTreeMap<_, Vec<Resource>>>| match cache.lock() {
             Ok(entries) => entries.get(&key).cloned(),
             Err(_) => None,
         };

@@ -31,20 +31,20 @@ pub fn scope_key(
     let depends_on_labels = workload.role == Role::Router
         || routings.uses_source_labels
         || rules.uses_workload_selector
-        || view.telemetries.values().any(|it| crate::telemetry::is_workload_scoped(it))
+        || view.telemetries.values().any(|telemetry| crate::telemetry::is_workload_scoped(telemetry))
         // With an OpenTelemetry provider, the generated configuration also depends on the workload's labels,
         // because the service name in spans is derived from them.
-        || view.mesh.extension_providers.iter().any(|it| it.opentelemetry.is_some())
+        || view.mesh.extension_providers.iter().any(|provider| provider.opentelemetry.is_some())
         || filters
             .clone()
-            .any(|it| it.spec.workload_selector.is_some());
+            .any(|filter| filter.spec.workload_selector.is_some());
     ScopeKey {
         role: workload.role,
         families: IpFamilies::of(view, workload),
         is_pod: view.pods.contains_key(&workload.key()),
         overrides: view.overrides(workload),
         namespace: workload.namespace.clone(),
-        sidecar: sidecar_of(view, workload).map(|it| ObjectKey::of(&it.metadata)),
+        sidecar: sidecar_of(view, workload).map(|sidecar| ObjectKey::of(&sidecar.metadata)),
         labels: match depends_on_labels {
             true => workload.labels.clone(),
             false => BTreeMap::new(),
@@ -60,7 +60,10 @@ pub fn build_scope(
     workload: &Workload,
     key: ScopeKey,
 ) -> Scope {
-    let sidecar = key.sidecar.as_ref().and_then(|it| view.sidecars.get(it));
+    let sidecar = key
+        .sidecar
+        .as_ref()
+        .and_then(|sidecar_key| view.sidecars.get(sidecar_key));
     let namespace = workload.namespace.as_str();
     let visible = VisibleServices {
         view,
@@ -74,7 +77,7 @@ pub fn build_scope(
         .cloned()
         .collect();
 
-    let listeners = sidecar.map_or(&[][..], |it| &it.spec.egress);
+    let listeners = sidecar.map_or(&[][..], |sidecar| &sidecar.spec.egress);
     let mut services = BTreeMap::new();
     let mut egress: Vec<Egress> = match listeners.is_empty() {
         true => {
@@ -97,7 +100,10 @@ pub fn build_scope(
             for listener in &egress {
                 let local = listener.services.iter();
                 services.extend(local.map(|(host, service)| (host.clone(), service.clone())));
-                let destinations = listener.routings.iter().flat_map(|it| it.destinations());
+                let destinations = listener
+                    .routings
+                    .iter()
+                    .flat_map(|routing| routing.destinations());
                 for destination in destinations {
                     if let Some(service) = visible.get(&destination.host) {
                         services.insert(service.host.clone(), service.clone());
@@ -112,7 +118,7 @@ pub fn build_scope(
     // provider's service is not exported to the workload's namespace. It also applies if that namespace defines its
     // own service with the same host.
     let providers = view.mesh.extension_providers.iter();
-    for provider in providers.filter_map(|it| ProviderService::of(view, it)) {
+    for provider in providers.filter_map(|provider| ProviderService::of(view, provider)) {
         services.insert(provider.service.host.clone(), provider.service.clone());
     }
 
@@ -138,11 +144,11 @@ pub fn build_scope(
         for entry in listener
             .services
             .values_mut()
-            .filter(|it| it.origin == Origin::ServiceEntry)
+            .filter(|service| service.origin == Origin::ServiceEntry)
         {
             if let Some(completed) = services
                 .get(&entry.host)
-                .filter(|it| it.source == entry.source)
+                .filter(|service| service.source == entry.source)
             {
                 entry.clone_from(completed);
             }
@@ -158,14 +164,14 @@ pub fn build_scope(
     let mut aliases: BTreeMap<String, Vec<Arc<Service>>> = BTreeMap::new();
     let alias_services = services
         .values()
-        .filter(|it| it.resolution == Resolution::Alias);
+        .filter(|service| service.resolution == Resolution::Alias);
     for service in alias_services {
         let same = aliases.entry(service.external_name.clone()).or_default();
         same.push(service.clone());
     }
 
     let policy = sidecar
-        .and_then(|it| it.spec.outbound_traffic_policy.as_ref())
+        .and_then(|sidecar| sidecar.spec.outbound_traffic_policy.as_ref())
         .or(view.mesh.outbound_traffic_policy.as_ref());
     Scope {
         rules: found.collect(),
@@ -174,13 +180,13 @@ pub fn build_scope(
         egress,
         services: Arc::new(services),
         version: ScopeVersion::default(),
-        allow_any: policy.is_none_or(|it| it.mode == OutboundTrafficMode::AllowAny),
-        egress_proxy: policy
-            .and_then(|it| it.egress_proxy.clone())
-            .map(|mut destination| {
+        allow_any: policy.is_none_or(|policy| policy.mode == OutboundTrafficMode::AllowAny),
+        egress_proxy: policy.and_then(|policy| policy.egress_proxy.clone()).map(
+            |mut destination| {
                 destination.host = host::resolve(&destination.host, namespace);
                 destination
-            }),
+            },
+        ),
         sidecar: sidecar.cloned(),
         service_routes,
         generated: Mutex::default(),
@@ -199,7 +205,7 @@ struct VisibleServices<'a> {
 impl<'a> VisibleServices<'a> {
     fn get(self, host: &str) -> Option<&'a Arc<Service>> {
         let registry = &self.view.registry;
-        registry.visible_if(host, self.namespace, |it| self.is_permitted(it))
+        registry.visible_if(host, self.namespace, |service| self.is_permitted(service))
     }
 
     fn is_permitted(self, service: &Service) -> bool {
@@ -212,17 +218,17 @@ impl<'a> VisibleServices<'a> {
             return;
         }
         for other in self.view.registry.for_host(&service.host) {
-            let [ours, theirs] = [&*service, other].map(|it| {
+            let [ours, theirs] = [&*service, other].map(|service| {
                 (
-                    it.origin,
-                    &it.namespace,
-                    it.resolution,
-                    it.mesh_external,
-                    &it.addresses,
-                    &it.endpoints,
-                    &it.selector,
-                    &it.subject_alt_names,
-                    &it.visibility,
+                    service.origin,
+                    &service.namespace,
+                    service.resolution,
+                    service.mesh_external,
+                    &service.addresses,
+                    &service.endpoints,
+                    &service.selector,
+                    &service.subject_alt_names,
+                    &service.visibility,
                 )
             });
             if other.source == service.source || ours != theirs || !self.is_permitted(other) {
@@ -238,7 +244,7 @@ impl<'a> VisibleServices<'a> {
 
     fn iter(self) -> impl Iterator<Item = (&'a String, &'a Arc<Service>)> {
         let registry = &self.view.registry;
-        registry.all_visible(self.namespace, move |it| self.is_permitted(it))
+        registry.all_visible(self.namespace, move |service| self.is_permitted(service))
     }
 
     fn all(self) -> BTreeMap<String, Arc<Service>> {
@@ -261,7 +267,7 @@ fn gateway_destinations(
         let name = ObjectKey::of(&gateway.metadata).to_string();
         routings.for_gateway(&name).iter()
     });
-    let bound = bound.filter(|it| it.visibility.includes(&workload.namespace));
+    let bound = bound.filter(|routing| routing.visibility.includes(&workload.namespace));
     let mut hosts: Vec<String> = bound
         .flat_map(|routing| routing.destinations())
         .map(|destination| destination.host.clone())
@@ -294,18 +300,25 @@ fn sidecar_of<'a>(view: &'a View, workload: &Workload) -> Option<&'a Arc<istio::
         let mut found: Vec<_> = view
             .sidecars
             .values()
-            .filter(|it| it.namespace() == namespace)
+            .filter(|sidecar| sidecar.namespace() == namespace)
             .collect();
-        found.sort_by_key(|it| it.metadata.creation_timestamp.as_ref().map(|it| it.0));
+        found.sort_by_key(|sidecar| {
+            sidecar
+                .metadata
+                .creation_timestamp
+                .as_ref()
+                .map(|time| time.0)
+        });
         found
     };
 
     let local = sidecars_in(&workload.namespace);
-    let selects_workload = |it: &&&Arc<istio::Sidecar>| {
-        let selector = it.spec.workload_selector.as_ref();
-        selector.is_some_and(|it| selects(&it.labels, &workload.labels))
+    let selects_workload = |sidecar: &&&Arc<istio::Sidecar>| {
+        let selector = sidecar.spec.workload_selector.as_ref();
+        selector.is_some_and(|selector| selects(&selector.labels, &workload.labels))
     };
-    let has_no_selector = |it: &&&Arc<istio::Sidecar>| it.spec.workload_selector.is_none();
+    let has_no_selector =
+        |sidecar: &&&Arc<istio::Sidecar>| sidecar.spec.workload_selector.is_none();
     local
         .iter()
         .find(selects_workload)
@@ -349,8 +362,10 @@ fn sidecar_egress(
         // service than the service that is visible by default.
         let candidates = view.registry.for_host(name).iter();
         let picked = [service].into_iter().chain(candidates);
-        let mut picked = picked.filter(|it| {
-            it.visibility.includes(namespace) && is_selected(it) && visible.is_permitted(it)
+        let mut picked = picked.filter(|service| {
+            service.visibility.includes(namespace)
+                && is_selected(service)
+                && visible.is_permitted(service)
         });
         if let Some(service) = picked.next() {
             services.insert(name.clone(), service.clone());

@@ -36,10 +36,10 @@ pub fn secrets(
 ) -> Vec<Resource> {
     let pod = view.pods.get(&workload.key()).filter(|_| requester.is_pod);
     let is_router = workload.role == Role::Router;
-    let is_gateway = is_router && pod.is_some_and(|it| it.gateway);
+    let is_gateway = is_router && pod.is_some_and(|pod| pod.gateway);
     // A pod that runs a proxy other than Trireme's, such as stock Envoy, counts as a gateway if a Gateway in the pod's
     // own namespace selects the pod.
-    let can_be_gateway = is_gateway || (is_router && pod.is_some_and(|it| !it.sidecar));
+    let can_be_gateway = is_gateway || (is_router && pod.is_some_and(|pod| !pod.sidecar));
     let servers = match is_router {
         true => gateway::servers(view, workload)
             .into_values()
@@ -57,9 +57,9 @@ pub fn secrets(
             && view
                 .gateways
                 .get(key)
-                .is_some_and(|it| !it.spec.selector.is_empty());
+                .is_some_and(|gateway| !gateway.spec.selector.is_empty());
         let tls = server.server.tls.iter();
-        for name in tls.flat_map(|it| it.credential_names.iter().chain([&it.credential_name])) {
+        for name in tls.flat_map(|tls| tls.credential_names.iter().chain([&tls.credential_name])) {
             *referenced.entry(name).or_default() |= is_gateway || (can_be_gateway && is_selected);
         }
     }
@@ -68,7 +68,7 @@ pub fn secrets(
         *referenced.entry(name).or_default() |= is_gateway;
     }
     let mut local = BTreeMap::new();
-    for (reference, is_served) in referenced.into_iter().filter(|(it, _)| !it.is_empty()) {
+    for (reference, is_served) in referenced.into_iter().filter(|(name, _)| !name.is_empty()) {
         let base = reference.strip_prefix(SECRET_PREFIX).unwrap_or(reference);
         for plain in [base.to_owned(), format!("{base}{CA_SECRET_SUFFIX}")] {
             let name = format!("{SECRET_PREFIX}{plain}");
@@ -87,7 +87,7 @@ pub fn secrets(
     let local = local.into_values();
     let certificates: BTreeSet<&ObjectKey> = servers
         .iter()
-        .filter_map(|it| it.certificate.as_ref())
+        .filter_map(|server| server.certificate.as_ref())
         .collect();
     let certificates = certificates.into_iter().filter_map(|key| {
         let name = server_tls::secret_name(key);
@@ -142,12 +142,12 @@ fn client_credentials<'a>(scope: &'a Scope, workload: &Workload) -> BTreeSet<&'a
         let subset_policies = rule
             .subsets
             .iter()
-            .filter_map(|it| it.traffic_policy.as_ref());
+            .filter_map(|subset| subset.traffic_policy.as_ref());
         for policy in rule.policy.iter().chain(subset_policies) {
             let port_settings = policy
                 .port_level_settings
                 .iter()
-                .filter_map(|it| it.tls.as_ref());
+                .filter_map(|settings| settings.tls.as_ref());
             for settings in policy.tls.iter().chain(port_settings) {
                 names.insert(settings.credential_name.as_str());
             }
@@ -167,11 +167,12 @@ fn find(view: &View, namespace: &str, name: &str, plain: &str) -> Option<(Object
     let (key, content) = match plain.strip_suffix(CA_SECRET_SUFFIX) {
         Some(base) => {
             let mut both = [plain, base].into_iter().filter_map(lookup);
-            let (key, found) = both.find(|(_, it)| !it.ca_bundle.is_empty())?;
+            let (key, found) = both.find(|(_, credential)| !credential.ca_bundle.is_empty())?;
             (key, Type::ValidationContext(ca_bundle(found)))
         }
         None => {
-            let (key, found) = lookup(plain).filter(|(_, it)| !it.certificate.is_empty())?;
+            let (key, found) =
+                lookup(plain).filter(|(_, credential)| !credential.certificate.is_empty())?;
             (key, Type::TlsCertificate(certificate(found)))
         }
     };

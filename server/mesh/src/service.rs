@@ -223,7 +223,11 @@ impl Service {
             name,
             namespace,
             origin: Origin::Kubernetes,
-            created: service.metadata.creation_timestamp.as_ref().map(|it| it.0),
+            created: service
+                .metadata
+                .creation_timestamp
+                .as_ref()
+                .map(|time| time.0),
             ports: ports.collect(),
             addresses,
             families,
@@ -266,7 +270,7 @@ impl Service {
 
         // The first address decides whether the service's listener matches by CIDR.
         let mut addresses = spec.addresses.clone();
-        addresses.sort_by_key(|it| !it.contains('/'));
+        addresses.sort_by_key(|address| !address.contains('/'));
         let hosts = spec.hosts.iter().map(|host| host.to_ascii_lowercase());
         hosts
             .map(|host| Service {
@@ -275,7 +279,11 @@ impl Service {
                 name: entry.name().to_owned(),
                 origin: Origin::ServiceEntry,
                 source: ObjectKey::of(&entry.metadata),
-                created: entry.metadata.creation_timestamp.as_ref().map(|it| it.0),
+                created: entry
+                    .metadata
+                    .creation_timestamp
+                    .as_ref()
+                    .map(|time| time.0),
                 ports: ports.clone(),
                 addresses: addresses.clone(),
                 families: Vec::new(),

@@ -56,13 +56,12 @@ fn levels<'a>(view: &'a View, workload: &Workload) -> Vec<&'a TelemetrySpec> {
     let found = [(root, false), (namespace, false), (namespace, true)]
         .into_iter()
         .filter_map(|level| {
-            let candidates = all
-                .iter()
-                .copied()
-                .filter(|it| (it.namespace(), is_workload_scoped(it)) == level);
-            candidates.min_by_key(|&it| it.creation_order())
+            let candidates = all.iter().copied().filter(|telemetry| {
+                (telemetry.namespace(), is_workload_scoped(telemetry)) == level
+            });
+            candidates.min_by_key(|&telemetry| telemetry.creation_order())
         });
-    found.map(|it| &it.spec).collect()
+    found.map(|telemetry| &telemetry.spec).collect()
 }
 
 fn mode_applies(mode: WorkloadMode, class: ListenerClass) -> bool {
@@ -122,7 +121,7 @@ fn logs(
     let defaults = mesh.default_providers.access_logging.iter();
     // For each provider, whether it is enabled, and its filter expression.
     let mut chosen: BTreeMap<&str, (bool, Option<&str>)> =
-        defaults.map(|it| (it.as_str(), (true, None))).collect();
+        defaults.map(|name| (name.as_str(), (true, None))).collect();
     if chosen.is_empty() {
         chosen.insert(
             BUILT_IN_ACCESS_LOG,
@@ -135,17 +134,20 @@ fn logs(
         for logging in level
             .access_logging
             .iter()
-            .filter(|it| mode_applies(it.r#match.mode, class))
+            .filter(|logging| mode_applies(logging.r#match.mode, class))
         {
             let mut names: Vec<&str> = logging
                 .providers
                 .iter()
-                .map(|it| it.name.as_str())
+                .map(|provider| provider.name.as_str())
                 .collect();
             if names.is_empty() {
                 names.extend(chosen.keys());
             }
-            let filter = logging.filter.as_ref().map(|it| it.expression.as_str());
+            let filter = logging
+                .filter
+                .as_ref()
+                .map(|filter| filter.expression.as_str());
             at_level.extend(
                 names
                     .into_iter()
@@ -169,13 +171,17 @@ fn logs(
 }
 
 fn metrics(levels: &[&TelemetrySpec], class: ListenerClass) -> Vec<stats::MetricConfig> {
-    let all = levels.iter().flat_map(|it| &it.metrics);
-    let built_in = all.filter(|it| {
-        it.providers.is_empty() || it.providers.iter().any(|it| it.name == BUILT_IN_METRICS)
+    let all = levels.iter().flat_map(|level| &level.metrics);
+    let built_in = all.filter(|metrics| {
+        metrics.providers.is_empty()
+            || metrics
+                .providers
+                .iter()
+                .any(|provider| provider.name == BUILT_IN_METRICS)
     });
     let overrides: Vec<_> = built_in
-        .flat_map(|it| &it.overrides)
-        .filter(|it| mode_applies(it.r#match.mode, class))
+        .flat_map(|metrics| &metrics.overrides)
+        .filter(|entry| mode_applies(entry.r#match.mode, class))
         .collect();
     let each = METRICS.into_iter().filter_map(|(api_name, name)| {
         let mut config = stats::MetricConfig {

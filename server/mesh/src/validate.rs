@@ -98,11 +98,11 @@ fn check_manager(add: impl FnOnce(&mut Manager)) -> ValidationResult {
 }
 
 pub fn check_filter(filter: &hcm::HttpFilter) -> ValidationResult {
-    check_manager(|it| it.http_filters.push(filter.clone()))
+    check_manager(|manager| manager.http_filters.push(filter.clone()))
 }
 
 pub fn check_access_log(log: &accesslog::AccessLog) -> ValidationResult {
-    check_manager(|it| it.access_log.push(log.clone()))
+    check_manager(|manager| manager.access_log.push(log.clone()))
 }
 
 pub fn check_policy(policy: &rbac::Policy) -> ValidationResult {
@@ -159,8 +159,8 @@ pub fn repair_listener(listener: &mut pb::Listener) {
         .chain(&mut listener.default_filter_chain)
     {
         for filter in &mut chain.filters {
-            edit(filter, |it: &mut TcpProxy| {
-                it.access_log.retain(|log| check_access_log(log).is_ok())
+            edit(filter, |proxy: &mut TcpProxy| {
+                proxy.access_log.retain(|log| check_access_log(log).is_ok())
             });
             edit(filter, repair_manager);
         }
@@ -186,7 +186,7 @@ fn repair_manager(manager: &mut Manager) {
     manager
         .access_log
         .retain(|log| check_access_log(log).is_ok());
-    if check_manager(|it| it.tracing.clone_from(&manager.tracing)).is_err() {
+    if check_manager(|trial| trial.tracing.clone_from(&manager.tracing)).is_err() {
         manager.tracing = None;
     }
     if let Some(RouteSpecifier::RouteConfig(inline)) = &mut manager.route_specifier {
@@ -234,19 +234,19 @@ fn repair_rbac(rules: &mut rbac::Rbac) {
 /// Checks that a proxy would accept one EnvoyFilter patch. The patch is converted to xDS on its own and run through the
 /// proxy's xDS parser.
 pub fn check_patch(patch: &ConfigPatch) -> ValidationResult {
-    let Some(value) = patch.patch.as_ref().map(|it| &it.value) else {
+    let Some(value) = patch.patch.as_ref().map(|patch| &patch.value) else {
         return Ok(());
     };
     match patch.apply_to {
         ApplyTo::HttpFilter => {
-            rate_limit::http_filter(value).map_or(Ok(()), |it| check_filter(&it))
+            rate_limit::http_filter(value).map_or(Ok(()), |filter| check_filter(&filter))
         }
         ApplyTo::NetworkFilter => Ok(()),
-        ApplyTo::Cluster => rate_limit::cluster(value).map_or(Ok(()), |it| {
-            summarize(trireme_proxy_xds::parse::cluster(&it))
+        ApplyTo::Cluster => rate_limit::cluster(value).map_or(Ok(()), |cluster| {
+            summarize(trireme_proxy_xds::parse::cluster(&cluster))
         }),
         _ => {
-            let inner = rate_limit::field(value, "route").and_then(|it| it.as_object());
+            let inner = rate_limit::field(value, "route").and_then(|route| route.as_object());
             let mut action = crate::route::to_cluster(cluster_name::BLACK_HOLE.to_owned());
             action
                 .rate_limits

@@ -230,7 +230,9 @@ impl View {
                 // A VirtualService affects listeners only if it has TCP or TLS routes.
                 let affects_listeners = |view: &View| {
                     let existing = view.virtual_services.get(key);
-                    existing.is_some_and(|it| !it.spec.tcp.is_empty() || !it.spec.tls.is_empty())
+                    existing.is_some_and(|object| {
+                        !object.spec.tcp.is_empty() || !object.spec.tls.is_empty()
+                    })
                 };
                 let before = affects_listeners(self);
                 let object = read(kind, key, value)?;
@@ -273,7 +275,11 @@ impl View {
                     conditions: true,
                     ..Invalidation::default()
                 };
-                for labels in [before, after].iter().flatten().map(|it| &it.spec.labels) {
+                for labels in [before, after]
+                    .iter()
+                    .flatten()
+                    .map(|entry| &entry.spec.labels)
+                {
                     self.invalidate_selecting_services(&key.namespace, labels, &mut invalidation);
                 }
                 return Ok(invalidation);
@@ -345,8 +351,11 @@ impl View {
             self.pods.range::<ObjectKey, _>(key..).next(),
             self.pods.range::<ObjectKey, _>(..key).next_back(),
         ];
-        let mut labels = adjacent.into_iter().flatten().map(|(_, it)| &it.labels);
-        if let Some(equal) = labels.find(|it| **it == pod.labels) {
+        let mut labels = adjacent
+            .into_iter()
+            .flatten()
+            .map(|(_, other)| &other.labels);
+        if let Some(equal) = labels.find(|labels| **labels == pod.labels) {
             pod.labels = equal.clone();
         }
         pod
@@ -373,12 +382,12 @@ impl View {
         // Do not compare the pod's readiness. The mesh learns of readiness changes from the Service's EndpointSlices
         // instead.
         let endpoint_fields = |pod: &Option<Arc<Pod>>| {
-            pod.as_ref().map(|it| {
+            pod.as_ref().map(|pod| {
                 (
-                    it.labels.clone(),
-                    it.workload.clone(),
-                    it.node.clone(),
-                    it.sidecar,
+                    pod.labels.clone(),
+                    pod.workload.clone(),
+                    pod.node.clone(),
+                    pod.sidecar,
                 )
             })
         };
@@ -553,7 +562,7 @@ fn invalidate_endpoints(service: &Service, invalidation: &mut Invalidation) {
     use crate::service::Resolution;
     invalidation.endpoints.insert(service.host.clone());
     let mut ports = service.ports.iter();
-    if service.is_headless() && ports.any(|it| it.protocol.treatment() != Treatment::Http) {
+    if service.is_headless() && ports.any(|port| port.protocol.treatment() != Treatment::Http) {
         invalidation.types = invalidation.types.union(Types::LISTENERS);
     }
     if matches!(
@@ -575,7 +584,9 @@ fn unlink(index: &mut BTreeMap<ObjectKey, BTreeSet<ObjectKey>>, from: &ObjectKey
 
 fn key_of(object: &Value) -> ObjectKey {
     let field = |name: &str| {
-        let value = object.get("metadata").and_then(|it| it.get(name));
+        let value = object
+            .get("metadata")
+            .and_then(|metadata| metadata.get(name));
         value.and_then(Value::as_str).unwrap_or("").to_owned()
     };
     ObjectKey::new(field("namespace"), field("name"))

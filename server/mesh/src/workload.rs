@@ -71,10 +71,10 @@ impl Workload {
             true => default.to_owned(),
             false => reported,
         };
-        let locality = node.locality.as_ref().map(|it| Locality {
-            region: it.region.clone(),
-            zone: it.zone.clone(),
-            sub_zone: it.sub_zone.clone(),
+        let locality = node.locality.as_ref().map(|locality| Locality {
+            region: locality.region.clone(),
+            zone: locality.zone.clone(),
+            sub_zone: locality.sub_zone.clone(),
         });
         Ok(Workload {
             role: match (metadata.generator.as_str(), id.node_type) {

@@ -21,7 +21,7 @@ pub struct WorkloadPort<'a> {
 
 impl<'a> WorkloadPort<'a> {
     pub fn of(view: &'a View, workload: &'a Workload, port: u32) -> WorkloadPort<'a> {
-        let pod = view.pods.get(&workload.key()).map(|it| it.as_ref());
+        let pod = view.pods.get(&workload.key()).map(|pod| pod.as_ref());
         WorkloadPort {
             namespace: &workload.namespace,
             labels: &workload.labels,
@@ -36,11 +36,16 @@ impl<'a> WorkloadPort<'a> {
             .registry
             .services_selecting(self.namespace, self.labels)
             .into_iter();
-        let all = services.flat_map(|it| it.ports.iter().map(move |port| (it.as_ref(), port)));
+        let all = services.flat_map(|service| {
+            service
+                .ports
+                .iter()
+                .map(move |port| (service.as_ref(), port))
+        });
         let matching = all.filter(|(_, port)| match &port.target {
             TargetPort::Number(number) => *number == self.port,
             TargetPort::Name(name) => {
-                self.pod.and_then(|it| it.ports.get(name)) == Some(&self.port)
+                self.pod.and_then(|pod| pod.ports.get(name)) == Some(&self.port)
             }
         });
         matching.collect()
@@ -59,14 +64,14 @@ impl<'a> WorkloadPort<'a> {
                 .iter()
                 .any(|(service, port)| target_matches(target, service, port))
         };
-        let targeted =
-            in_namespace(all, self.namespace).filter(|it| it.spec.targets.iter().any(targets_port));
+        let targeted = in_namespace(all, self.namespace)
+            .filter(|policy| policy.spec.targets.iter().any(targets_port));
         let namespace_default = |namespace: &str| {
             all.get(&ObjectKey::new(namespace, SINGLETON_NAME))
-                .map(|it| it.as_ref())
+                .map(|policy| policy.as_ref())
         };
         targeted
-            .min_by_key(|&it| it.creation_order())
+            .min_by_key(|&policy| policy.creation_order())
             .or_else(|| namespace_default(self.namespace))
             .or_else(|| namespace_default(""))
     }
@@ -76,7 +81,9 @@ impl<'a> WorkloadPort<'a> {
 pub fn target_matches(target: &Target, service: &Service, port: &Port) -> bool {
     let mut ports = target.ports.iter();
     let has_port = target.ports.is_empty()
-        || ports
-            .any(|it| it.number == port.number || (!it.name.is_empty() && it.name == port.name));
+        || ports.any(|selector| {
+            selector.number == port.number
+                || (!selector.name.is_empty() && selector.name == port.name)
+        });
     service.origin == service::Origin::Kubernetes && service.name == target.name && has_port
 }

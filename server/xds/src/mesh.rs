@@ -220,7 +220,7 @@ impl Source for MeshSource {
         extensions: &Extensions,
     ) -> Result<Arc<dyn Workload>, SourceError> {
         let identify = self.shared.identify.get();
-        self.connect_workload(node, identify.and_then(|it| it(extensions)))
+        self.connect_workload(node, identify.and_then(|identify| identify(extensions)))
     }
 }
 
@@ -239,7 +239,7 @@ fn is_authenticated_as(
         Some(pod) => principal
             .service_account
             .as_ref()
-            .is_none_or(|it| *it == pod.service_account),
+            .is_none_or(|account| *account == pod.service_account),
         None => !principal.is_pod,
     })
 }
@@ -450,8 +450,8 @@ impl WorkloadView<'_> {
             return self.workload_certificate();
         }
         let requester = Requester {
-            is_pod: principal.is_some_and(|it| it.is_pod),
-            may_read: &|key| principal.is_some_and(|it| (it.may_read)(key)),
+            is_pod: principal.is_some_and(|principal| principal.is_pod),
+            may_read: &|key| principal.is_some_and(|principal| (principal.may_read)(key)),
         };
         let names = Subscription::Names(BTreeSet::from([name.to_owned()]));
         let found = self

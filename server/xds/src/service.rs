@@ -219,7 +219,8 @@ impl<W: Wire> OpenStream<W> {
             }
 
             let connected = self.connected.as_ref();
-            let lifetime = connected.and_then(|it| it.workload.certificate_lifetime());
+            let lifetime =
+                connected.and_then(|connected| connected.workload.certificate_lifetime());
             // The Trireme proxy renews its certificate after half of the certificate's lifetime. Disconnect a client
             // that has not renewed after two thirds of the lifetime, so that it reconnects and fetches a new
             // certificate.

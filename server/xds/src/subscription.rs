@@ -515,7 +515,9 @@ impl Subscription {
     fn untrack(&mut self, name: &str) -> bool {
         self.clear_rejection(name);
         let before = self.client_resources.remove(name);
-        before.inspect(|it| self.uncount(name, it)).is_some()
+        before
+            .inspect(|resource| self.uncount(name, resource))
+            .is_some()
     }
 
     /// Forgets that the client NACKed the resource `name`, because that resource has been removed. The NACK message is

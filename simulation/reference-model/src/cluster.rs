@@ -215,10 +215,12 @@ impl World {
             })
             .collect();
         existing.sort_by_key(|(version, ..)| *version);
-        let deleted = self
-            .delivered
-            .iter()
-            .filter(|(other, key)| other == kind && !existing.iter().any(|(_, it, _)| it == key));
+        let deleted = self.delivered.iter().filter(|(other, key)| {
+            other == kind
+                && !existing
+                    .iter()
+                    .any(|(_, existing_key, _)| existing_key == key)
+        });
         let mut changes: VecDeque<(u64, Change)> = deleted
             .map(|(_, key)| (1, Change::Delete(key.clone())))
             .collect();
@@ -377,14 +379,15 @@ impl World {
             } => {
                 let key = ObjectKey::new(namespace.clone(), name.clone());
                 let cached = self.view.get(kind, &key);
-                cached.is_some_and(|it| it.metadata().deletion_timestamp.is_none())
+                cached.is_some_and(|object| object.metadata().deletion_timestamp.is_none())
             }
             Action::UpdateStatus { kind, object } => {
                 let (_, key) = Self::id(kind, object);
                 let cached = self.view.get(kind, &key);
-                let cached = cached.and_then(|it| it.metadata().resource_version.clone());
+                let cached = cached.and_then(|object| object.metadata().resource_version.clone());
                 let stored = self.get(kind, &key.namespace, &key.name);
-                let stored = stored.and_then(|it| it["metadata"]["resourceVersion"].as_str());
+                let stored =
+                    stored.and_then(|object| object["metadata"]["resourceVersion"].as_str());
                 self.admission_plugins && kind == kinds::RESOURCE_QUOTA
                     || cached.as_deref() != stored
             }
@@ -680,6 +683,6 @@ pub fn is_ready(pod: &Value) -> bool {
     conditions.is_some_and(|conditions| {
         conditions
             .iter()
-            .any(|it| it["type"] == "Ready" && it["status"] == "True")
+            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
     })
 }

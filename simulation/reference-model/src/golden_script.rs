@@ -176,7 +176,8 @@ impl Runner {
                 ["usage", app, cpu, memory] => {
                     let milli = |text: &str| {
                         let quantity = Quantity::parse(text).ok();
-                        let milli = quantity.and_then(|it| i64::try_from(it.milli()).ok());
+                        let milli =
+                            quantity.and_then(|quantity| i64::try_from(quantity.milli()).ok());
                         milli.ok_or_else(|| invalid_argument("a quantity"))
                     };
                     let usage = [("cpu", milli(cpu)?), ("memory", milli(memory)?)];
@@ -354,7 +355,7 @@ pub(crate) fn describe(intent: &Intent, current: Option<&Value>) -> Option<Strin
             }
             if let Some(claim) = patch
                 .pointer_mut("/spec/claimRef")
-                .filter(|it| it.is_object())
+                .filter(|claim| claim.is_object())
             {
                 *claim = format!("{}/{}", claim["namespace"], claim["name"])
                     .replace('"', "")

@@ -95,7 +95,9 @@ pub(super) fn is_in_family(address: &IpAddr, family: &str) -> bool {
 /// Returns the `appProtocol` if it is a valid qualified name. An older release may have stored an invalid value in the
 /// Service, and copying that value would make the API server reject the whole Endpoints or EndpointSlice object.
 pub(super) fn valid_app_protocol(app_protocol: Option<&String>) -> Option<String> {
-    app_protocol.filter(|it| qualified(it).is_empty()).cloned()
+    app_protocol
+        .filter(|protocol| qualified(protocol).is_empty())
+        .cloned()
 }
 
 /// Returns the pod's `spec.hostname` if its `spec.subdomain` is the name of the Service.
@@ -122,7 +124,7 @@ fn addresses(pod: &Pod) -> Vec<IpAddr> {
         return Vec::new();
     };
     let mut addresses: Vec<IpAddr> = Vec::new();
-    let all = status.pod_ips.iter().flatten().map(|it| &it.ip);
+    let all = status.pod_ips.iter().flatten().map(|pod_ip| &pod_ip.ip);
     for text in status.pod_ip.iter().chain(all) {
         if let Ok(address) = text.parse()
             && !addresses.contains(&address)
@@ -145,7 +147,8 @@ fn resolve_target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     let spec = pod.spec.as_ref()?;
     let sidecars = spec.init_containers.iter().flatten();
-    let sidecars = sidecars.filter(|it| it.restart_policy.as_deref() == Some("Always"));
+    let sidecars =
+        sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
     spec.containers
         .iter()
         .chain(sidecars)

@@ -143,7 +143,7 @@ fn status(cron: &CronJob, jobs: &[Arc<Job>]) -> Option<Intent> {
             .active
             .iter()
             .flatten()
-            .any(|it| it.uid == job.metadata.uid);
+            .any(|reference| reference.uid == job.metadata.uid);
         was_active && is_finished(job)
     };
     let event = jobs.iter().find(just_finished).map(|job| {
@@ -170,7 +170,7 @@ fn status(cron: &CronJob, jobs: &[Arc<Job>]) -> Option<Intent> {
         .active
         .iter()
         .flatten()
-        .find(|it| jobs.iter().all(|job| job.metadata.uid != it.uid));
+        .find(|reference| jobs.iter().all(|job| job.metadata.uid != reference.uid));
     intent.event = event.or_else(|| {
         Some(normal(
             cron,

@@ -24,7 +24,8 @@ pub(crate) struct CrdFinalizerController;
 fn needs_finalizing(definition: &CrdSummary) -> bool {
     let metadata = &definition.metadata;
     let mut finalizers = metadata.finalizers.iter().flatten();
-    metadata.deletion_timestamp.is_some() && finalizers.any(|it| it == DEFINITION_FINALIZER)
+    metadata.deletion_timestamp.is_some()
+        && finalizers.any(|finalizer| finalizer == DEFINITION_FINALIZER)
 }
 
 impl Controller for CrdFinalizerController {
@@ -47,7 +48,11 @@ impl Controller for CrdFinalizerController {
         };
         let definitions = &view.objects.definitions;
         key.into_iter()
-            .filter(|key| definitions.get(key).is_some_and(|it| needs_finalizing(it)))
+            .filter(|key| {
+                definitions
+                    .get(key)
+                    .is_some_and(|crd| needs_finalizing(crd))
+            })
             .collect()
     }
 
@@ -57,7 +62,7 @@ impl Controller for CrdFinalizerController {
             .objects
             .definitions
             .get(key)
-            .filter(|it| needs_finalizing(it))
+            .filter(|crd| needs_finalizing(crd))
         else {
             return plan;
         };
@@ -109,13 +114,13 @@ impl Controller for CrdFinalizerController {
         };
         let finalizers = definition.metadata.finalizers.iter().flatten();
         let others: Vec<&String> = finalizers
-            .filter(|it| *it != DEFINITION_FINALIZER)
+            .filter(|finalizer| *finalizer != DEFINITION_FINALIZER)
             .collect();
         // Set the CRD's `Terminating` condition only if custom resources or other finalizers remain. Otherwise, the CRD
         // is about to be removed anyway.
         let reported = definition
             .condition("Terminating")
-            .is_some_and(|it| it["reason"] == reason);
+            .is_some_and(|condition| condition["reason"] == reason);
         if !reported && (!remaining.is_empty() || !others.is_empty()) {
             let mut object = json!({"status": {"conditions": definition.status["conditions"]}});
             let now = view.now();
@@ -144,7 +149,7 @@ fn overlaps(view: &View, definition: &CrdSummary) -> bool {
 /// Deletes the custom resources that are not already terminating.
 fn delete(view: &View, kind: &Kind, objects: &[ObjectKey], plan: &mut Plan) {
     let objects = objects.iter().filter_map(|key| view.get(kind, key));
-    let not_terminating = objects.filter(|it| it.metadata().deletion_timestamp.is_none());
+    let not_terminating = objects.filter(|object| object.metadata().deletion_timestamp.is_none());
     for object in not_terminating.take(MAX_DELETIONS) {
         let metadata = object.metadata();
         let action = Action::Delete {
@@ -236,7 +241,7 @@ mod tests {
         let actions: Vec<Action> = plan(&view)
             .intents
             .into_iter()
-            .map(|it| it.action)
+            .map(|intent| intent.action)
             .collect();
         let [Action::Delete { name, .. }, Action::Patch { patch, .. }] = actions.as_slice() else {
             panic!("{actions:?}");

@@ -42,7 +42,7 @@ impl Controller for CrdNamingController {
     fn reconcile(&self, view: &View, key: &ObjectKey, _seed: u64) -> Plan {
         let mut plan = Plan::default();
         let all = view.objects.definitions.values();
-        let group = all.filter(|it| it.group == key.name);
+        let group = all.filter(|crd| crd.group == key.name);
         let mut used_names = UsedNames::default();
         for definition in group.clone() {
             used_names.add(&definition.status["acceptedNames"]);

@@ -83,7 +83,10 @@ impl Controller for DaemonSetController {
             kind: kinds::DAEMON_SET,
             metadata: &set.metadata,
         };
-        let collisions = set.status.as_ref().and_then(|it| it.collision_count);
+        let collisions = set
+            .status
+            .as_ref()
+            .and_then(|status| status.collision_count);
         let collisions = collisions.unwrap_or(0);
         let revisions = match history(view, &parent, &spec.template, collisions, &mut plan) {
             Ok(revisions) => revisions,

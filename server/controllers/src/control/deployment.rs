@@ -139,7 +139,11 @@ impl Reconciliation<'_> {
             .and_then(|status| status.collision_count);
         if !terminating {
             let paused = self.spec.paused == Some(true);
-            let old: Vec<ReplicaSet> = rollout.old.iter().map(|it| it.set.clone()).collect();
+            let old: Vec<ReplicaSet> = rollout
+                .old
+                .iter()
+                .map(|member| member.set.clone())
+                .collect();
             let revision = revision::next_revision(&old);
             if let Some(member) = rollout.newest.as_mut() {
                 revision::annotate_newest(&mut member.set, self.deployment, revision);
@@ -184,7 +188,7 @@ impl Reconciliation<'_> {
 
         let new_revision = self.new_revision(&rollout).filter(|_| !terminating);
         if self.deployment.status.as_ref() != Some(&outcome.status) || new_revision.is_some() {
-            let wave = self.plan.intents.iter().map(|it| it.wave + 1).max();
+            let wave = self.plan.intents.iter().map(|intent| intent.wave + 1).max();
             let mut updated = Deployment::clone(self.deployment);
             updated.status = Some(outcome.status);
             // As in Kubernetes, the annotation is written with the status, which does not increase the generation.
@@ -250,7 +254,11 @@ impl Reconciliation<'_> {
 
         // If several ReplicaSets match the template, pick the oldest so that the choice is stable.
         let position = members.iter().position(|member| {
-            let template = member.set.spec.as_ref().and_then(|it| it.template.as_ref());
+            let template = member
+                .set
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.template.as_ref());
             template
                 .is_some_and(|template| template::equal_ignore_hash(template, &self.spec.template))
         });

@@ -35,7 +35,7 @@ impl Controller for DeviceTaintEvictionController {
             Some(Object::ResourceSlice(slice)) => view
                 .claims_in(&slice.pool())
                 .iter()
-                .map(|it| ObjectKey::of(&it.metadata))
+                .map(|claim| ObjectKey::of(&claim.metadata))
                 .collect(),
             _ => Vec::new(),
         }

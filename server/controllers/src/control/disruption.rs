@@ -133,14 +133,14 @@ impl Controller for DisruptionController {
 
 /// Returns true if the PDB selects the pod. A missing selector matches no pods, and an empty selector matches all.
 pub(crate) fn covers(budget: &PodDisruptionBudget, pod: &ObjectMeta) -> bool {
-    let selector = budget.spec.as_ref().and_then(|it| it.selector.as_ref());
+    let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     selector.is_some_and(|selector| selects(selector, pod))
 }
 
 fn selected_pods(view: &View, budget: &PodDisruptionBudget, namespace: &str) -> Vec<Arc<Pod>> {
-    let selector = budget.spec.as_ref().and_then(|it| it.selector.as_ref());
+    let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     let none = Labels::new();
-    let labels = selector.and_then(|it| it.match_labels.as_ref());
+    let labels = selector.and_then(|selector| selector.match_labels.as_ref());
     let pods = view.pods_labelled(namespace, labels.unwrap_or(&none));
     let covered = pods.into_iter().filter(|pod| covers(budget, &pod.metadata));
     covered.cloned().collect()
@@ -221,7 +221,7 @@ fn expected_pods(view: &View, pods: &[Arc<Pod>]) -> Result<(i32, bool), UnknownS
     }
     let total = sizes
         .values()
-        .fold(0, |sum: i32, it| sum.saturating_add(*it));
+        .fold(0, |sum: i32, size| sum.saturating_add(*size));
     Ok((total, unmanaged))
 }
 
@@ -279,11 +279,11 @@ fn unknown_scale_error(view: &View, pod: &ObjectMeta, owner: &OwnerReference) ->
 /// Returns a workload's desired replica count, if it has one.
 fn scale(object: &Object) -> Option<i32> {
     let replicas = match object {
-        Object::Deployment(it) => it.spec.as_ref()?.replicas,
-        Object::ReplicaSet(it) => it.spec.as_ref()?.replicas,
-        Object::ReplicationController(it) => it.spec.as_ref()?.replicas,
-        Object::StatefulSet(it) => it.spec.as_ref()?.replicas,
-        Object::Other(it) => return it.replicas,
+        Object::Deployment(deployment) => deployment.spec.as_ref()?.replicas,
+        Object::ReplicaSet(set) => set.spec.as_ref()?.replicas,
+        Object::ReplicationController(controller) => controller.spec.as_ref()?.replicas,
+        Object::StatefulSet(set) => set.spec.as_ref()?.replicas,
+        Object::Other(other) => return other.replicas,
         _ => return None,
     };
     Some(replicas.unwrap_or(1))
@@ -372,7 +372,9 @@ fn conditions(
 ) -> Vec<Condition> {
     let mut conditions = old.conditions.clone().unwrap_or_default();
     let status = if allowed { "True" } else { "False" };
-    let existing = conditions.iter_mut().find(|it| it.type_ == CONDITION);
+    let existing = conditions
+        .iter_mut()
+        .find(|condition| condition.type_ == CONDITION);
     let since = match &existing {
         Some(existing) if existing.status == status => existing.last_transition_time.clone(),
         _ => Time(truncate_to_seconds(view.now())),

@@ -18,11 +18,13 @@ pub(crate) fn mark(
     now: Timestamp,
 ) -> bool {
     let conditions = status.conditions.get_or_insert_default();
-    let existing = conditions.iter().find(|it| it.type_ == CONDITION);
-    if existing.is_some_and(|it| it.status == "True") {
+    let existing = conditions
+        .iter()
+        .find(|condition| condition.type_ == CONDITION);
+    if existing.is_some_and(|condition| condition.status == "True") {
         return false;
     }
-    conditions.retain(|it| it.type_ != CONDITION);
+    conditions.retain(|condition| condition.type_ != CONDITION);
     conditions.push(PodCondition {
         type_: CONDITION.to_owned(),
         status: "True".to_owned(),

@@ -202,8 +202,11 @@ fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
             ready: Some(ready),
             ..EndpointConditions::default()
         }),
-        hostname: address.hostname.clone().filter(|it| !it.is_empty()),
-        node_name: address.node_name.clone().filter(|it| !it.is_empty()),
+        hostname: address
+            .hostname
+            .clone()
+            .filter(|hostname| !hostname.is_empty()),
+        node_name: address.node_name.clone().filter(|name| !name.is_empty()),
         target_ref: address.target_ref.clone(),
         ..Endpoint::default()
     }

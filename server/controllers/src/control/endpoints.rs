@@ -54,7 +54,7 @@ impl Controller for EndpointsController {
             let managed = existing.filter(|existing| {
                 let labels = existing.metadata.labels.as_ref();
                 labels
-                    .and_then(|it| it.get(MANAGED_BY_LABEL))
+                    .and_then(|labels| labels.get(MANAGED_BY_LABEL))
                     .map(String::as_str)
                     == Some(NAME)
                     && existing.metadata.deletion_timestamp.is_none()

@@ -102,7 +102,7 @@ impl Controller for EndpointSliceController {
         let families = backend::ip_families(service);
         for slice in managed
             .iter()
-            .filter(|it| !families.contains(&it.address_type.as_str()))
+            .filter(|slice| !families.contains(&slice.address_type.as_str()))
         {
             plan.push(delete(
                 slice,

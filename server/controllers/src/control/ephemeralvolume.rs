@@ -29,7 +29,9 @@ impl Controller for EphemeralVolumeController {
         // A PVC was deleted. Enqueue the pod that owned it, because the pod may still need the PVC.
         if kind == kinds::PERSISTENT_VOLUME_CLAIM && after.is_none() {
             let claim = before.map(Object::metadata);
-            let owner = claim.and_then(controller_of).filter(|it| it.kind == "Pod");
+            let owner = claim
+                .and_then(controller_of)
+                .filter(|owner| owner.kind == "Pod");
             let namespace = claim.and_then(|claim| claim.namespace.clone());
             let pod = owner.zip(namespace);
             let pod = pod.map(|(owner, namespace)| ObjectKey::new(namespace, &*owner.name));
@@ -38,7 +40,10 @@ impl Controller for EphemeralVolumeController {
         let Some(Object::Pod(pod)) = after else {
             return Vec::new();
         };
-        let mut volumes = pod.spec.iter().flat_map(|it| it.volumes.iter().flatten());
+        let mut volumes = pod
+            .spec
+            .iter()
+            .flat_map(|spec| spec.volumes.iter().flatten());
         match volumes.any(|volume| volume.ephemeral.is_some()) {
             true => vec![ObjectKey::of(&pod.metadata)],
             false => Vec::new(),
@@ -51,9 +56,15 @@ impl Controller for EphemeralVolumeController {
         let Some(pod) = pod.filter(|pod| !is_terminating(pod) && !is_finished(pod)) else {
             return plan;
         };
-        for volume in pod.spec.iter().flat_map(|it| it.volumes.iter().flatten()) {
+        for volume in pod
+            .spec
+            .iter()
+            .flat_map(|spec| spec.volumes.iter().flatten())
+        {
             let ephemeral = volume.ephemeral.as_ref();
-            let Some(template) = ephemeral.and_then(|it| it.volume_claim_template.as_ref()) else {
+            let Some(template) =
+                ephemeral.and_then(|ephemeral| ephemeral.volume_claim_template.as_ref())
+            else {
                 continue;
             };
             let name = ephemeral_claim(&key.name, &volume.name);
@@ -73,8 +84,8 @@ impl Controller for EphemeralVolumeController {
                 "metadata": {
                     "name": name,
                     "namespace": key.namespace,
-                    "labels": metadata.and_then(|it| it.labels.clone()),
-                    "annotations": metadata.and_then(|it| it.annotations.clone()),
+                    "labels": metadata.and_then(|metadata| metadata.labels.clone()),
+                    "annotations": metadata.and_then(|metadata| metadata.annotations.clone()),
                     "ownerReferences": [{
                         "apiVersion": "v1",
                         "kind": "Pod",

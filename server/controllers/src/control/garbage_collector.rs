@@ -32,7 +32,7 @@ fn has_finalizer(metadata: &ObjectMeta, finalizer: &str) -> bool {
         .finalizers
         .iter()
         .flatten()
-        .any(|it| it == finalizer)
+        .any(|other| other == finalizer)
 }
 
 fn waits_for_dependents(metadata: &ObjectMeta) -> bool {
@@ -61,20 +61,22 @@ impl Controller for GarbageCollector {
             let owned = metadata
                 .owner_references
                 .as_ref()
-                .is_some_and(|it| !it.is_empty());
+                .is_some_and(|owners| !owners.is_empty());
             let terminating = metadata.deletion_timestamp.is_some();
             if owned || terminating && metadata.finalizers.is_some() {
                 uids.extend(uid_of(after));
             }
             if waits_for_dependents(metadata) {
-                uids.extend(dependents(view, metadata).filter_map(|it| uid_of(&it)));
+                uids.extend(dependents(view, metadata).filter_map(|dependent| uid_of(&dependent)));
             }
         }
 
         if let Some(before) = before {
             let same = after.is_some_and(|after| uid_of(after) == uid_of(before));
             if !same {
-                uids.extend(dependents(view, before.metadata()).filter_map(|it| uid_of(&it)));
+                uids.extend(
+                    dependents(view, before.metadata()).filter_map(|dependent| uid_of(&dependent)),
+                );
             }
             // A terminating owner may be waiting for this dependent to be deleted or orphaned.
             for owner in before.metadata().owner_references.iter().flatten() {
@@ -233,7 +235,7 @@ fn blocks_owner(dependent: &ObjectMeta, owner_uid: &str) -> bool {
         .owner_references
         .iter()
         .flatten()
-        .any(|it| it.uid == owner_uid && it.block_owner_deletion == Some(true))
+        .any(|owner| owner.uid == owner_uid && owner.block_owner_deletion == Some(true))
 }
 
 fn without_finalizer(object: &Object, finalizer: &str, reason: &str) -> Intent {

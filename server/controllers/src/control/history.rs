@@ -89,17 +89,24 @@ pub(super) fn history(
             Object::ControllerRevision(revision) => Some(revision),
             _ => None,
         })
-        .filter(|it| controller_of(&it.metadata).is_some_and(|owner| owner.uid == owner_uid))
+        .filter(|revision| {
+            controller_of(&revision.metadata).is_some_and(|owner| owner.uid == owner_uid)
+        })
         .collect();
-    stored.sort_by_key(|it| (it.revision, it.metadata.name.clone()));
+    stored.sort_by_key(|revision| (revision.revision, revision.metadata.name.clone()));
 
     let data = data(desired);
-    let is_desired = |it: &Arc<ControllerRevision>| it.data.as_ref().is_some_and(|it| it.0 == data);
+    let is_desired = |revision: &Arc<ControllerRevision>| {
+        revision
+            .data
+            .as_ref()
+            .is_some_and(|stored_data| stored_data.0 == data)
+    };
     let existing = stored
         .iter()
         .rposition(is_desired)
         .map(|at| stored.remove(at));
-    let number = stored.last().map_or(0, |it| it.revision) + 1;
+    let number = stored.last().map_or(0, |revision| revision.revision) + 1;
     let old = stored.iter().map(revision).collect();
     if let Some(existing) = existing {
         if existing.revision < number && !parent.is_terminating() {
@@ -126,7 +133,10 @@ pub(super) fn history(
         return Err(Collision);
     }
 
-    let template_labels = desired.metadata.as_ref().and_then(|it| it.labels.clone());
+    let template_labels = desired
+        .metadata
+        .as_ref()
+        .and_then(|metadata| metadata.labels.clone());
     let mut labels = template_labels.unwrap_or_default();
     labels.insert(HASH_LABEL.to_owned(), hash.clone());
     let object = ControllerRevision {
@@ -174,12 +184,16 @@ impl History {
     ) {
         // `revisionHistoryLimit` defaults to 10. A negative value keeps all revisions.
         let limit = usize::try_from(limit.unwrap_or(10)).unwrap_or(usize::MAX);
-        let unused: Vec<&Revision> = self.old.iter().filter(|it| !is_live(it)).collect();
+        let unused: Vec<&Revision> = self
+            .old
+            .iter()
+            .filter(|revision| !is_live(revision))
+            .collect();
         let surplus = unused.len().saturating_sub(limit);
         for stored in unused
             .iter()
             .take(surplus)
-            .filter_map(|it| it.stored.as_ref())
+            .filter_map(|revision| revision.stored.as_ref())
         {
             let key = ObjectKey::of(&stored.metadata);
             plan.push(Intent::new(

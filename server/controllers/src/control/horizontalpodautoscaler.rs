@@ -300,20 +300,20 @@ impl Target {
         let found = view.get(kind, &ObjectKey::new(namespace, name));
         let found = found.and_then(|object| {
             let (replicas, selector) = match &object {
-                Object::Deployment(it) => {
-                    let spec = it.spec.as_ref()?;
+                Object::Deployment(deployment) => {
+                    let spec = deployment.spec.as_ref()?;
                     (spec.replicas, spec.selector.clone())
                 }
-                Object::ReplicaSet(it) => {
-                    let spec = it.spec.as_ref()?;
+                Object::ReplicaSet(set) => {
+                    let spec = set.spec.as_ref()?;
                     (spec.replicas, spec.selector.clone())
                 }
-                Object::StatefulSet(it) => {
-                    let spec = it.spec.as_ref()?;
+                Object::StatefulSet(set) => {
+                    let spec = set.spec.as_ref()?;
                     (spec.replicas, spec.selector.clone())
                 }
-                Object::ReplicationController(it) => {
-                    let spec = it.spec.as_ref()?;
+                Object::ReplicationController(controller) => {
+                    let spec = controller.spec.as_ref()?;
                     let labels = LabelSelector {
                         match_labels: spec.selector.clone(),
                         match_expressions: None,
@@ -395,7 +395,9 @@ impl<'a> StatusBuilder<'a> {
     fn set_condition(&mut self, type_: &str, is_true: bool, reason: &str, message: &str) {
         let status = if is_true { "True" } else { "False" };
         let conditions = self.status.conditions.get_or_insert_default();
-        let position = conditions.iter().position(|it| it.type_ == type_);
+        let position = conditions
+            .iter()
+            .position(|condition| condition.type_ == type_);
         let position = position.unwrap_or_else(|| {
             conditions.push(HorizontalPodAutoscalerCondition {
                 type_: type_.to_owned(),

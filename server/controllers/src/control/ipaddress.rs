@@ -30,7 +30,8 @@ fn is_outdated(view: &View, ip_address: &IPAddress, address: IpAddr) -> bool {
     let owner = view.service(&ObjectKey::new(namespace, &*parent.name));
     managed_by.is_some_and(|managed_by| managed_by == ALLOCATOR)
         && ip_address.metadata.deletion_timestamp.is_none()
-        && !owner.is_some_and(|service| cluster_ips(service).any(|it| it == address))
+        && !owner
+            .is_some_and(|service| cluster_ips(service).any(|cluster_ip| cluster_ip == address))
 }
 
 impl Controller for IpAddressController {

@@ -169,11 +169,11 @@ fn condition<'a>(status: &'a JobStatus, type_: &str) -> Option<&'a JobCondition>
         .conditions
         .iter()
         .flatten()
-        .find(|it| it.type_ == type_)
+        .find(|condition| condition.type_ == type_)
 }
 
 fn is_condition_true(status: &JobStatus, type_: &str) -> bool {
-    condition(status, type_).is_some_and(|it| it.status == "True")
+    condition(status, type_).is_some_and(|condition| condition.status == "True")
 }
 
 /// Returns true if the Job has the terminal condition `Complete` or `Failed`.
@@ -238,7 +238,9 @@ fn status(
     let mut event = None;
     let mut conditions = old.conditions.clone().unwrap_or_default();
     let mut set = |type_: &str, status: &str, reason: &str, message: &str| {
-        let existing = conditions.iter().position(|it| it.type_ == type_);
+        let existing = conditions
+            .iter()
+            .position(|condition| condition.type_ == type_);
         let same = existing.is_some_and(|at| conditions[at].status == status);
         if same || existing.is_none() && status == "False" {
             return false;

@@ -74,8 +74,8 @@ impl Controller for TtlAfterFinishedController {
 
 fn finish_time(job: &Job) -> Option<Timestamp> {
     let conditions = job.status.as_ref()?.conditions.as_ref()?;
-    let last = conditions
-        .iter()
-        .find(|it| matches!(it.type_.as_str(), "Complete" | "Failed") && it.status == "True")?;
+    let last = conditions.iter().find(|condition| {
+        matches!(condition.type_.as_str(), "Complete" | "Failed") && condition.status == "True"
+    })?;
     last.last_transition_time.as_ref().map(|at| at.0)
 }

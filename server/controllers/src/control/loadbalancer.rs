@@ -103,7 +103,10 @@ fn endpoint_nodes(view: &View, service: &ObjectKey) -> BTreeSet<String> {
     view.slices_of(service)
         .flat_map(|slice| slice.endpoints.iter().flatten())
         .filter(|endpoint| {
-            let ready = endpoint.conditions.as_ref().and_then(|it| it.ready);
+            let ready = endpoint
+                .conditions
+                .as_ref()
+                .and_then(|conditions| conditions.ready);
             ready.unwrap_or(true)
         })
         .filter_map(|endpoint| endpoint.node_name.clone())
@@ -123,7 +126,7 @@ fn pending_services(view: &View) -> impl Iterator<Item = ObjectKey> + '_ {
     let all = load_balancers(view);
     all.filter(|key| {
         view.service(key)
-            .is_some_and(|it| ingress_ips(it).is_empty())
+            .is_some_and(|service| ingress_ips(service).is_empty())
     })
 }
 
@@ -195,11 +198,15 @@ fn expose(view: &View, key: &ObjectKey, service: &Service) -> Exposure {
                 let families = backend::ip_families(service);
                 let addresses = nodes
                     .map(|node| addresses(node))
-                    .filter(|it| !it.is_empty());
+                    .filter(|addresses| !addresses.is_empty());
                 exposure.addresses = addresses
                     .take(MAX_EXPOSED_NODES)
                     .flatten()
-                    .filter(|address| families.iter().any(|it| backend::is_in_family(address, it)))
+                    .filter(|address| {
+                        families
+                            .iter()
+                            .any(|family| backend::is_in_family(address, family))
+                    })
                     .collect();
                 if ingress_ips(service).is_empty() && !exposure.addresses.is_empty() {
                     exposure.event = Some(EventRecord::normal(
@@ -234,7 +241,7 @@ impl Controller for LoadBalancerController {
             let claim = |service: &Option<Arc<Service>>| ports::claim(view, service.as_ref()?);
             let allocated_ips = |service: &Option<Arc<Service>>| {
                 let service = service.as_ref();
-                service.map_or_else(Vec::new, |it| metallb::allocated_ips_typed(it))
+                service.map_or_else(Vec::new, |service| metallb::allocated_ips_typed(service))
             };
             let own = after.map(Object::key);
             // If this Service's claim on ports of the node IPs changed, or if it released a pool IP, also enqueue the
@@ -256,8 +263,9 @@ impl Controller for LoadBalancerController {
             return load_balancers(view).collect();
         }
         if kind == kinds::NAMESPACE {
-            let labels =
-                |object: Option<&Object>| object.and_then(|it| it.metadata().labels.clone());
+            let labels = |object: Option<&Object>| {
+                object.and_then(|object| object.metadata().labels.clone())
+            };
             let Some(namespace) = after.filter(|_| labels(before) != labels(after)) else {
                 return Vec::new();
             };
@@ -312,7 +320,7 @@ impl Controller for LoadBalancerController {
         let conditions = conditions(view, service, &own, findings);
         let status = service.status.as_ref();
         let conditions_current =
-            status.and_then(|it| it.conditions.as_ref()) == conditions.as_ref();
+            status.and_then(|status| status.conditions.as_ref()) == conditions.as_ref();
         if published == desired && conditions_current {
             return plan;
         }

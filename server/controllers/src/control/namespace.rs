@@ -45,7 +45,7 @@ impl Controller for NamespaceController {
             .and_then(|name| view.namespace(&name))
             .filter(|namespace| namespace.metadata.deletion_timestamp.is_some());
         namespace
-            .map(|it| ObjectKey::of(&it.metadata))
+            .map(|namespace| ObjectKey::of(&namespace.metadata))
             .into_iter()
             .collect()
     }
@@ -61,7 +61,7 @@ impl Controller for NamespaceController {
             .and_then(|spec| spec.finalizers.clone())
             .unwrap_or_default();
         let terminating = namespace.metadata.deletion_timestamp.is_some();
-        if !terminating || !finalizers.iter().any(|it| it == FINALIZER) {
+        if !terminating || !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
             return plan;
         }
 
@@ -96,7 +96,7 @@ impl Controller for NamespaceController {
             spec.finalizers = Some(
                 finalizers
                     .into_iter()
-                    .filter(|it| it != FINALIZER)
+                    .filter(|finalizer| finalizer != FINALIZER)
                     .collect(),
             );
         }

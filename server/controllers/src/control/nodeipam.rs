@@ -43,9 +43,10 @@ fn free_subnets(
 ) -> impl Iterator<Item = IpRange> {
     let parts = cidrs.into_iter().flat_map(move |cidr| cidr.subnets(prefix));
     let (same_size, others): (BTreeSet<&IpRange>, _) =
-        used.iter().partition(|it| it.prefix() == prefix);
-    parts
-        .filter(move |part| !same_size.contains(part) && !others.iter().any(|it| it.overlaps(part)))
+        used.iter().partition(|cidr| cidr.prefix() == prefix);
+    parts.filter(move |part| {
+        !same_size.contains(part) && !others.iter().any(|other| other.overlaps(part))
+    })
 }
 
 /// Returns a node's pod CIDRs, primary IP family first.
@@ -86,7 +87,7 @@ impl NodeIpamController {
         let annotations = node.metadata.annotations.iter();
         let known = annotations.filter_map(|all| all.get(ADDITIONAL_CIDRS_ANNOTATION));
         let mut cidrs: BTreeSet<IpRange> = known
-            .flat_map(|it| it.split(','))
+            .flat_map(|list| list.split(','))
             .flat_map(str::parse)
             .collect();
         let count = cidrs.len();

@@ -53,7 +53,9 @@ pub(crate) struct NodeLifecycleController;
 
 fn condition<'a>(node: &'a Node, type_: &str) -> Option<&'a str> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
-    let found = conditions.iter().find(|it| it.type_ == type_)?;
+    let found = conditions
+        .iter()
+        .find(|condition| condition.type_ == type_)?;
     Some(found.status.as_str())
 }
 
@@ -99,7 +101,7 @@ impl Controller for NodeLifecycleController {
         let lease = kind == kinds::LEASE && after.key().namespace == NODE_LEASE_NAMESPACE;
         let unhealthy = || {
             view.node(&name)
-                .is_some_and(|it| ready_status(it) != Some("True"))
+                .is_some_and(|node| ready_status(node) != Some("True"))
         };
         if lease && unhealthy() {
             vec![ObjectKey::cluster(name)]
@@ -169,7 +171,10 @@ fn mark_unknown(view: &View, node: &Arc<Node>, plan: &mut Plan) -> bool {
         .conditions
         .get_or_insert_default();
     for type_ in HEARTBEAT_CONDITIONS {
-        match conditions.iter_mut().find(|it| it.type_ == type_) {
+        match conditions
+            .iter_mut()
+            .find(|condition| condition.type_ == type_)
+        {
             Some(known) if known.status == "Unknown" => continue,
             Some(known) => {
                 known.status = "Unknown".to_owned();
@@ -221,7 +226,7 @@ fn mark_pods_not_ready(view: &View, node: &str, plan: &mut Plan) {
         let conditions = updated
             .status
             .iter_mut()
-            .flat_map(|it| it.conditions.iter_mut().flatten());
+            .flat_map(|status| status.conditions.iter_mut().flatten());
         for condition in conditions.filter(|condition| condition.type_ == "Ready") {
             condition.status = "False".to_owned();
             condition.last_transition_time = Some(Time(truncate_to_seconds(view.now())));
@@ -331,7 +336,10 @@ fn patch_taints(
         .cloned()
         .collect();
     for (key, effect) in &desired {
-        if !old.iter().any(|it| it.key == *key && it.effect == *effect) {
+        if !old
+            .iter()
+            .any(|taint| taint.key == *key && taint.effect == *effect)
+        {
             taints.push(Taint {
                 key: (*key).to_owned(),
                 effect: (*effect).to_owned(),

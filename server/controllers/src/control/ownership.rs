@@ -33,7 +33,9 @@ pub(crate) fn matching_workloads<T: Send + Sync + 'static>(
     let namespace = object.namespace.as_deref().unwrap_or_default();
     workloads
         .in_namespace(namespace)
-        .filter(|(_, workload)| selector(workload).is_some_and(|it| selects(&it, object)))
+        .filter(|(_, workload)| {
+            selector(workload).is_some_and(|selector| selects(&selector, object))
+        })
         .map(|(key, _)| key.clone())
         .collect()
 }
@@ -78,7 +80,9 @@ pub(crate) fn set_owners(
     object: &ObjectMeta,
     owners: &[OwnerReference],
 ) -> Intent {
-    let owners = owners.iter().filter_map(|it| serde_json::to_value(it).ok());
+    let owners = owners
+        .iter()
+        .filter_map(|owner| serde_json::to_value(owner).ok());
     replace(
         controller,
         reason,
@@ -97,7 +101,9 @@ pub(crate) fn set_finalizers(
     object: &ObjectMeta,
     finalizers: &[String],
 ) -> Intent {
-    let finalizers = finalizers.iter().map(|it| Value::from(it.as_str()));
+    let finalizers = finalizers
+        .iter()
+        .map(|finalizer| Value::from(finalizer.as_str()));
     replace(
         controller,
         reason,

@@ -76,7 +76,7 @@ impl Controller for PodGcController {
         if !key.namespace.is_empty() {
             if let Some(pod) = view
                 .pod(key)
-                .filter(|it| is_terminating(it) && node_of(it).is_none())
+                .filter(|pod| is_terminating(pod) && node_of(pod).is_none())
             {
                 remove(
                     view,
@@ -149,7 +149,8 @@ impl Controller for PodGcController {
 
 fn is_out_of_service(node: &Arc<Node>) -> bool {
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_ref());
-    let tainted = taints.is_some_and(|taints| taints.iter().any(|it| it.key == OUT_OF_SERVICE));
+    let tainted =
+        taints.is_some_and(|taints| taints.iter().any(|taint| taint.key == OUT_OF_SERVICE));
     let ready = super::nodelifecycle::ready_status(node);
     tainted && ready != Some("True")
 }

@@ -79,7 +79,9 @@ impl Controller for PodGroupController {
 /// Returns the status with the `PodGroupScheduled` condition updated. Once true, the condition stays true.
 fn scheduling_status(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value) -> Value {
     let mut conditions = old["conditions"].as_array().cloned().unwrap_or_default();
-    let existing = conditions.iter().position(|it| it["type"] == SCHEDULED);
+    let existing = conditions
+        .iter()
+        .position(|condition| condition["type"] == SCHEDULED);
     let existing_status = existing.map(|at| &conditions[at]["status"]);
     if existing_status.is_some_and(|status| status == "True") {
         return old.clone();

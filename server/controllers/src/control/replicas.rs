@@ -103,7 +103,9 @@ fn count<'v>(
     active: &[&Arc<Pod>],
     plan: &mut Plan,
 ) -> Counts<'v> {
-    let template = workload.template.and_then(|it| it.metadata.as_ref());
+    let template = workload
+        .template
+        .and_then(|template| template.metadata.as_ref());
     let template_labels = template.and_then(|metadata| metadata.labels.as_ref());
     let mut labelled = 0;
     let mut ready = 0;

@@ -101,10 +101,12 @@ fn conditions(
     view: &View,
 ) -> Option<Vec<ReplicaSetCondition>> {
     let old = old.unwrap_or_default();
-    let existing = old.iter().find(|it| it.type_ == "ReplicaFailure");
+    let existing = old
+        .iter()
+        .find(|condition| condition.type_ == "ReplicaFailure");
     let mut conditions: Vec<ReplicaSetCondition> = old
         .iter()
-        .filter(|it| it.type_ != "ReplicaFailure")
+        .filter(|condition| condition.type_ != "ReplicaFailure")
         .cloned()
         .collect();
     if let Some(create_error) = create_error {

@@ -120,8 +120,10 @@ fn conditions(
     view: &View,
 ) -> Option<Vec<ReplicationControllerCondition>> {
     let old = old.unwrap_or_default();
-    let (existing, mut conditions): (Vec<_>, Vec<_>) =
-        old.iter().cloned().partition(|it| it.type_ == FAILURE);
+    let (existing, mut conditions): (Vec<_>, Vec<_>) = old
+        .iter()
+        .cloned()
+        .partition(|condition| condition.type_ == FAILURE);
     conditions.extend(create_error.map(|create_error| {
         existing
             .into_iter()

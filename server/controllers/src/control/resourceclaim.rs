@@ -42,7 +42,7 @@ impl Controller for ResourceClaimController {
             Some(Object::ResourceClaim(claim)) => {
                 let claim_key = ObjectKey::of(&claim.metadata);
                 let owner = controller_of(&claim.metadata)
-                    .map(|it| ObjectKey::new(&*claim_key.namespace, &*it.name));
+                    .map(|owner| ObjectKey::new(&*claim_key.namespace, &*owner.name));
                 view.pods_claiming(&claim_key)
                     .into_iter()
                     .map(key)
@@ -56,7 +56,8 @@ impl Controller for ResourceClaimController {
                 let pods =
                     in_namespace(&view.objects.pods, namespace.as_deref().unwrap_or_default());
                 pods.filter(|(_, pod)| {
-                    claims_of(pod).any(|(it, _)| it.resource_claim_template_name == *name)
+                    claims_of(pod)
+                        .any(|(pod_claim, _)| pod_claim.resource_claim_template_name == *name)
                 })
                 .map(|(key, _)| key.clone())
                 .collect()
@@ -75,7 +76,7 @@ impl Controller for ResourceClaimController {
             let template = entry.resource_claim_template_name.as_deref();
             let claim = name.and_then(|name| view.resource_claim(&key_in_pod_namespace(pod, name)));
             match (
-                claim.filter(|it| template.is_none() || is_controlled_by(it, pod)),
+                claim.filter(|claim| template.is_none() || is_controlled_by(claim, pod)),
                 template,
             ) {
                 (Some(claim), _) => plan.intents.extend(reserve(claim, pod)),
@@ -93,7 +94,7 @@ impl Controller for ResourceClaimController {
                 .get_or_insert_default()
                 .resource_claim_statuses
                 .get_or_insert_default();
-            existing.retain(|existing| created.iter().all(|it| it.name != existing.name));
+            existing.retain(|existing| created.iter().all(|status| status.name != existing.name));
             existing.extend(created);
             let action = Action::UpdateStatus {
                 kind: kinds::POD.clone(),
@@ -136,8 +137,8 @@ fn ensure_claim(
     let existing = |metadata: &ObjectMeta| view.resource_claim(&ObjectKey::of(metadata));
     let attempts = 0..=view.objects.resource_claims.len();
     let mut names = attempts.map(|attempt| dra::metadata_for(pod, entry, &attempt.to_string()));
-    let mut metadata =
-        names.find(|it| existing(it).is_none_or(|claim| is_controlled_by(claim, pod)))?;
+    let mut metadata = names
+        .find(|metadata| existing(metadata).is_none_or(|claim| is_controlled_by(claim, pod)))?;
     if existing(&metadata).is_some() {
         return Some(PodResourceClaimStatus {
             name: entry.to_owned(),

@@ -43,13 +43,13 @@ impl Controller for ResourceClaimReleaseController {
                     keys.extend(
                         view.claims_reserved_for(pod)
                             .iter()
-                            .map(|it| ObjectKey::of(&it.metadata)),
+                            .map(|claim| ObjectKey::of(&claim.metadata)),
                     );
                     let owned = view.dependents_of(pod.metadata.uid.as_deref().unwrap_or_default());
                     keys.extend(
                         owned
-                            .filter(|it| it.kind() == kinds::RESOURCE_CLAIM)
-                            .map(|it| it.key()),
+                            .filter(|object| object.kind() == kinds::RESOURCE_CLAIM)
+                            .map(|object| object.key()),
                     );
                 }
                 _ => {}
@@ -78,8 +78,8 @@ fn is_done_with(pod: &Pod, claim: &ResourceClaim) -> bool {
     // That claim is unused if the pod was later bound to a different node, which provides the resources through device
     // plugins.
     let annotations = claim.metadata.annotations.as_ref();
-    annotations.is_some_and(|it| it.contains_key(EXTENDED_ANNOTATION))
-        && used_by(pod).all(|it| it != ObjectKey::of(&claim.metadata))
+    annotations.is_some_and(|annotations| annotations.contains_key(EXTENDED_ANNOTATION))
+        && used_by(pod).all(|used| used != ObjectKey::of(&claim.metadata))
 }
 
 fn release(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Intent> {
@@ -87,7 +87,10 @@ fn release(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Intent
     let mut absent = Vec::new();
     for consumer in consumers(claim) {
         if consumer.resource != kinds::POD.plural()
-            || consumer.api_group.as_ref().is_some_and(|it| !it.is_empty())
+            || consumer
+                .api_group
+                .as_ref()
+                .is_some_and(|group| !group.is_empty())
         {
             continue;
         }
@@ -119,11 +122,11 @@ fn clean_up(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Inten
     }
     let is_deleted = claim.metadata.deletion_timestamp.is_some();
     let owner = controller_of(&claim.metadata)
-        .filter(|it| kinds::POD.is_named_by(&it.api_version, &it.kind));
+        .filter(|owner| kinds::POD.is_named_by(&owner.api_version, &owner.kind));
 
     // Delete a ResourceClaim that was generated for a pod that still exists but no longer needs it. If the pod itself
     // was deleted, the garbage collector deletes the claim instead.
-    if let Some(Object::Pod(pod)) = owner.and_then(|it| view.by_uid(&it.uid))
+    if let Some(Object::Pod(pod)) = owner.and_then(|owner| view.by_uid(&owner.uid))
         && !is_deleted
         && is_done_with(&pod, claim)
     {

@@ -25,7 +25,10 @@ const DELETION_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 pub(crate) struct ServiceCidrController;
 
 fn contains_address(cidr: &ServiceCIDR, address: IpAddr) -> bool {
-    let ranges = cidr.spec.iter().flat_map(|it| it.cidrs.iter().flatten());
+    let ranges = cidr
+        .spec
+        .iter()
+        .flat_map(|spec| spec.cidrs.iter().flatten());
     let mut ranges = ranges.filter_map(|range| range.parse::<IpRange>().ok());
     ranges.any(|range| range.is_allocatable(address))
 }
@@ -73,7 +76,10 @@ fn update_ready_condition(
     let mut updated = cidr.clone();
     let status = updated.status.get_or_insert_default();
     let conditions = status.conditions.get_or_insert_default();
-    match conditions.iter_mut().find(|it| it.type_ == READY) {
+    match conditions
+        .iter_mut()
+        .find(|condition| condition.type_ == READY)
+    {
         Some(existing) => *existing = desired.into_condition(view, &cidr.metadata, Some(existing)),
         None => conditions.push(desired.into_condition(view, &cidr.metadata, None)),
     }
@@ -109,7 +115,7 @@ impl Controller for ServiceCidrController {
             .objects
             .service_cidrs
             .iter()
-            .filter(|(_, it)| is_terminating(it));
+            .filter(|(_, cidr)| is_terminating(cidr));
         terminating
             .map(|(key, _)| key.clone())
             .chain(changed)

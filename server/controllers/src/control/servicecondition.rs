@@ -63,7 +63,9 @@ pub(super) fn conditions(
             conditions.push(existing.clone());
             continue;
         }
-        let position = desired.iter().position(|it| it.type_ == existing.type_);
+        let position = desired
+            .iter()
+            .position(|condition| condition.type_ == existing.type_);
         if let Some(position) = position {
             let condition = desired.remove(position);
             conditions.push(condition.into_condition(view, &service.metadata, Some(existing)));

@@ -30,13 +30,13 @@ pub(crate) struct ServiceTargetController;
 /// Returns a workload's pod template.
 fn template(object: &Object) -> Option<&PodTemplateSpec> {
     match object {
-        Object::Deployment(it) => Some(&it.spec.as_ref()?.template),
-        Object::StatefulSet(it) => Some(&it.spec.as_ref()?.template),
-        Object::DaemonSet(it) => Some(&it.spec.as_ref()?.template),
-        Object::ReplicaSet(it) => it.spec.as_ref()?.template.as_ref(),
-        Object::ReplicationController(it) => it.spec.as_ref()?.template.as_ref(),
-        Object::Job(it) => Some(&it.spec.as_ref()?.template),
-        Object::CronJob(it) => Some(&it.spec.job_template.spec.as_ref()?.template),
+        Object::Deployment(deployment) => Some(&deployment.spec.as_ref()?.template),
+        Object::StatefulSet(set) => Some(&set.spec.as_ref()?.template),
+        Object::DaemonSet(set) => Some(&set.spec.as_ref()?.template),
+        Object::ReplicaSet(set) => set.spec.as_ref()?.template.as_ref(),
+        Object::ReplicationController(controller) => controller.spec.as_ref()?.template.as_ref(),
+        Object::Job(job) => Some(&job.spec.as_ref()?.template),
+        Object::CronJob(cron_job) => Some(&cron_job.spec.job_template.spec.as_ref()?.template),
         _ => None,
     }
 }
@@ -62,7 +62,7 @@ fn sources(view: &View, namespace: &str) -> Vec<Source> {
         object: fn(Arc<T>) -> Object,
     ) -> Vec<Source> {
         let all = all.in_namespace(namespace);
-        all.filter_map(|(_, it)| source(&object(it.clone())))
+        all.filter_map(|(_, workload)| source(&object(workload.clone())))
             .collect()
     }
     let objects = &view.objects;
@@ -146,11 +146,14 @@ impl Controller for ServiceTargetController {
         };
         let namespace = object.key().namespace;
         let labelled = [old, new].into_iter().flatten();
-        let labelled: Vec<_> = labelled.filter_map(|it| it.metadata.as_ref()).collect();
+        let labelled: Vec<_> = labelled
+            .filter_map(|template| template.metadata.as_ref())
+            .collect();
         in_namespace(&view.objects.services, &namespace)
             .filter(|(_, service)| {
                 let selector = backend::selector(service);
-                selector.is_some_and(|it| labelled.iter().any(|pod| map_selects(it, pod)))
+                selector
+                    .is_some_and(|selector| labelled.iter().any(|pod| map_selects(selector, pod)))
             })
             .map(|(key, _)| key.clone())
             .collect()

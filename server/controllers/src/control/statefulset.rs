@@ -165,7 +165,7 @@ impl<'a> Reconciliation<'a> {
     /// Returns the ordinals that the pods should have.
     fn ordinals(&self) -> std::ops::Range<i32> {
         let ordinals = self.spec.ordinals.as_ref();
-        let start = ordinals.and_then(|it| it.start).unwrap_or(0);
+        let start = ordinals.and_then(|ordinals| ordinals.start).unwrap_or(0);
         start..start.saturating_add(self.spec.replicas.unwrap_or(1))
     }
 
@@ -177,15 +177,15 @@ impl<'a> Reconciliation<'a> {
 
     fn is_rolling(&self) -> bool {
         let strategy = self.spec.update_strategy.as_ref();
-        strategy.and_then(|it| it.type_.as_deref()) != Some("OnDelete")
+        strategy.and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete")
     }
 
     /// Returns the StatefulSet's rolling update partition as an absolute ordinal. Pods with a lower ordinal keep the
     /// old template. In the spec, `partition` is relative to the start ordinal.
     fn partition(&self) -> i32 {
         let strategy = self.spec.update_strategy.as_ref();
-        let rolling = strategy.and_then(|it| it.rolling_update.as_ref());
-        let offset = rolling.and_then(|it| it.partition).unwrap_or(0);
+        let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
+        let offset = rolling.and_then(|rolling| rolling.partition).unwrap_or(0);
         self.ordinals().start.saturating_add(offset)
     }
 
@@ -317,7 +317,7 @@ impl<'a> Reconciliation<'a> {
             // Delete an unhealthy pod only if it has the lowest ordinal among the unhealthy excess pods. An unhealthy
             // pod with a higher ordinal may be failing only because it depends on an unhealthy pod with a lower
             // ordinal.
-            let is_first = first_unhealthy.is_some_and(|it| Arc::ptr_eq(it, pod));
+            let is_first = first_unhealthy.is_some_and(|first| Arc::ptr_eq(first, pod));
             let can_delete = !in_order || is_healthy(pod) || is_first;
             if !is_terminating(pod) && can_delete {
                 let reason = format!("{} was scaled down", self.description());
@@ -333,8 +333,8 @@ impl<'a> Reconciliation<'a> {
     /// Deletes outdated pods from the highest ordinal down, within `maxUnavailable`.
     fn rolling_update(&self, wave: u32, plan: &mut Plan) {
         let strategy = self.spec.update_strategy.as_ref();
-        let rolling = strategy.and_then(|it| it.rolling_update.as_ref());
-        let max_unavailable = rolling.and_then(|it| it.max_unavailable.as_ref());
+        let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
+        let max_unavailable = rolling.and_then(|rolling| rolling.max_unavailable.as_ref());
         let replicas = self.spec.replicas.unwrap_or(1);
         let max_unavailable = max_unavailable.map_or(1, |max_unavailable| {
             resolve_int_or_percent(Some(max_unavailable), replicas, true).max(1)
@@ -368,7 +368,7 @@ impl<'a> Reconciliation<'a> {
             .history
             .old
             .iter()
-            .find(|it| Some(&it.name) == self.current.as_ref());
+            .find(|revision| Some(&revision.name) == self.current.as_ref());
         let revision = match before {
             Some(before) if self.is_rolling() && index < self.partition() => before,
             _ => newest,

@@ -41,7 +41,9 @@ impl Controller for TaintEvictionController {
     ) -> Vec<ObjectKey> {
         let node = match after {
             Some(Object::Node(node)) if kind == kinds::NODE => Some(node),
-            Some(Object::Pod(pod)) if is_active(pod) => node_of(pod).and_then(|it| view.node(it)),
+            Some(Object::Pod(pod)) if is_active(pod) => {
+                node_of(pod).and_then(|name| view.node(name))
+            }
             _ => None,
         };
         let node = node.filter(|node| !no_execute_taints(node).is_empty());
@@ -101,14 +103,15 @@ fn eviction_time(
 
     // Count `tolerationSeconds` from the later of two times: when the taint was added, and when the pod was scheduled.
     // A pod that was scheduled onto an already tainted node then gets its full toleration time.
-    let scheduled = condition(pod, "PodScheduled").and_then(|it| it.last_transition_time.as_ref());
+    let scheduled = condition(pod, "PodScheduled")
+        .and_then(|condition| condition.last_transition_time.as_ref());
     let scheduled_at = scheduled.or(pod.metadata.creation_timestamp.as_ref());
     let scheduled_at = scheduled_at.map_or(Timestamp::MIN, |at| at.0);
     let mut earliest: Option<Timestamp> = None;
     for taint in taints {
         let mut matching = tolerations
             .iter()
-            .filter(|it| tolerates(it, taint))
+            .filter(|toleration| tolerates(toleration, taint))
             .peekable();
         let evict_at = if matching.peek().is_none() {
             Some(Timestamp::MIN)

@@ -90,9 +90,9 @@ impl Controller for AttachDetachController {
         let volume = |name: &str| ObjectKey::cluster(name);
         sides
             .flat_map(|side| match side {
-                Object::VolumeAttachment(it) => vec![volume(attached_volume(it))],
-                Object::PersistentVolumeClaim(it) => {
-                    bound_volume(it).map(volume).into_iter().collect()
+                Object::VolumeAttachment(attachment) => vec![volume(attached_volume(attachment))],
+                Object::PersistentVolumeClaim(claim) => {
+                    bound_volume(claim).map(volume).into_iter().collect()
                 }
                 Object::Pod(pod) if node_of(pod).is_some() => claims_of(pod)
                     .filter_map(|(claim, _)| bound_volume(view.claim(&claim)?).map(volume))
@@ -111,9 +111,10 @@ impl Controller for AttachDetachController {
             // The PV no longer exists. The CSI attacher blocks the normal deletion of an attached PV, so any
             // VolumeAttachments that remain are from a PV that was force-deleted. Delete them.
             let remaining = view.attachments_of(&key.name);
-            let is_managed = |it: &&Arc<VolumeAttachment>| {
-                let name = it.metadata.name.as_deref();
-                it.metadata.deletion_timestamp.is_none() && name.is_some_and(is_attachment_name)
+            let is_managed = |attachment: &&Arc<VolumeAttachment>| {
+                let name = attachment.metadata.name.as_deref();
+                attachment.metadata.deletion_timestamp.is_none()
+                    && name.is_some_and(is_attachment_name)
             };
             for attachment in remaining.filter(is_managed) {
                 plan.push(delete_attachment(
@@ -161,8 +162,8 @@ fn attach_relevant_state(node: &Node) -> impl PartialEq + '_ {
 fn attached_to(view: &View, node: &str) -> Vec<ObjectKey> {
     let attachments = view.objects.volume_attachments.values();
     attachments
-        .filter(|it| it.spec.node_name == node)
-        .map(|it| ObjectKey::cluster(attached_volume(it)))
+        .filter(|attachment| attachment.spec.node_name == node)
+        .map(|attachment| ObjectKey::cluster(attached_volume(attachment)))
         .collect()
 }
 
@@ -265,8 +266,8 @@ fn is_reported_attached(node: &Node, disk: &CsiVolume<'_>) -> bool {
     let attached = node
         .status
         .as_ref()
-        .and_then(|it| it.volumes_attached.as_ref());
-    attached.is_some_and(|attached| attached.iter().any(|it| it.name == disk.in_status))
+        .and_then(|status| status.volumes_attached.as_ref());
+    attached.is_some_and(|attached| attached.iter().any(|volume| volume.name == disk.in_status))
 }
 
 /// Returns a patch that adds the volume to the node's `status.volumesAttached` if `listed` is true, and otherwise
@@ -278,9 +279,9 @@ fn patch_volumes_attached(node: &Node, disk: &CsiVolume<'_>, listed: bool) -> Ac
     let others = attached
         .into_iter()
         .flatten()
-        .filter(|it| it.name != disk.in_status);
+        .filter(|volume| volume.name != disk.in_status);
     let mut list: Vec<Value> = others
-        .map(|it| json!({"name": it.name, "devicePath": it.device_path}))
+        .map(|volume| json!({"name": volume.name, "devicePath": volume.device_path}))
         .collect();
     if listed {
         list.push(json!({"name": disk.in_status, "devicePath": ""}));
@@ -350,7 +351,9 @@ fn report_attach_result(
 /// Returns when the node stopped being ready, or `None` if it is ready.
 fn not_ready_since(node: &Node) -> Option<jiff::Timestamp> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
-    let ready = conditions.iter().find(|it| it.type_ == "Ready")?;
+    let ready = conditions
+        .iter()
+        .find(|condition| condition.type_ == "Ready")?;
     let since = ready
         .last_transition_time
         .as_ref()
@@ -375,7 +378,7 @@ fn detach(view: &View, disk: &CsiVolume<'_>, attachment: &VolumeAttachment, plan
     let in_use = node
         .status
         .as_ref()
-        .and_then(|it| it.volumes_in_use.as_ref());
+        .and_then(|status| status.volumes_in_use.as_ref());
     if in_use.is_some_and(|in_use| in_use.contains(&disk.in_status))
         && !can_force_detach(view, node, plan)
     {

@@ -41,13 +41,13 @@ fn classes(object: &Object) -> Vec<ObjectKey> {
             let spec = claim.spec.as_ref();
             let status = claim.status.as_ref();
             [
-                spec.and_then(|it| it.volume_attributes_class_name.as_deref()),
-                status.and_then(|it| it.current_volume_attributes_class_name.as_deref()),
+                spec.and_then(|spec| spec.volume_attributes_class_name.as_deref()),
+                status.and_then(|status| status.current_volume_attributes_class_name.as_deref()),
             ]
         }
         Object::PersistentVolume(volume) => {
             let spec = volume.spec.as_ref();
-            let name = spec.and_then(|it| it.volume_attributes_class_name.as_deref());
+            let name = spec.and_then(|spec| spec.volume_attributes_class_name.as_deref());
             [name, None]
         }
         _ => [None, None],
@@ -110,7 +110,10 @@ impl Controller for VolumeProtectionController {
         }
 
         if let Some(volume) = view.volume(&key.name) {
-            let phase = volume.status.as_ref().and_then(|it| it.phase.as_deref());
+            let phase = volume
+                .status
+                .as_ref()
+                .and_then(|status| status.phase.as_deref());
             let used = phase == Some("Bound");
             let kind = kinds::PERSISTENT_VOLUME;
             protect(

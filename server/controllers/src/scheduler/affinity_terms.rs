@@ -16,8 +16,8 @@ pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
             .objects
             .namespaces
             .values()
-            .filter(|it| selects(selector, &it.metadata));
-        namespaces.extend(picked.filter_map(|it| it.metadata.name.clone()));
+            .filter(|namespace| selects(selector, &namespace.metadata));
+        namespaces.extend(picked.filter_map(|namespace| namespace.metadata.name.clone()));
     } else if namespaces.is_empty() {
         namespaces.extend(pod.metadata.namespace.clone());
     }
@@ -47,7 +47,7 @@ pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
         }
     }
 
-    selector.match_expressions = Some(expressions).filter(|it| !it.is_empty());
+    selector.match_expressions = Some(expressions).filter(|expressions| !expressions.is_empty());
     Scope {
         namespaces: namespaces.into_iter().collect(),
         selector,
@@ -91,14 +91,18 @@ pub(super) fn preferred_terms(pod: &Pod) -> Vec<(i64, &PodAffinityTerm)> {
             .preferred_during_scheduling_ignored_during_execution
             .iter()
             .flatten();
-        terms.extend(preferred.map(|it| (i64::from(it.weight), &it.pod_affinity_term)));
+        terms.extend(
+            preferred.map(|weighted| (i64::from(weighted.weight), &weighted.pod_affinity_term)),
+        );
     }
     if let Some(pod_anti_affinity) = affinity.pod_anti_affinity.as_ref() {
         let preferred = pod_anti_affinity
             .preferred_during_scheduling_ignored_during_execution
             .iter()
             .flatten();
-        terms.extend(preferred.map(|it| (-i64::from(it.weight), &it.pod_affinity_term)));
+        terms.extend(
+            preferred.map(|weighted| (-i64::from(weighted.weight), &weighted.pod_affinity_term)),
+        );
     }
     terms
 }

@@ -99,10 +99,10 @@ impl<'a> Cluster<'a> {
                 usage: usage
                     .map(|(_, usage)| NodeUsage::clone(usage))
                     .unwrap_or_default(),
-                unschedulable: node.spec.as_ref().and_then(|it| it.unschedulable) == Some(true),
+                unschedulable: node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true),
                 taints: taints().filter(|taint| is_hard(taint)).collect(),
                 soft_taints: taints()
-                    .filter(|it| it.effect == "PreferNoSchedule")
+                    .filter(|taint| taint.effect == "PreferNoSchedule")
                     .collect(),
             });
         }

@@ -91,7 +91,11 @@ impl<'a> CycleState<'a> {
     /// on `node`. Pass `by` = -1 to remove `other`, and `by` = 1 to add it back.
     pub fn adjust(&mut self, cluster: &Cluster<'_>, other: &Pod, node: usize, by: i32) {
         self.volumes.adjust(other, by);
-        if self.hard_spread.iter().all(|it| it.has_label(node)) {
+        if self
+            .hard_spread
+            .iter()
+            .all(|constraint| constraint.has_label(node))
+        {
             for constraint in &mut self.hard_spread {
                 constraint.adjust(cluster, self.spec, other, node, by);
             }

@@ -139,7 +139,7 @@ impl Claims {
             false => cluster
                 .nodes
                 .iter()
-                .map(|it| extended::without_device_plugin(&classes, it))
+                .map(|state| extended::without_device_plugin(&classes, state))
                 .collect(),
         };
         let devices = &mut cluster.devices;
@@ -149,7 +149,7 @@ impl Claims {
             pod_requests.insert(
                 resources,
                 generated.and_then(|generated| {
-                    PodRequests::of(view, devices, pod, generated.map(|it| it.0))
+                    PodRequests::of(view, devices, pod, generated.map(|generated| generated.0))
                 }),
             );
         }
@@ -157,7 +157,7 @@ impl Claims {
         let searches = pod_requests
             .values()
             .flatten()
-            .any(|it| !it.requests.is_empty());
+            .any(|requests| !requests.requests.is_empty());
         if searches && devices.inventory.is_none() {
             let (inventory, availability) = Inventory::of(view);
             (devices.inventory, devices.availability) =
@@ -212,8 +212,11 @@ impl Claims {
             .as_ref()
             .map_err(AllocationFailure::clone)?;
         for claim in &pod_requests.claims {
-            let selector = allocation_of(claim).and_then(|it| it.node_selector.as_ref());
-            if selector.is_some_and(|it| !node_affinity::selector_matches(it, state.node)) {
+            let selector =
+                allocation_of(claim).and_then(|allocation| allocation.node_selector.as_ref());
+            if selector
+                .is_some_and(|selector| !node_affinity::selector_matches(selector, state.node))
+            {
                 let detail = format!(
                     "the devices of claim {} are not accessible from this node",
                     ObjectKey::of(&claim.metadata)
@@ -349,7 +352,7 @@ pub(super) fn are_equivalent(view: &View, one: &Pod, other: &Pod) -> bool {
             left == right
                 || left.0 == right.0
                     && unallocated_spec(one, left.1)
-                        .is_some_and(|it| Some(it) == unallocated_spec(other, right.1))
+                        .is_some_and(|spec| Some(spec) == unallocated_spec(other, right.1))
         })
         && [one, other]
             .iter()

@@ -47,10 +47,10 @@ struct Ranked {
 
 fn images(pod: &Pod) -> Vec<Option<&str>> {
     let spec = pod.spec.as_ref();
-    let init = spec.and_then(|it| it.init_containers.as_deref());
-    let containers = spec.map(|it| it.containers.as_slice());
+    let init = spec.and_then(|spec| spec.init_containers.as_deref());
+    let containers = spec.map(|spec| spec.containers.as_slice());
     let all = [init, containers].into_iter().flatten().flatten();
-    all.map(|it| it.image.as_deref()).collect()
+    all.map(|container| container.image.as_deref()).collect()
 }
 
 impl<'a> EquivalentPods<'a> {
@@ -60,7 +60,10 @@ impl<'a> EquivalentPods<'a> {
         let continues = self
             .last
             .is_some_and(|last| images(last) == images(pod) && are_equivalent(cluster, last, pod));
-        let nominated = pod.status.as_ref().map(|it| &it.nominated_node_name);
+        let nominated = pod
+            .status
+            .as_ref()
+            .map(|status| &status.nominated_node_name);
         if !continues || nominated.is_some_and(Option::is_some) {
             self.reset();
         }

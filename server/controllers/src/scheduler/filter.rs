@@ -187,7 +187,7 @@ fn shortages(profile: &CycleState<'_>, state: &NodeState<'_>) -> Vec<Shortage> {
             && profile
                 .claims
                 .as_ref()
-                .is_some_and(|it| it.provides_resource(name));
+                .is_some_and(|claims| claims.provides_resource(name));
         if !profile.scheduler.fit.ignores(name) && !is_claimed {
             insufficient.extend(shortage::of(*request, allocatable, used, || {
                 name.clone().into()

@@ -134,14 +134,19 @@ impl<'a> Gang<'a> {
                 name.to_owned().into()
             })
         };
-        let mut extended =
-            group.resources.extended.keys().filter_map(|name| {
-                measure(name, &|it| it.extended.get(name).copied().unwrap_or(0))
-            });
-        measure("cpu", &|it| it.cpu_milli)
-            .or_else(|| measure("memory", &|it| it.memory_bytes))
-            .or_else(|| measure("ephemeral-storage", &|it| it.ephemeral_storage_bytes))
-            .or_else(|| measure(shortage::PODS, &|it| it.pods))
+        let mut extended = group.resources.extended.keys().filter_map(|name| {
+            measure(name, &|resources| {
+                resources.extended.get(name).copied().unwrap_or(0)
+            })
+        });
+        measure("cpu", &|resources| resources.cpu_milli)
+            .or_else(|| measure("memory", &|resources| resources.memory_bytes))
+            .or_else(|| {
+                measure("ephemeral-storage", &|resources| {
+                    resources.ephemeral_storage_bytes
+                })
+            })
+            .or_else(|| measure(shortage::PODS, &|resources| resources.pods))
             .or_else(|| extended.next())
     }
 }
@@ -292,7 +297,7 @@ impl<'a> Round<'a> {
                     let uids = candidate
                         .victims
                         .iter()
-                        .map(|it| it.metadata.uid.as_deref());
+                        .map(|victim| victim.metadata.uid.as_deref());
                     self.preempted.extend(uids.flatten());
                     trial.placed.push(Placement {
                         pod,
@@ -328,8 +333,14 @@ impl<'a> Round<'a> {
         trial: Trial<'a>,
         message: &str,
     ) -> Vec<(&'a Arc<Pod>, Decision<'a>)> {
-        let has_victims = trial.placed.iter().any(|it| it.victims.is_some());
-        let needs_pre_bind = trial.placed.iter().any(|it| it.pre_bind.is_some());
+        let has_victims = trial
+            .placed
+            .iter()
+            .any(|placement| placement.victims.is_some());
+        let needs_pre_bind = trial
+            .placed
+            .iter()
+            .any(|placement| placement.pre_bind.is_some());
         let mut decisions = Vec::with_capacity(trial.placed.len() + trial.unplaced.len());
         for found in trial.placed {
             let node = self.cluster.nodes[found.node].name;

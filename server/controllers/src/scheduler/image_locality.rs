@@ -33,7 +33,7 @@ impl Images {
             let image = container.image.as_deref();
             images
                 .cached
-                .extend(image.and_then(|it| cluster.image_nodes(it)));
+                .extend(image.and_then(|image| cluster.image_nodes(image)));
         }
         images
     }

@@ -61,7 +61,9 @@ fn intersect_scopes(scopes: &[Scope]) -> Option<Scope> {
     let (first, rest) = scopes.split_first()?;
     let mut common = first.clone();
     for scope in rest {
-        common.namespaces.retain(|it| scope.namespaces.contains(it));
+        common
+            .namespaces
+            .retain(|namespace| scope.namespaces.contains(namespace));
         let labels = scope.selector.match_labels.iter().flatten();
         let as_expressions = labels.map(|(key, value)| LabelSelectorRequirement {
             key: key.clone(),
@@ -152,7 +154,7 @@ impl PodAffinityState {
                 .required_during_scheduling_ignored_during_execution
                 .as_deref();
             let required = required.unwrap_or_default();
-            let scopes: Vec<Scope> = required.iter().map(|it| scope(view, pod, it)).collect();
+            let scopes: Vec<Scope> = required.iter().map(|term| scope(view, pod, term)).collect();
             if let Some(common) = intersect_scopes(&scopes) {
                 let mut total = 0;
                 for term in required {
@@ -203,7 +205,10 @@ impl PodAffinityState {
         by: i64,
     ) {
         for term in self.affinity.iter_mut().chain(&mut self.anti_affinity) {
-            if term.tally.is_some_and(|it| cluster.tallies.counts(it, pod)) {
+            if term
+                .tally
+                .is_some_and(|tally| cluster.tallies.counts(tally, pod))
+            {
                 term.adjust(node, by);
             }
         }
@@ -215,7 +220,7 @@ impl PodAffinityState {
             let term = self
                 .existing_anti_affinity
                 .iter_mut()
-                .find(|it| it.domains.key == *key);
+                .find(|existing| existing.domains.key == *key);
             if let Some(term) = term
                 && scope(cluster.view, pod, anti_term).matches(incoming)
             {

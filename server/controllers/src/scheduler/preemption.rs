@@ -67,7 +67,7 @@ fn started(pod: &Pod) -> Option<Timestamp> {
 /// Returns whether the pod is allowed to preempt others.
 pub(super) fn policy(cluster: &Cluster<'_>, pod: &Pod) -> Preemption {
     let spec = pod.spec.as_ref();
-    let declined = spec.and_then(|it| it.preemption_policy.as_deref()) == Some("Never");
+    let declined = spec.and_then(|spec| spec.preemption_policy.as_deref()) == Some("Never");
     match cluster.schedulers.get(scheduler_name_of(pod)) {
         Some(scheduler) if !scheduler.preempts() => Preemption::Disabled,
         _ if declined => Preemption::Never,

@@ -65,7 +65,8 @@ impl Rejection<'_> {
             (Rejection::Resources(one), Rejection::Resources(other)) => {
                 let one = one.iter();
                 let other = other.iter();
-                one.map(|it| &it.resource).eq(other.map(|it| &it.resource))
+                one.map(|shortage| &shortage.resource)
+                    .eq(other.map(|shortage| &shortage.resource))
             }
             (Rejection::Volumes(one), Rejection::Volumes(other)) => one == other,
             (Rejection::Devices(one), Rejection::Devices(other)) => one.reason == other.reason,

@@ -92,7 +92,7 @@ impl<'a> Round<'a> {
             let uids = candidate
                 .victims
                 .iter()
-                .map(|it| it.metadata.uid.as_deref());
+                .map(|victim| victim.metadata.uid.as_deref());
             self.preempted.extend(uids.flatten());
             self.cluster.reserve(pod, candidate.node);
             self.reserve_devices(pod, candidate.node);

@@ -156,11 +156,11 @@ fn amounts(
         state.allocatable,
     ];
     let [used, request, allocatable] = match resource {
-        Resource::Cpu => all.map(|it| it.cpu_milli),
-        Resource::Memory => all.map(|it| it.memory_bytes),
-        Resource::EphemeralStorage => all.map(|it| it.ephemeral_storage_bytes),
+        Resource::Cpu => all.map(|resources| resources.cpu_milli),
+        Resource::Memory => all.map(|resources| resources.memory_bytes),
+        Resource::EphemeralStorage => all.map(|resources| resources.ephemeral_storage_bytes),
         Resource::Extended(name) => {
-            let of = |it: &Resources| it.extended.get(name).copied().unwrap_or(0);
+            let of = |resources: &Resources| resources.extended.get(name).copied().unwrap_or(0);
             let [used, request, allocatable] = all.map(of);
             [used, request, if request == 0 { 0 } else { allocatable }]
         }

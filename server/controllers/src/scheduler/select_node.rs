@@ -41,7 +41,7 @@ pub(super) fn select_node<'a>(
     let nominated = pod
         .status
         .as_ref()
-        .and_then(|it| it.nominated_node_name.as_deref());
+        .and_then(|status| status.nominated_node_name.as_deref());
     if let Some(node) = nominated.and_then(|name| position(&cluster.nodes, name))
         && filter::check(&profile, &cluster.nodes[node], node).is_ok()
     {

@@ -335,7 +335,7 @@ fn default_selector(cluster: &Cluster<'_>, pod: &Pod) -> Option<LabelSelector> {
             .spec
             .as_ref()
             .and_then(|spec| spec.selector.as_ref());
-        if let Some(selector) = selector.filter(|it| map_selects(it, &pod.metadata)) {
+        if let Some(selector) = selector.filter(|selector| map_selects(selector, &pod.metadata)) {
             labels.extend(selector.clone());
         }
     }
@@ -354,7 +354,7 @@ fn default_selector(cluster: &Cluster<'_>, pod: &Pod) -> Option<LabelSelector> {
             .selector
             .match_expressions
             .clone()
-            .filter(|it| !it.is_empty());
+            .filter(|expressions| !expressions.is_empty());
     }
 
     if labels.is_empty() && expressions.is_none() {
@@ -383,7 +383,7 @@ pub(super) fn score(
                 constraint
                     .domains
                     .as_ref()
-                    .is_some_and(|it| it.of_node[node].is_none())
+                    .is_some_and(|domains| domains.of_node[node].is_none())
             })
     };
 
@@ -416,7 +416,7 @@ pub(super) fn score(
         let restricted = constraint
             .constraint
             .as_ref()
-            .filter(|it| !counts_all(spec, it));
+            .filter(|constraint| !counts_all(spec, constraint));
         for (node, count) in tally.present() {
             let counted =
                 restricted.is_none_or(|constraint| is_counted(cluster, node, spec, constraint));

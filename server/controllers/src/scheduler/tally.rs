@@ -22,7 +22,8 @@ pub(super) struct Scope {
 impl Scope {
     pub fn matches(&self, pod: &Pod) -> bool {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        self.namespaces.iter().any(|it| it == namespace) && selects(&self.selector, &pod.metadata)
+        self.namespaces.iter().any(|other| other == namespace)
+            && selects(&self.selector, &pod.metadata)
     }
 }
 
@@ -62,7 +63,7 @@ impl Counts {
     fn subtract(&mut self, node: usize) {
         self.on_node[node] -= 1;
         if self.on_node[node] == 0
-            && let Some(position) = self.occupied.iter().rposition(|it| *it == node)
+            && let Some(position) = self.occupied.iter().rposition(|occupied| *occupied == node)
         {
             self.occupied.remove(position);
         }

@@ -98,7 +98,10 @@ fn find_claim_error(view: &View, pod: &Pod) -> Option<String> {
             });
         };
         if phase_of(claim) == Some("Lost") {
-            let volume = claim.spec.as_ref().and_then(|it| it.volume_name.as_deref());
+            let volume = claim
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.volume_name.as_deref());
             let volume = volume.unwrap_or_default();
             return Some(format!(
                 "persistentvolumeclaim {name:?} bound to non-existent persistentvolume {volume:?}"

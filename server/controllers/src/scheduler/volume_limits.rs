@@ -40,7 +40,10 @@ fn csi_volumes_of(view: &View, pod: &Pod) -> BTreeSet<(String, String)> {
             disks.insert((class.provisioner.clone(), key.to_string()));
         }
     }
-    let volumes = pod.spec.iter().flat_map(|it| it.volumes.iter().flatten());
+    let volumes = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.volumes.iter().flatten());
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     for volume in volumes {
         if let Some(inline) = &volume.csi {
@@ -55,7 +58,10 @@ impl VolumeLimits {
         let mut disks = VolumeLimits::default();
         for (key, node) in view.objects.csi_nodes.iter() {
             for driver in &node.spec.drivers {
-                let limit = driver.allocatable.as_ref().and_then(|it| it.count);
+                let limit = driver
+                    .allocatable
+                    .as_ref()
+                    .and_then(|allocatable| allocatable.count);
                 if let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) {
                     let node_volumes = NodeVolumes {
                         limit,

@@ -118,7 +118,7 @@ pub fn simulate(
 ) -> Result<Vec<Outcome>, WhatIfError> {
     let simulated = simulated_controllers();
     let mut active = controllers(&Configuration::default());
-    active.retain(|it| simulated.iter().any(|(_, name)| *name == it.name()));
+    active.retain(|controller| simulated.iter().any(|(_, name)| *name == controller.name()));
     let mut simulation = Simulation {
         view,
         controllers: active,
@@ -207,7 +207,7 @@ impl Simulation<'_> {
     fn delete_with_pods(&mut self, object: &Object) -> Result<(), WhatIfError> {
         let uid = object.metadata().uid.as_deref().unwrap_or_default();
         let pods = self.view.dependents_of(uid);
-        let pods: Vec<Object> = pods.filter(|it| it.pod().is_some()).collect();
+        let pods: Vec<Object> = pods.filter(|object| object.pod().is_some()).collect();
         for deleted in pods.iter().chain([object]) {
             self.change(deleted.kind(), Change::Delete(deleted.key()))?;
         }
@@ -447,16 +447,16 @@ fn is_about_devices(intent: &Intent) -> bool {
 /// Serializes an object, if it is of a kind that the simulated controllers modify.
 fn value_of(object: &Object) -> Option<Value> {
     Some(match object {
-        Object::Pod(it) => object_value(&**it),
-        Object::Deployment(it) => object_value(&**it),
-        Object::ReplicaSet(it) => object_value(&**it),
-        Object::StatefulSet(it) => object_value(&**it),
-        Object::DaemonSet(it) => object_value(&**it),
-        Object::Job(it) => object_value(&**it),
-        Object::ControllerRevision(it) => object_value(&**it),
-        Object::PersistentVolume(it) => object_value(&**it),
-        Object::PersistentVolumeClaim(it) => object_value(&**it),
-        Object::ResourceClaim(it) => object_value(&**it),
+        Object::Pod(pod) => object_value(&**pod),
+        Object::Deployment(deployment) => object_value(&**deployment),
+        Object::ReplicaSet(set) => object_value(&**set),
+        Object::StatefulSet(set) => object_value(&**set),
+        Object::DaemonSet(set) => object_value(&**set),
+        Object::Job(job) => object_value(&**job),
+        Object::ControllerRevision(revision) => object_value(&**revision),
+        Object::PersistentVolume(volume) => object_value(&**volume),
+        Object::PersistentVolumeClaim(claim) => object_value(&**claim),
+        Object::ResourceClaim(claim) => object_value(&**claim),
         _ => return None,
     })
 }

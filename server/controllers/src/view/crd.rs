@@ -23,12 +23,14 @@ pub struct CrdSummary {
 impl CrdSummary {
     pub fn condition(&self, kind: &str) -> Option<&Value> {
         let conditions = self.status.get("conditions")?.as_array()?;
-        conditions.iter().find(|it| it["type"] == kind)
+        conditions
+            .iter()
+            .find(|condition| condition["type"] == kind)
     }
 
     pub fn is_condition_true(&self, condition: &str) -> bool {
         self.condition(condition)
-            .is_some_and(|it| it["status"] == "True")
+            .is_some_and(|condition| condition["status"] == "True")
     }
 }
 
@@ -37,8 +39,8 @@ impl Typed for CrdSummary {
         let approval = validate::definition_approval(&value);
         let spec = &value["spec"];
         let bundle = &spec["conversion"]["webhook"]["clientConfig"]["caBundle"];
-        let bundle = bundle.as_str().filter(|it| !it.is_empty());
-        let invalid_ca_bundle = bundle.is_some_and(|it| !validate::is_bundle(it));
+        let bundle = bundle.as_str().filter(|bundle| !bundle.is_empty());
+        let invalid_ca_bundle = bundle.is_some_and(|bundle| !validate::is_bundle(bundle));
         let group = spec["group"].as_str().unwrap_or_default().to_owned();
         let mut names = spec["names"].clone();
         if let Some(names) = names.as_object_mut() {

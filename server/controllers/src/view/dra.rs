@@ -82,8 +82,8 @@ impl View {
             self.index.devices.slices_by_pool.get(pool),
             &self.objects.resource_slices,
         );
-        let newest = slices.iter().map(|it| it.spec.pool.generation).max();
-        slices.retain(|it| Some(it.spec.pool.generation) == newest);
+        let newest = slices.iter().map(|slice| slice.spec.pool.generation).max();
+        slices.retain(|slice| Some(slice.spec.pool.generation) == newest);
         slices
     }
 

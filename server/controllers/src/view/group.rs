@@ -40,7 +40,7 @@ impl Typed for PodGroup {
         Ok(Self {
             metadata: ObjectMeta::read(value["metadata"].clone())?,
             min_members: min_count
-                .and_then(|it| usize::try_from(it).ok())
+                .and_then(|count| usize::try_from(count).ok())
                 .unwrap_or(1),
             resources: Resources::parse(Some(&amounts)),
             object: value,

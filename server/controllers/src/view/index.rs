@@ -141,7 +141,7 @@ impl Indexes {
         let names = pod
             .namespace
             .as_ref()
-            .and_then(|it| self.services_by_selector.get(it));
+            .and_then(|namespace| self.services_by_selector.get(namespace));
         let labels = pod.labels.iter().flatten();
         labels
             .filter_map(move |(name, value)| names?.get(name)?.get(value))
@@ -153,7 +153,7 @@ impl Indexes {
         let [old, new] = [before, after].map(|object| {
             object
                 .map(Object::metadata)
-                .map(|it| (&it.uid, &it.owner_references, &it.labels))
+                .map(|metadata| (&metadata.uid, &metadata.owner_references, &metadata.labels))
         });
         // Most updates change only the status.
         let has_new_metadata = old != new;

@@ -188,8 +188,8 @@ impl Heartbeats {
 
     /// Returns when the node's last Lease renewal or status heartbeat was observed, by the control plane's clock.
     pub fn last_seen(&self, node: &str) -> Option<Timestamp> {
-        let lease = self.leases.get(node).map(|it| it.seen);
-        let status = self.statuses.get(node).map(|it| it.seen);
+        let lease = self.leases.get(node).map(|lease| lease.seen);
+        let status = self.statuses.get(node).map(|status| status.seen);
         lease.max(status).max(self.restarted)
     }
 

@@ -95,14 +95,14 @@ macro_rules! typed {
             pub fn kind(&self) -> &Kind {
                 match self {
                     $(Object::$variant(_) => kinds::$kind,)*
-                    Object::Other(it) => &it.kind,
+                    Object::Other(other) => &other.kind,
                 }
             }
 
             pub fn metadata(&self) -> &ObjectMeta {
                 match self {
-                    $(Object::$variant(it) => &it.metadata,)*
-                    Object::Other(it) => &it.metadata,
+                    $(Object::$variant(object) => &object.metadata,)*
+                    Object::Other(other) => &other.metadata,
                 }
             }
         }
@@ -132,9 +132,9 @@ macro_rules! typed {
                     $(Object::$variant(object) => {
                         self.$store.insert(key, object);
                     })*
-                    Object::Other(it) => {
-                        let others = self.others.entry(it.kind.clone()).or_default();
-                        others.insert(key, it);
+                    Object::Other(other) => {
+                        let others = self.others.entry(other.kind.clone()).or_default();
+                        others.insert(key, other);
                     }
                 }
             }
@@ -144,8 +144,8 @@ macro_rules! typed {
                     $(Object::$variant(_) => {
                         self.$store.remove(key);
                     })*
-                    Object::Other(it) => {
-                        if let Some(objects) = self.others.get_mut(&it.kind) {
+                    Object::Other(other) => {
+                        if let Some(objects) = self.others.get_mut(&other.kind) {
                             objects.remove(key);
                         }
                     }
@@ -334,7 +334,7 @@ impl Object {
         let lacks_storage = |text: &str| {
             ["\"persistentVolumeClaim\"", "\"ephemeral\"", "\"csi\""]
                 .iter()
-                .all(|it| !text.contains(it))
+                .all(|field| !text.contains(field))
         };
         if kind != kinds::POD {
             Skip(&[Skip::MANAGED_FIELDS])

@@ -206,7 +206,8 @@ impl Usage {
             }
             Object::Node(node) => {
                 let status = node.status.as_ref();
-                let list = status.and_then(|it| it.allocatable.as_ref().or(it.capacity.as_ref()));
+                let list = status
+                    .and_then(|status| status.allocatable.as_ref().or(status.capacity.as_ref()));
                 self.allocatable
                     .insert(key.name.clone(), Resources::parse(list));
                 let holder: Arc<str> = key.name.as_str().into();

@@ -29,7 +29,7 @@ fn paths(rule: &TriggerRule) -> Vec<HeaderMatcher> {
     let excluded = rule
         .excluded_paths
         .iter()
-        .map(|it| path_header(&pattern(it), false));
+        .map(|path| path_header(&pattern(path), false));
     let included: Vec<String> = rule.included_paths.iter().map(pattern).collect();
     let included = (!included.is_empty()).then(|| path_header(&included.join("|"), true));
     excluded.chain(included).collect()

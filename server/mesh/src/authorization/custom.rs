@@ -53,7 +53,7 @@ pub fn http_ext_authz(view: &View, name: &str) -> Option<hcm::HttpFilter> {
     let provider_service = ProviderService::of(view, provider)?;
     let status = i32::try_from(options.status_on_error)
         .ok()
-        .filter(|it| *it != 0);
+        .filter(|status| *status != 0);
     let body = options.include_request_body_in_check.as_ref();
     let filter = http::ExtAuthz {
         services: Some(match provider.envoy_ext_authz_grpc {

@@ -19,29 +19,32 @@ use crate::workload_port::WorkloadPort;
 
 /// Returns true if `text` matches one of the patterns, which may begin or end with `*`.
 pub fn matches_any(patterns: &[String], text: &str) -> bool {
-    patterns
-        .iter()
-        .any(|it| match (it.strip_suffix('*'), it.strip_prefix('*')) {
+    patterns.iter().any(
+        |pattern| match (pattern.strip_suffix('*'), pattern.strip_prefix('*')) {
             (Some(start), _) => text.starts_with(start),
             (_, Some(end)) => text.ends_with(end),
-            _ => it == text,
-        })
+            _ => pattern == text,
+        },
+    )
 }
 
 /// Returns true if the ClusterRbacConfig enables RBAC for a Service.
 pub fn is_enabled(view: &View, service: &Service) -> bool {
     let is_in = |target: &Option<RbacTarget>| {
         let mut fields = target.iter();
-        fields.any(|it| {
-            it.services.contains(&service.host) || it.namespaces.contains(&service.namespace)
+        fields.any(|target| {
+            target.services.contains(&service.host)
+                || target.namespaces.contains(&service.namespace)
         })
     };
-    view.rbac_configs.values().any(|it| match it.spec.mode {
-        RbacMode::Off => false,
-        RbacMode::On => true,
-        RbacMode::OnWithInclusion => is_in(&it.spec.inclusion),
-        RbacMode::OnWithExclusion => !is_in(&it.spec.exclusion),
-    })
+    view.rbac_configs
+        .values()
+        .any(|config| match config.spec.mode {
+            RbacMode::Off => false,
+            RbacMode::On => true,
+            RbacMode::OnWithInclusion => is_in(&config.spec.inclusion),
+            RbacMode::OnWithExclusion => !is_in(&config.spec.exclusion),
+        })
 }
 
 /// Translates the Istio 1.4 ServiceRoles and ServiceRoleBindings for a workload port into Envoy `ALLOW` policies.
@@ -62,7 +65,7 @@ pub fn allowed(
     let applies = match config.spec.enforcement_mode {
         Enforcement::Permissive => dry_run,
         Enforcement::Enforced => {
-            !dry_run || bindings().any(|it| it.spec.mode == Enforcement::Permissive)
+            !dry_run || bindings().any(|binding| binding.spec.mode == Enforcement::Permissive)
         }
     };
     if services.is_empty() || workload.role != Role::Sidecar || !applies {
@@ -78,13 +81,19 @@ pub fn allowed(
     };
     let by_peer = workload_port
         .policy(view)
-        .is_some_and(|it| it.spec.principal_binding == PrincipalBinding::UsePeer);
+        .is_some_and(|policy| policy.spec.principal_binding == PrincipalBinding::UsePeer);
     let mut policies = Policies::new();
-    for binding in bindings().filter(|it| dry_run || it.spec.mode == Enforcement::Enforced) {
+    for binding in
+        bindings().filter(|binding| dry_run || binding.spec.mode == Enforcement::Enforced)
+    {
         let role = view
             .roles
             .get(&ObjectKey::new(namespace, &binding.spec.role_ref.name));
-        for (index, access) in role.into_iter().flat_map(|it| &it.spec.rules).enumerate() {
+        for (index, access) in role
+            .into_iter()
+            .flat_map(|role| &role.spec.rules)
+            .enumerate()
+        {
             let Some(base_rule) = services
                 .iter()
                 .find_map(|(service, _)| to_authorization_rule(access, service, workload))

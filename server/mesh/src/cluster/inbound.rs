@@ -29,7 +29,9 @@ pub fn inbound(view: &View, ports: &[InboundPort], families: IpFamilies) -> Vec<
     policy::apply(&mut passthrough, &view.mesh, &TrafficPolicy::default());
     bind_inbound_source(&mut passthrough, families);
     clusters.push(passthrough.finish());
-    let resources = clusters.iter().map(|it| Resource::new(it.name.clone(), it));
+    let resources = clusters
+        .iter()
+        .map(|cluster| Resource::new(cluster.name.clone(), cluster));
     resources.collect()
 }
 
@@ -80,7 +82,11 @@ fn port_cluster(view: &View, port: &InboundPort, families: IpFamilies) -> pb::Cl
         builder.use_downstream_protocol();
     }
 
-    let services: Vec<_> = port.services.iter().map(|it| it.as_ref()).collect();
+    let services: Vec<_> = port
+        .services
+        .iter()
+        .map(|service| service.as_ref())
+        .collect();
     builder.set_services(&services);
     let policy = TrafficPolicy {
         connection_pool: port.connection_pool.clone(),

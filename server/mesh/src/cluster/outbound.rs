@@ -43,7 +43,9 @@ pub fn outbound(view: &View, scope: &Scope, client: Client<'_>) -> Vec<Resource>
     if scope.key.role == Role::Sidecar {
         clusters.push(passthrough(view));
     }
-    let resources = clusters.iter().map(|it| Resource::new(it.name.clone(), it));
+    let resources = clusters
+        .iter()
+        .map(|cluster| Resource::new(cluster.name.clone(), cluster));
     resources.collect()
 }
 
@@ -56,7 +58,7 @@ pub fn targets<'a>(scope: &'a Scope, service: &'a Service) -> Vec<(&'a Port, Opt
     let ports = service
         .ports
         .iter()
-        .filter(|it| it.protocol != Protocol::Udp);
+        .filter(|port| port.protocol != Protocol::Udp);
     ports
         .flat_map(|port| {
             let subsets = subsets.iter().map(Some);
@@ -94,11 +96,14 @@ fn build(
 ) -> Option<pb::Cluster> {
     let rule = scope.rule(&service.host);
     let policy = rule
-        .map(|it| it.policy(port.number, subset))
+        .map(|rule| rule.policy(port.number, subset))
         .unwrap_or_default();
-    let subset_name = subset.map_or("", |it| it.name.as_str());
+    let subset_name = subset.map_or("", |subset| subset.name.as_str());
     let name = cluster_name::outbound(port.number, subset_name, &service.host);
-    let simple = policy.load_balancer.as_ref().and_then(|it| it.simple);
+    let simple = policy
+        .load_balancer
+        .as_ref()
+        .and_then(|settings| settings.simple);
     let discovery = match simple {
         Some(SimpleLb::Passthrough) if scope.key.role == Role::Sidecar => {
             DiscoveryType::OriginalDst
@@ -116,7 +121,9 @@ fn build(
         }
         DiscoveryType::StrictDns | DiscoveryType::LogicalDns => {
             let mut found = endpoints(view, service, port);
-            found.retain(|it| subset.is_none_or(|subset| selects(&subset.labels, &it.labels)));
+            found.retain(|endpoint| {
+                subset.is_none_or(|subset| selects(&subset.labels, &endpoint.labels))
+            });
             if found.is_empty() {
                 return None;
             }
@@ -149,7 +156,7 @@ fn build(
 
     transport::apply(&mut builder, view, service, port, &policy, scope);
     annotate(&mut builder, service, port, subset_name);
-    let cause = rule.map(|it| it.reference.clone());
+    let cause = rule.map(|rule| rule.reference.clone());
     if let Some(reference) = cause.or_else(|| service_reference(service)) {
         metadata::set_object(&mut builder.cluster.metadata, &reference);
     }
@@ -239,12 +246,12 @@ pub fn depends_on_locality(view: &View, scope: &Scope) -> bool {
     scope
         .services
         .values()
-        .filter(|it| uses_dns(it))
+        .filter(|service| uses_dns(service))
         .any(|service| {
             targets(scope, service).into_iter().any(|(port, subset)| {
                 let rule = scope.rule(&service.host);
                 let policy = rule
-                    .map(|it| it.policy(port.number, subset))
+                    .map(|rule| rule.policy(port.number, subset))
                     .unwrap_or_default();
                 assignment::depends_on_locality(&view.mesh, &policy)
             })

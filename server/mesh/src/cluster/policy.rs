@@ -109,7 +109,7 @@ fn connection_pool(
 
 fn tcp_keepalive(keepalive: &TcpKeepalive) -> core::TcpKeepalive {
     let seconds = |length: Option<trireme_model::istio::Duration>| {
-        let length = length.filter(|it| !it.is_zero())?;
+        let length = length.filter(|length| !length.is_zero())?;
         uint(u32::try_from(length.as_secs()).unwrap_or(u32::MAX))
     };
     core::TcpKeepalive {
@@ -125,7 +125,8 @@ fn tcp_keepalive(keepalive: &TcpKeepalive) -> core::TcpKeepalive {
 /// Configures outlier detection. Unset fields stay unset so that Envoy's defaults apply. Ejection based on a host's
 /// success rate is disabled.
 fn outlier_detection(builder: &mut ClusterBuilder, outlier: &OutlierDetection) {
-    let enforced = |count: Option<u32>| count.and_then(|it| uint(if it > 0 { 100 } else { 0 }));
+    let enforced =
+        |count: Option<u32>| count.and_then(|count| uint(if count > 0 { 100 } else { 0 }));
     let mut out = pb::OutlierDetection {
         enforcing_success_rate: uint(0),
         consecutive_5xx: outlier.consecutive_5xx_errors.and_then(uint),
@@ -197,9 +198,9 @@ fn load_balancer(builder: &mut ClusterBuilder, mesh: &MeshConfig, policy: &Traff
         return;
     }
     let settings = policy.load_balancer.clone().unwrap_or_default();
-    let weighted = locality_setting(mesh, policy).is_some_and(|it| {
-        let ordered = !it.failover.is_empty() || !it.failover_priority.is_empty();
-        !it.distribute.is_empty() || (policy.outlier_detection.is_some() && ordered)
+    let weighted = locality_setting(mesh, policy).is_some_and(|setting| {
+        let ordered = !setting.failover.is_empty() || !setting.failover_priority.is_empty();
+        !setting.distribute.is_empty() || (policy.outlier_detection.is_some() && ordered)
     });
     if weighted {
         let common = cluster.common_lb_config.get_or_insert_default();

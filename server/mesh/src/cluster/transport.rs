@@ -28,7 +28,11 @@ pub fn apply(
     let mtls_socket = |names: &[String]| {
         // Prefer the SNI that the DestinationRule specifies. If the destination is a gateway, that gateway uses the SNI
         // to select one of the servers in its Gateway resources.
-        let sni = match policy.tls.as_ref().filter(|it| !it.sni.is_empty()) {
+        let sni = match policy
+            .tls
+            .as_ref()
+            .filter(|settings| !settings.sni.is_empty())
+        {
             Some(settings) => settings.sni.clone(),
             None => format!("outbound_.{}_._.{}", port.number, service.host),
         };
@@ -96,7 +100,7 @@ fn upstream(
     // A sidecar may use `credentialName` only if the DestinationRule has a workload selector.
     let selected = scope
         .rule(&service.host)
-        .is_some_and(|it| !it.selector.is_empty());
+        .is_some_and(|rule| !rule.selector.is_empty());
     if !settings.credential_name.is_empty() && scope.key.role == Role::Sidecar && !selected {
         return None;
     }

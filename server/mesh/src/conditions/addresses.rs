@@ -16,14 +16,16 @@ const CONTROLLER: &str = "ingress";
 pub fn intents(view: &View) -> impl Iterator<Item = Intent> {
     // If the gateway does not serve an Ingress, remove the gateway's addresses from its status, but keep any addresses
     // that another controller wrote.
-    let outdated = all(view).into_iter().filter(move |it| match it.not_served {
-        None => current_addresses(it) != view.ingress_addresses,
-        Some(_) => {
-            !it.is_orphaned()
-                && !current_addresses(it).is_empty()
-                && current_addresses(it) == view.ingress_addresses
-        }
-    });
+    let outdated = all(view)
+        .into_iter()
+        .filter(move |ingress| match ingress.not_served {
+            None => current_addresses(ingress) != view.ingress_addresses,
+            Some(_) => {
+                !ingress.is_orphaned()
+                    && !current_addresses(ingress).is_empty()
+                    && current_addresses(ingress) == view.ingress_addresses
+            }
+        });
     outdated.map(move |ingress| {
         let metadata = &ingress.object.metadata;
         let addresses = view
@@ -57,7 +59,7 @@ pub fn intents(view: &View) -> impl Iterator<Item = Intent> {
 
 fn current_addresses<'a>(ingress: &Ingress<'a>) -> &'a [networking::IngressLoadBalancerIngress] {
     let status = ingress.object.status.as_ref();
-    let addresses = status.and_then(|it| it.load_balancer.as_ref()?.ingress.as_deref());
+    let addresses = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_deref());
     addresses.unwrap_or_default()
 }
 

@@ -42,8 +42,10 @@ pub fn intents(mesh: &Mesh, now: Timestamp) -> Vec<Intent> {
         .api
         .classes
         .values()
-        .filter(|it| it.spec.controller_name == CONTROLLER);
-    let mut intents: Vec<Intent> = managed.filter_map(|it| class_status(it, now)).collect();
+        .filter(|class| class.spec.controller_name == CONTROLLER);
+    let mut intents: Vec<Intent> = managed
+        .filter_map(|class| class_status(class, now))
+        .collect();
     for gateway in ManagedGateway::all(view) {
         intents.extend(gateway_status(view, &gateway, now));
         let key = gateway.key();
@@ -73,13 +75,13 @@ pub fn intents(mesh: &Mesh, now: Timestamp) -> Vec<Intent> {
         );
     }
 
-    intents.extend(deployment::unused_object_deletions(view).map(|it| {
+    intents.extend(deployment::unused_object_deletions(view).map(|action| {
         intent(
             "the owning Gateway no longer uses these dedicated proxies".to_owned(),
-            it,
+            action,
         )
     }));
-    intents.extend(AnyRoute::all(view).filter_map(|it| route_status(mesh, it, now)));
+    intents.extend(AnyRoute::all(view).filter_map(|route| route_status(mesh, route, now)));
     intents
 }
 
@@ -105,7 +107,7 @@ fn same(one: &Value, other: &Value) -> bool {
         (Value::Object(left), Value::Object(right)) => left
             .keys()
             .chain(right.keys())
-            .all(|it| same(&one[it], &other[it])),
+            .all(|key| same(&one[key], &other[key])),
         (Value::Array(_) | Value::Null, Value::Array(_) | Value::Null) => {
             let one = list(one);
             let other = list(other);
@@ -139,15 +141,15 @@ impl<S: Default> Writer<'_, S> {
     /// existing conditions from other controllers. `holder` is the JSON object in the current status that contains the
     /// existing `conditions` list.
     fn conditions(&self, holder: Option<&Value>, managed: Vec<Condition>) -> Vec<Value> {
-        let before = holder.map_or(&[][..], |it| list(&it["conditions"]));
+        let before = holder.map_or(&[][..], |holder| list(&holder["conditions"]));
         let written = managed.iter().map(|(name, is_true, (reason, message))| {
             let status = if *is_true { "True" } else { "False" };
             let existing = before
                 .iter()
-                .find(|it| it["type"] == *name && it["status"] == status);
+                .find(|condition| condition["type"] == *name && condition["status"] == status);
             let since = existing.map_or_else(
                 || format!("{:.0}", self.now).into(),
-                |it| it["lastTransitionTime"].clone(),
+                |condition| condition["lastTransitionTime"].clone(),
             );
             json!({
                 "type": name, "status": status, "reason": reason, "message": message,
@@ -157,9 +159,9 @@ impl<S: Default> Writer<'_, S> {
         let others = before.iter().filter(|existing| {
             !managed
                 .iter()
-                .map(|it| it.0)
+                .map(|condition| condition.0)
                 .chain(TRANSIENT_CONDITIONS)
-                .any(|it| existing["type"] == it)
+                .any(|name| existing["type"] == name)
         });
         written.chain(others.cloned()).collect()
     }
@@ -211,7 +213,7 @@ fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> 
         let all = servers(view, &Workload::router(&gateway.service.namespace, labels));
         all.into_values()
             .flatten()
-            .filter_map(|it| it.listener)
+            .filter_map(|server| server.listener)
             .collect::<Vec<_>>()
     });
     let mut listeners = Vec::new();
@@ -219,7 +221,7 @@ fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> 
     for (index, listener) in object.spec.listeners.iter().enumerate() {
         let is_served = served
             .as_ref()
-            .map(|it| it.contains(&(gateway.key(), index)));
+            .map(|served| served.contains(&(gateway.key(), index)));
         let conditions = listener_conditions(view, gateway, listener, is_served);
         if conditions
             .iter()
@@ -229,7 +231,7 @@ fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> 
         }
         let before = list(&writer.before()["listeners"])
             .iter()
-            .find(|it| it["name"] == listener.name);
+            .find(|status| status["name"] == listener.name);
         let supported = kinds_of(listener)
             .into_iter()
             .map(|kind| json!({"group": GROUP, "kind": kind}));
@@ -252,7 +254,9 @@ fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> 
         );
     }
 
-    let cluster_ips = gateway.backing_service(view).map(|it| &it.addresses);
+    let cluster_ips = gateway
+        .backing_service(view)
+        .map(|service| &service.addresses);
     let addresses = view
         .api
         .load_balancers
@@ -294,7 +298,7 @@ fn programming_error(
             format!("Service {service} does not exist or has no selector"),
         ))
     } else if let Some(missing) =
-        deployment::requested_addresses(gateway.object).find(|it| !addresses.contains(it))
+        deployment::requested_addresses(gateway.object).find(|address| !addresses.contains(address))
     {
         Some((
             "AddressNotUsable",
@@ -332,15 +336,17 @@ fn listener_conditions(
         is_displaced.then_some((HOSTNAME_CONFLICT, message))
     });
     let allowed_kinds = &listener.allowed_routes.kinds;
-    let unsupported = allowed_kinds
-        .iter()
-        .find(|it| !route_kinds(listener).iter().any(|kind| it.is(GROUP, kind)));
-    let unsupported = unsupported.map(|it| {
+    let unsupported = allowed_kinds.iter().find(|allowed| {
+        !route_kinds(listener)
+            .iter()
+            .any(|kind| allowed.is(GROUP, kind))
+    });
+    let unsupported = unsupported.map(|kind| {
         (
             "InvalidRouteKinds",
             format!(
                 "Route kind {} is not supported with protocol {}",
-                it.kind, listener.protocol
+                kind.kind, listener.protocol
             ),
         )
     });
@@ -359,7 +365,7 @@ fn listener_conditions(
         true_unless("ResolvedRefs", certificate.or(unsupported)),
         true_unless("Programmed", inactive),
     ];
-    all.extend(conflict.map(|it| ("Conflicted", true, it)));
+    all.extend(conflict.map(|error| ("Conflicted", true, error)));
     all
 }
 
@@ -373,7 +379,7 @@ fn dropped_rules(mesh: &Mesh, route: AnyRoute<'_>) -> Vec<String> {
                 Context::isolated(mesh.view(), |context| api_rule::routes(route, context));
             let rejected = generated
                 .iter()
-                .filter_map(|(_, it)| validate::check_route(it).err());
+                .filter_map(|(_, generated_route)| validate::check_route(generated_route).err());
             route
                 .object
                 .spec
@@ -416,7 +422,7 @@ fn route_status(mesh: &Mesh, route: AnyRoute<'_>, now: Timestamp) -> Option<Inte
     let object = route.object;
     let writer = Writer { object, now };
     let before = list(&writer.before()["parents"]);
-    let is_managed = |it: &Value| it["controllerName"] == CONTROLLER;
+    let is_managed = |parent_status: &Value| parent_status["controllerName"] == CONTROLLER;
     let mut managed = object.spec.parent_refs.iter().filter_map(|parent| {
         let route = AnyRoute { in_mesh: parent.is_service(), ..route };
         let rejection = if route.in_mesh {
@@ -425,25 +431,25 @@ fn route_status(mesh: &Mesh, route: AnyRoute<'_>, now: Timestamp) -> Option<Inte
             let gateway = ManagedGateway::lookup(view, &route.gateway(parent)?)?;
             route.rejection(view, gateway.object, parent).or_else(|| not_owned(view, &gateway, route))
         };
-        let dropped = Some(dropped_rules(mesh, route)).filter(|it| !it.is_empty() && rejection.is_none());
-        let unresolved = route.backends().find_map(|it| route.destination(view, it).err());
+        let dropped = Some(dropped_rules(mesh, route)).filter(|rules| !rules.is_empty() && rejection.is_none());
+        let unresolved = route.backends().find_map(|backend| route.destination(view, backend).err());
         let mut conditions = vec![true_unless("Accepted", rejection), true_unless("ResolvedRefs", unresolved)];
-        conditions.extend(dropped.map(|it| ("PartiallyInvalid", true, ("UnsupportedValue", format!("Dropped Rule: {}", it.join("; "))))));
+        conditions.extend(dropped.map(|rules| ("PartiallyInvalid", true, ("UnsupportedValue", format!("Dropped Rule: {}", rules.join("; "))))));
         let group = &parent.group;
         let mut parent = json!(parent);
         // An omitted group would default to the Gateway API's.
         parent["group"] = json!(group);
-        let existing = before.iter().find(|it| is_managed(it) && it["parentRef"] == parent);
+        let existing = before.iter().find(|parent_status| is_managed(parent_status) && parent_status["parentRef"] == parent);
         Some(json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": writer.conditions(existing, conditions)}))
     });
 
     // Preserve the position of other controllers' entries in `status.parents`. If two controllers each moved their own
     // entries to the front, they would rewrite the status forever.
-    let merged = before.iter().filter_map(|it| {
-        if is_managed(it) {
+    let merged = before.iter().filter_map(|parent_status| {
+        if is_managed(parent_status) {
             managed.next()
         } else {
-            Some(it.clone())
+            Some(parent_status.clone())
         }
     });
     let mut parents: Vec<Value> = merged.collect();

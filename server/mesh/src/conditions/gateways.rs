@@ -48,7 +48,9 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
             .mtls
             .iter()
             .chain(object.spec.port_level_mtls.values());
-        if !mesh.view().issues_identities() && modes.any(|it| it.mode == MutualTlsMode::Strict) {
+        if !mesh.view().issues_identities()
+            && modes.any(|settings| settings.mode == MutualTlsMode::Strict)
+        {
             let message = "Workload certificates are not being issued yet, so plaintext traffic is still accepted";
             object_findings.add(
                 Concern::Limited,
@@ -72,7 +74,8 @@ pub(super) fn check_selector(
 ) {
     let mut pods = mesh.view().pods.iter();
     let has_match = pods.any(|(key, pod)| {
-        namespace.is_none_or(|it| *it == key.namespace) && selects(labels, &pod.labels)
+        namespace.is_none_or(|namespace| *namespace == key.namespace)
+            && selects(labels, &pod.labels)
     });
     if !has_match {
         let labels: Vec<String> = labels
@@ -92,7 +95,11 @@ fn gateways(mesh: &Mesh, found: &mut Vec<Finding>) {
     let view = mesh.view();
     let mut in_order: Vec<_> = view.gateways.iter().collect();
     in_order.sort_by_key(|(key, object)| {
-        let created = object.metadata.creation_timestamp.as_ref().map(|it| it.0);
+        let created = object
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map(|time| time.0);
         (created, key.name.clone(), key.namespace.clone())
     });
 
@@ -116,9 +123,10 @@ fn gateways(mesh: &Mesh, found: &mut Vec<Finding>) {
             let hosts: Vec<String> = server
                 .hosts
                 .iter()
-                .map(|it| {
-                    it.split_once('/')
-                        .map_or(it.as_str(), |(_, host)| host)
+                .map(|entry| {
+                    entry
+                        .split_once('/')
+                        .map_or(entry.as_str(), |(_, host)| host)
                         .to_ascii_lowercase()
                 })
                 .collect();
@@ -179,7 +187,7 @@ fn credentials(
 
     let view = mesh.view();
     let names = tls.credential_names.iter().chain([&tls.credential_name]);
-    for name in names.filter(|it| !it.is_empty()) {
+    for name in names.filter(|name| !name.is_empty()) {
         let mut namespaces: Vec<&str> = view
             .pods
             .values()
@@ -189,14 +197,15 @@ fn credentials(
         namespaces.dedup();
         for namespace in namespaces {
             let credential = |name: &str| view.credentials.get(&ObjectKey::new(namespace, name));
-            let has_certificate = credential(name).is_some_and(|it| !it.certificate.is_empty());
+            let has_certificate =
+                credential(name).is_some_and(|secret| !secret.certificate.is_empty());
             if !has_certificate {
                 found.missing("credentialName", &format!("{namespace}/{name}"));
                 continue;
             }
-            let has_ca = credential(name).is_some_and(|it| !it.ca_bundle.is_empty())
+            let has_ca = credential(name).is_some_and(|secret| !secret.ca_bundle.is_empty())
                 || credential(&format!("{name}{CA_SECRET_SUFFIX}"))
-                    .is_some_and(|it| !it.ca_bundle.is_empty());
+                    .is_some_and(|secret| !secret.ca_bundle.is_empty());
             if tls.mode == ServerTlsMode::Mutual && !has_ca {
                 found.missing(
                     "credentialName",
@@ -269,7 +278,9 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
                 let mut services = view.registry.all();
                 let exists = services.any(|(host, all)| {
                     host::covers(&pattern, host)
-                        && all.iter().any(|it| it.namespace == host_namespace)
+                        && all
+                            .iter()
+                            .any(|service| service.namespace == host_namespace)
                 });
                 if !exists {
                     object_findings.missing("host in Sidecar", text);
@@ -283,7 +294,7 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
         .into_iter()
         .filter(|(_, keys)| keys.len() > 1)
     {
-        let names: Vec<String> = keys.iter().map(|it| it.name.clone()).collect();
+        let names: Vec<String> = keys.iter().map(|key| key.name.clone()).collect();
         for key in keys {
             let mut object_findings = Findings::of("Sidecar", key);
             object_findings.add(
@@ -305,8 +316,8 @@ fn entries(mesh: &Mesh, found: &mut Vec<Finding>) {
     for (key, object) in &view.service_entries {
         let mut object_findings = Findings::of("ServiceEntry", key);
         if let Some(selector) = &object.spec.workload_selector {
-            let has_workload_entries = view.workload_entries.iter().any(|(other, it)| {
-                other.namespace == key.namespace && selects(&selector.labels, &it.spec.labels)
+            let has_workload_entries = view.workload_entries.iter().any(|(other, entry)| {
+                other.namespace == key.namespace && selects(&selector.labels, &entry.spec.labels)
             });
             if !has_workload_entries {
                 check_selector(

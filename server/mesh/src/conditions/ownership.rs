@@ -90,7 +90,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     let mut found = Vec::new();
     for (source, reports) in reports(mesh.view())
         .into_iter()
-        .filter(|(it, _)| has_conditions(it))
+        .filter(|(source, _)| has_conditions(source))
     {
         found.extend(reports.into_iter().map(|(reason, message)| Finding {
             kind: source.kind.kind(),

@@ -46,50 +46,55 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
         each(
             "AuthorizationPolicy",
             &view.authorization_policies,
-            |it, found| authorization_policy(mesh, it, found),
+            |policy, found| authorization_policy(mesh, policy, found),
         ),
         each(
             "RequestAuthentication",
             &view.request_authentications,
-            |it, found| {
-                targets(mesh, &it.spec, true, found);
-                it.spec
+            |authentication, found| {
+                targets(mesh, &authentication.spec, true, found);
+                authentication
+                    .spec
                     .jwt_rules
                     .iter()
                     .for_each(|rule| issuer(view, rule, found));
             },
         ),
-        each("Telemetry", &view.telemetries, |it, found| {
-            telemetry(mesh, it, found)
+        each("Telemetry", &view.telemetries, |object, found| {
+            telemetry(mesh, object, found)
         }),
-        each("Policy", &view.authentication_policies, |it, found| {
-            policy(view, it, found)
+        each("Policy", &view.authentication_policies, |object, found| {
+            policy(view, object, found)
         }),
-        each("ServiceRole", &view.roles, |it, found| {
-            role(view, it, found)
+        each("ServiceRole", &view.roles, |object, found| {
+            role(view, object, found)
         }),
-        each("ServiceRoleBinding", &view.role_bindings, |it, found| {
-            let name = &it.spec.role_ref.name;
-            if !view
-                .roles
-                .contains_key(&ObjectKey::new(it.namespace(), name))
-            {
-                found.missing("ServiceRole", name);
-            }
-        }),
-        each("ClusterRbacConfig", &view.rbac_configs, |it, found| {
-            for target in it.spec.inclusion.iter().chain(&it.spec.exclusion) {
+        each(
+            "ServiceRoleBinding",
+            &view.role_bindings,
+            |binding, found| {
+                let name = &binding.spec.role_ref.name;
+                if !view
+                    .roles
+                    .contains_key(&ObjectKey::new(binding.namespace(), name))
+                {
+                    found.missing("ServiceRole", name);
+                }
+            },
+        ),
+        each("ClusterRbacConfig", &view.rbac_configs, |config, found| {
+            for target in config.spec.inclusion.iter().chain(&config.spec.exclusion) {
                 for host in target
                     .services
                     .iter()
-                    .filter(|it| view.registry.for_host(it).is_empty())
+                    .filter(|host| view.registry.for_host(host).is_empty())
                 {
                     found.missing("service (fully qualified name)", host);
                 }
                 for name in target
                     .namespaces
                     .iter()
-                    .filter(|it| !view.namespaces.contains_key(*it))
+                    .filter(|name| !view.namespaces.contains_key(*name))
                 {
                     found.missing("namespace", name);
                 }
@@ -111,11 +116,11 @@ fn targets(mesh: &Mesh, spec: &impl Targeted, mesh_wide_in_root: bool, found: &m
     for target in spec.targets() {
         match ManagedGateway::lookup(view, &ObjectKey::new(&key.namespace, &target.name)) {
             None => found.missing("Gateway", &target.name),
-            Some(it) if it.service.namespace != key.namespace => {
+            Some(gateway) if gateway.service.namespace != key.namespace => {
                 let message = format!(
                     "This policy has no effect on Gateway {}, which shares the proxies of {}; use GatewayClass \
                      istio to give the Gateway dedicated proxies",
-                    target.name, it.service
+                    target.name, gateway.service
                 );
                 found.add(Concern::Limited, "", "SharedGateway", message);
             }
@@ -133,10 +138,13 @@ fn provider(
     effect: &str,
     found: &mut Findings<'_>,
 ) {
-    let resolved = view
-        .mesh
-        .provider(name)
-        .and_then(|it| Some((uses_grpc(it)?, it.service()?, ProviderService::of(view, it))));
+    let resolved = view.mesh.provider(name).and_then(|provider| {
+        Some((
+            uses_grpc(provider)?,
+            provider.service()?,
+            ProviderService::of(view, provider),
+        ))
+    });
     let message = match resolved {
         None => "is not listed in the extensionProviders of ConfigMap istio-system/istio, or has the wrong type".to_owned(),
         Some((_, (host, port), None)) => format!("refers to {host}:{port}, which no Service or ServiceEntry defines"),
@@ -166,7 +174,11 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
     }
 
     if let Some(reference) = &spec.provider {
-        let uses_grpc = |it: &Provider| it.authorizer().map(|_| it.envoy_ext_authz_grpc.is_some());
+        let uses_grpc = |provider: &Provider| {
+            provider
+                .authorizer()
+                .map(|_| provider.envoy_ext_authz_grpc.is_some())
+        };
         provider(
             view,
             &reference.name,
@@ -179,22 +191,23 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
     let sources = || {
         spec.rules
             .iter()
-            .flat_map(|it| &it.from)
-            .filter_map(|it| it.source.as_ref())
+            .flat_map(|rule| &rule.from)
+            .filter_map(|from| from.source.as_ref())
     };
-    for name in sources().flat_map(|it| it.namespaces.iter().chain(&it.not_namespaces)) {
+    for name in sources().flat_map(|source| source.namespaces.iter().chain(&source.not_namespaces))
+    {
         if !name.contains('*') && !view.namespaces.contains_key(name) {
             found.missing("namespace", name);
         }
     }
 
     let needs_tokens = sources()
-        .any(|it| it.request_principals.len() + it.not_request_principals.len() > 0)
+        .any(|source| source.request_principals.len() + source.not_request_principals.len() > 0)
         || spec
             .rules
             .iter()
-            .flat_map(|it| &it.when)
-            .any(|it| it.key.starts_with("request.auth."));
+            .flat_map(|rule| &rule.when)
+            .any(|condition| condition.key.starts_with("request.auth."));
     let root = view.mesh.root_namespace.as_str();
     let policy_namespace = object.namespace();
     let mut authentications = view
@@ -202,9 +215,9 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
         .keys()
         .chain(view.authentication_policies.keys());
     if needs_tokens
-        && !authentications.any(|it| {
+        && !authentications.any(|authentication| {
             policy_namespace == root
-                || [root, policy_namespace, ""].contains(&it.namespace.as_str())
+                || [root, policy_namespace, ""].contains(&authentication.namespace.as_str())
         })
     {
         let message = "The policy has rules that match JWT claims, but no RequestAuthentication applies to its workloads, so \
@@ -222,7 +235,7 @@ fn issuer(view: &View, rule: &JwtRule, found: &mut Findings<'_>) {
     let name = &rule.issuer;
     let error = match jwks::url(rule) {
         None => "jwks contains no key of type RSA, EC, OKP or oct".to_owned(),
-        Some(url) => match jwks::fetched(view, &url).filter(|it| !it.error.is_empty()) {
+        Some(url) => match jwks::fetched(view, &url).filter(|cached| !cached.error.is_empty()) {
             Some(fetched) => format!("{url}: {}", fetched.error),
             None => return,
         },
@@ -251,10 +264,15 @@ fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
     for reference in spec
         .tracing
         .iter()
-        .flat_map(|it| &it.providers)
-        .filter(|it| it.name != BUILT_IN_TRACING)
+        .flat_map(|tracing| &tracing.providers)
+        .filter(|reference| reference.name != BUILT_IN_TRACING)
     {
-        let uses_grpc = |it: &Provider| it.opentelemetry.as_ref().map(|it| it.http.is_none());
+        let uses_grpc = |provider: &Provider| {
+            provider
+                .opentelemetry
+                .as_ref()
+                .map(|collector| collector.http.is_none())
+        };
         provider(
             view,
             &reference.name,
@@ -264,9 +282,13 @@ fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
         );
     }
 
-    for reference in spec.access_logging.iter().flat_map(|it| &it.providers) {
+    for reference in spec
+        .access_logging
+        .iter()
+        .flat_map(|logging| &logging.providers)
+    {
         match access_log::for_provider(&view.mesh, &reference.name)
-            .map(|it| validate::check_access_log(&it))
+            .map(|log| validate::check_access_log(&log))
         {
             None => found.missing("access log provider (envoyFileAccessLog)", &reference.name),
             Some(Err(message)) => found.rejected(format!(
@@ -280,8 +302,8 @@ fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
     for reference in spec
         .metrics
         .iter()
-        .flat_map(|it| &it.providers)
-        .filter(|it| it.name != BUILT_IN_METRICS)
+        .flat_map(|metrics| &metrics.providers)
+        .filter(|reference| reference.name != BUILT_IN_METRICS)
     {
         found.missing(
             "metrics provider (only prometheus is supported)",
@@ -290,10 +312,10 @@ fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
     }
 
     let older = in_namespace(&view.telemetries, object.namespace())
-        .filter(|it| it.creation_order() < object.creation_order());
-    for other in
-        older.filter(|it| it.spec.labels() == spec.labels() && it.spec.targets() == spec.targets())
-    {
+        .filter(|other| other.creation_order() < object.creation_order());
+    for other in older.filter(|other| {
+        other.spec.labels() == spec.labels() && other.spec.targets() == spec.targets()
+    }) {
         let code = if is_workload_scoped(object) {
             "IST0159"
         } else {
@@ -319,7 +341,7 @@ fn policy(view: &View, object: &Policy, found: &mut Findings<'_>) {
             .for_source(Origin::Kubernetes, &ObjectKey::new(namespace, &target.name));
         let ports = services
             .iter()
-            .flat_map(|it| it.ports.iter().map(move |port| (it, port)));
+            .flat_map(|service| service.ports.iter().map(move |port| (service, port)));
         let ports: Vec<_> = ports
             .filter(|(service, port)| target_matches(target, service, port))
             .collect();
@@ -328,12 +350,12 @@ fn policy(view: &View, object: &Policy, found: &mut Findings<'_>) {
         }
 
         for other in in_namespace(&view.authentication_policies, namespace)
-            .filter(|it| it.creation_order() < object.creation_order())
+            .filter(|other| other.creation_order() < object.creation_order())
         {
-            if other.spec.targets.iter().any(|it| {
+            if other.spec.targets.iter().any(|other_target| {
                 ports
                     .iter()
-                    .any(|(service, port)| target_matches(it, service, port))
+                    .any(|(service, port)| target_matches(other_target, service, port))
             }) {
                 let message = format!(
                     "The older Policy {} also targets {} and takes precedence",
@@ -350,14 +372,18 @@ fn role(view: &View, object: &ServiceRole, found: &mut Findings<'_>) {
     for rule in &object.spec.rules {
         let all = view.registry.all().flat_map(|(_, services)| services);
         let matched: Vec<_> = all
-            .filter(|it| {
-                it.namespace == object.namespace() && roles::matches_any(&rule.services, &it.host)
+            .filter(|service| {
+                service.namespace == object.namespace()
+                    && roles::matches_any(&rule.services, &service.host)
             })
             .collect();
         let names = rule.services.join(", ");
         if matched.is_empty() {
             found.missing("service (fully qualified, in this namespace)", &names);
-        } else if !matched.iter().any(|it| roles::is_enabled(view, it)) {
+        } else if !matched
+            .iter()
+            .any(|service| roles::is_enabled(view, service))
+        {
             let message = format!(
                 "This role has no effect because no ClusterRbacConfig enables RBAC for {names}"
             );

@@ -51,26 +51,31 @@ fn items<T>(
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     let view = mesh.view();
     let tls = |settings: Option<&ServerTlsSettings>| {
-        validate::check_socket(settings.and_then(|it| server_tls::downstream(view, it, true)))
+        validate::check_socket(
+            settings.and_then(|settings| server_tls::downstream(view, settings, true)),
+        )
     };
     let all = [
-        rejection_findings(mesh, "VirtualService", &view.virtual_services, |it| {
-            routes(view, it)
+        rejection_findings(mesh, "VirtualService", &view.virtual_services, |object| {
+            routes(view, object)
         }),
-        rejection_findings(mesh, "Gateway", &view.gateways, |it| {
-            items("servers", &it.spec.servers, "is disabled", |it| {
-                tls(it.tls.as_ref())
+        rejection_findings(mesh, "Gateway", &view.gateways, |gateway| {
+            items("servers", &gateway.spec.servers, "is disabled", |server| {
+                tls(server.tls.as_ref())
             })
         }),
-        rejection_findings(mesh, "Sidecar", &view.sidecars, |it| {
-            items("ingress", &it.spec.ingress, "is disabled", |it| {
-                tls(it.tls.as_ref())
-            })
+        rejection_findings(mesh, "Sidecar", &view.sidecars, |sidecar| {
+            items(
+                "ingress",
+                &sidecar.spec.ingress,
+                "is disabled",
+                |listener| tls(listener.tls.as_ref()),
+            )
         }),
-        rejection_findings(mesh, "EnvoyFilter", &view.envoy_filters, |it| {
+        rejection_findings(mesh, "EnvoyFilter", &view.envoy_filters, |filter| {
             items(
                 "configPatches",
-                &it.spec.config_patches,
+                &filter.spec.config_patches,
                 "is omitted",
                 validate::check_patch,
             )
@@ -79,10 +84,10 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
             mesh,
             "AuthorizationPolicy",
             &view.authorization_policies,
-            |it| rules(view, it),
+            |policy| rules(view, policy),
         ),
-        each("DestinationRule", &view.destination_rules, |it, found| {
-            clusters(mesh, it, found)
+        each("DestinationRule", &view.destination_rules, |rule, found| {
+            clusters(mesh, rule, found)
         }),
     ];
     all.concat()
@@ -97,8 +102,8 @@ fn routes(view: &View, object: &VirtualService) -> Vec<String> {
                 .map(Some)
                 .chain(http.r#match.is_empty().then_some(None));
             let mut generated =
-                matches.filter_map(|it| translate("", object.name(), http, it, context));
-            generated.try_for_each(|it| validate::check_route(&it))
+                matches.filter_map(|matched| translate("", object.name(), http, matched, context));
+            generated.try_for_each(|route| validate::check_route(&route))
         })
     })
 }
@@ -145,14 +150,14 @@ fn clusters(mesh: &Mesh, object: &DestinationRule, found: &mut Findings<'_>) {
             services: Arc::new([(service.host.clone(), service.clone())].into()),
             rules: rule
                 .into_iter()
-                .map(|it| (service.host.clone(), it.clone()))
+                .map(|rule| (service.host.clone(), rule.clone()))
                 .collect(),
             ..Scope::empty()
         };
         let generated = cluster::outbound(view, &scope, client(&workload));
         let rejected = generated
             .iter()
-            .filter_map(|it| validate::summarize(parse::resource(&it.body)).err());
+            .filter_map(|resource| validate::summarize(parse::resource(&resource.body)).err());
         rejected
             .map(|error| {
                 format!(

@@ -45,7 +45,7 @@ fn hosts(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
 }
 
 fn gateways(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
-    for name in routing.gateways.iter().filter(|it| *it != MESH_GATEWAY) {
+    for name in routing.gateways.iter().filter(|name| *name != MESH_GATEWAY) {
         let Some((namespace, gateway)) = name.split_once('/') else {
             continue;
         };
@@ -56,7 +56,7 @@ fn gateways(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
         };
 
         let admits = |host_name: &String| {
-            let entries = object.spec.servers.iter().flat_map(|it| &it.hosts);
+            let entries = object.spec.servers.iter().flat_map(|server| &server.hosts);
             entries
                 .map(|text| text.split_once('/').unwrap_or(("*", text)))
                 .any(|(host_namespace, pattern)| {
@@ -104,7 +104,7 @@ fn delegates(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
         .spec
         .http
         .iter()
-        .filter_map(|it| it.delegate.as_ref())
+        .filter_map(|route| route.delegate.as_ref())
     {
         let namespace = match delegate.namespace.as_str() {
             "" => routing.key.namespace.as_str(),
@@ -145,7 +145,7 @@ fn destination_of(
         return;
     };
     match (&destination.port, service.ports.as_slice()) {
-        (Some(port), ports) if ports.iter().all(|it| it.number != port.number) => {
+        (Some(port), ports) if ports.iter().all(|other| other.number != port.number) => {
             found.missing(
                 "host:port",
                 &format!("{}:{}", destination.host, port.number),
@@ -155,7 +155,7 @@ fn destination_of(
             let ports: Vec<String> = service
                 .ports
                 .iter()
-                .map(|it| it.number.to_string())
+                .map(|port| port.number.to_string())
                 .collect();
             found.add(
                 Concern::Unresolved,
@@ -190,7 +190,7 @@ fn routes_own_host(routing: &Routing, service: &crate::service::Service) -> bool
         && routing
             .hosts
             .iter()
-            .any(|it| host::matches(it, &service.host))
+            .any(|pattern| host::matches(pattern, &service.host))
 }
 
 /// Reports routes that follow a catch-all route, and match conditions that duplicate an earlier match condition.
@@ -259,7 +259,7 @@ fn host_conflicts(mesh: &Mesh, found: &mut Vec<Finding>) {
         for gateway in &routing.gateways {
             for host in &routing.hosts {
                 let same = by_host.entry((gateway, host)).or_default();
-                if !same.iter().any(|it| it.key == routing.key) {
+                if !same.iter().any(|other| other.key == routing.key) {
                     same.push(routing);
                 }
             }
@@ -267,7 +267,10 @@ fn host_conflicts(mesh: &Mesh, found: &mut Vec<Finding>) {
     }
 
     for ((gateway, host), all) in by_host {
-        let with_http: Vec<_> = all.iter().filter(|it| !it.spec.http.is_empty()).collect();
+        let with_http: Vec<_> = all
+            .iter()
+            .filter(|routing| !routing.spec.http.is_empty())
+            .collect();
         if with_http.len() < 2 {
             continue;
         }
@@ -279,22 +282,25 @@ fn host_conflicts(mesh: &Mesh, found: &mut Vec<Finding>) {
             };
             // A VirtualService that applies only in its own namespace does not conflict with VirtualServices in other
             // namespaces.
-            let is_local =
-                |it: &Routing| ownership::prefers_own_route(mesh.view(), &it.key.namespace, host);
+            let is_local = |routing: &Routing| {
+                ownership::prefers_own_route(mesh.view(), &routing.key.namespace, host)
+            };
             let first = with_http[0];
             let others: Vec<_> = with_http
                 .iter()
                 .skip(1)
-                .filter(|it| overlaps(&first.visibility, &it.visibility))
-                .filter(|it| {
-                    it.key.namespace == first.key.namespace || !(is_local(first) || is_local(it))
+                .filter(|other| overlaps(&first.visibility, &other.visibility))
+                .filter(|other| {
+                    other.key.namespace == first.key.namespace
+                        || !(is_local(first) || is_local(other))
                 })
                 .copied()
                 .collect();
             if others.is_empty() {
                 continue;
             }
-            let mut names: BTreeSet<String> = others.iter().map(|it| it.key.to_string()).collect();
+            let mut names: BTreeSet<String> =
+                others.iter().map(|other| other.key.to_string()).collect();
             names.insert(first.key.to_string());
             let names = names.into_iter().collect::<Vec<_>>().join(", ");
             for (position, routing) in [first].into_iter().chain(others).enumerate() {

@@ -19,7 +19,11 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     let mut rules_by_host: BTreeMap<(String, String), Vec<&ObjectKey>> = BTreeMap::new();
     let mut in_order: Vec<_> = view.destination_rules.iter().collect();
     in_order.sort_by_key(|(key, object)| {
-        let created = object.metadata.creation_timestamp.as_ref().map(|it| it.0);
+        let created = object
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map(|time| time.0);
         (created, key.name.clone())
     });
 
@@ -34,7 +38,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                     .all()
                     .filter(|(name, _)| host::covers(&host, name));
                 all.flat_map(|(_, services)| services)
-                    .map(|it| it.as_ref())
+                    .map(|service| service.as_ref())
                     .collect()
             }
             false => service(mesh, &host, &key.namespace).into_iter().collect(),
@@ -90,7 +94,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
             && view
                 .destination_rules
                 .get(first)
-                .is_some_and(|it| it.spec.traffic_policy.is_some())
+                .is_some_and(|rule| rule.spec.traffic_policy.is_some())
             && object.spec.workload_selector.is_none()
         {
             object_findings.add(
@@ -108,7 +112,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
             .spec
             .subsets
             .iter()
-            .filter_map(|it| it.traffic_policy.as_ref());
+            .filter_map(|subset| subset.traffic_policy.as_ref());
         for policy in top_level.chain(subset_policies) {
             transport(view, policy, &host, &mut object_findings);
         }
@@ -131,7 +135,7 @@ fn has_subset(view: &View, service: &Service, subset: &Subset) -> bool {
     let mut ports = service.ports.iter();
     ports.any(|port| {
         let mut all = endpoints(view, service, port).into_iter();
-        all.any(|it| selects(&subset.labels, &it.labels))
+        all.any(|endpoint| selects(&subset.labels, &endpoint.labels))
     })
 }
 
@@ -140,7 +144,7 @@ fn transport(view: &View, policy: &TrafficPolicy, host: &str, found: &mut Findin
     let ignored = [
         (policy.tunnel.is_some(), "tunnel"),
         (
-            load_balancer.is_some_and(|it| it.zone_aware_lb_setting.is_some()),
+            load_balancer.is_some_and(|settings| settings.zone_aware_lb_setting.is_some()),
             "loadBalancer.zoneAwareLbSetting",
         ),
     ];
@@ -156,7 +160,7 @@ fn transport(view: &View, policy: &TrafficPolicy, host: &str, found: &mut Findin
     let port_settings = policy
         .port_level_settings
         .iter()
-        .filter_map(|it| it.tls.as_ref());
+        .filter_map(|settings| settings.tls.as_ref());
     for settings in policy.tls.iter().chain(port_settings) {
         if settings.mode == ClientTlsMode::IstioMutual && view.signing_ca().is_none() {
             found.add(

@@ -161,13 +161,21 @@ fn status_update(
     let mut warnings = Vec::new();
     for concern in Concern::ALL {
         let (name, failing_status) = concern.condition();
-        let matching: Vec<&Finding> = findings.iter().filter(|it| it.concern == concern).collect();
-        let existing = before.conditions.iter().position(|it| it.r#type == name);
+        let matching: Vec<&Finding> = findings
+            .iter()
+            .filter(|finding| finding.concern == concern)
+            .collect();
+        let existing = before
+            .conditions
+            .iter()
+            .position(|condition| condition.r#type == name);
         let desired = match (matching.first(), existing) {
             (None, None) => continue,
             (Some(first), _) => {
-                let messages: Vec<String> =
-                    matching.iter().map(|it| message_with_code(it)).collect();
+                let messages: Vec<String> = matching
+                    .iter()
+                    .map(|finding| message_with_code(finding))
+                    .collect();
                 (failing_status, first.reason, messages.join("; "))
             }
             (None, Some(_)) => {
@@ -212,10 +220,13 @@ fn status_update(
 
     // Also list the Istio analysis codes (such as `IST0101`) in `status.validationMessages`, which is the field that
     // Istio's tools read.
-    let coded: BTreeSet<&Finding> = findings.iter().filter(|it| !it.code.is_empty()).collect();
+    let coded: BTreeSet<&Finding> = findings
+        .iter()
+        .filter(|finding| !finding.code.is_empty())
+        .collect();
     let mut messages: Vec<Value> = coded
         .into_iter()
-        .map(|it| json!({"type": {"name": it.reason, "code": it.code}, "level": "WARNING"}))
+        .map(|finding| json!({"type": {"name": finding.reason, "code": finding.code}, "level": "WARNING"}))
         .collect();
 
     // `validationMessages` entries do not include the message text, so findings that differ only in their text produce

@@ -69,7 +69,10 @@ impl<'a> AccessCheck<'a> {
             Kind::Listener,
             &Subscription::Names([name.to_owned()].into()),
         );
-        match generated.first().map(|it| parse::resource(&it.body)) {
+        match generated
+            .first()
+            .map(|resource| parse::resource(&resource.body))
+        {
             Some(Ok(Parsed::Listener(listener))) => listener.filter_chains.to_vec(),
             _ => Vec::new(),
         }
@@ -80,13 +83,13 @@ impl<'a> AccessCheck<'a> {
     pub fn at_gateway(&mut self, routes: &str, explanation: &mut Explanation) -> Option<String> {
         let mut all = gateway::servers(self.mesh.view(), self.host).into_iter();
         let ((bind, port), _) =
-            all.find(|(_, servers)| servers.iter().any(|it| it.route_name == routes))?;
+            all.find(|(_, servers)| servers.iter().any(|server| server.route_name == routes))?;
         self.port = port;
         let chains = self.chains(&listener::name(&bind, port));
         self.run_filters(
             chains
                 .iter()
-                .find(|it| matches!(it.filter, Filter::Http(_)))?,
+                .find(|chain| matches!(chain.filter, Filter::Http(_)))?,
             explanation,
         )
     }
@@ -98,9 +101,11 @@ impl<'a> AccessCheck<'a> {
         let chain_for_port = |port: Option<u32>| {
             let on_port = chains
                 .iter()
-                .filter(|it| it.matches.destination_port.map(u32::from) == port);
+                .filter(|chain| chain.matches.destination_port.map(u32::from) == port);
             // If the client application itself uses TLS, the sidecar treats the connection as opaque TCP.
-            on_port.min_by_key(|it| matches!(it.filter, Filter::Http(_)) == self.request.head.https)
+            on_port.min_by_key(|chain| {
+                matches!(chain.filter, Filter::Http(_)) == self.request.head.https
+            })
         };
         let chain = chain_for_port(Some(self.port)).or_else(|| chain_for_port(None))?;
         self.run_filters(chain, explanation)
@@ -240,8 +245,11 @@ impl<'a> AccessCheck<'a> {
             ),
         };
 
-        let client = self.certificate.as_ref().and_then(|it| it.uris.first());
-        let client = client.map_or("a client without a certificate", |it| it);
+        let client = self
+            .certificate
+            .as_ref()
+            .and_then(|certificate| certificate.uris.first());
+        let client = client.map_or("a client without a certificate", |identity| identity);
         explanation.add(
             self.step_subject("access"),
             format!("denied for {client}"),
@@ -259,8 +267,8 @@ impl<'a> AccessCheck<'a> {
         let view = self.mesh.view();
         let policies = authorization::policies(view, self.host, AuthorizationAction::Allow, shadow)
             .into_iter();
-        let names =
-            policies.map(|it| format!("AuthorizationPolicy {}", ObjectKey::of(&it.metadata)));
+        let names = policies
+            .map(|policy| format!("AuthorizationPolicy {}", ObjectKey::of(&policy.metadata)));
         let roles = roles::allowed(view, self.host, self.port, true, shadow);
         let roles = roles.map(|_| {
             format!(
@@ -275,7 +283,12 @@ impl<'a> AccessCheck<'a> {
     fn issuers(&self) -> String {
         let view = self.mesh.view();
         let all = targeting(view, &view.request_authentications, self.host).into_iter();
-        let names = all.map(|it| format!("RequestAuthentication {}", ObjectKey::of(&it.metadata)));
+        let names = all.map(|authentication| {
+            format!(
+                "RequestAuthentication {}",
+                ObjectKey::of(&authentication.metadata)
+            )
+        });
         let legacy = legacy_policy(self.mesh, WorkloadPort::of(view, self.host, self.port));
         names.chain(legacy).collect::<Vec<_>>().join(", ")
     }

@@ -58,7 +58,7 @@ pub fn policies(action: &route::RouteAction, object: Option<&str>, explanation: 
     let timeout = action
         .timeout
         .as_ref()
-        .filter(|it| it.seconds != 0 || it.nanos != 0);
+        .filter(|timeout| timeout.seconds != 0 || timeout.nanos != 0);
     explanation.add(
         "timeout",
         timeout.map_or_else(|| "none".to_owned(), format_duration),
@@ -68,14 +68,15 @@ pub fn policies(action: &route::RouteAction, object: Option<&str>, explanation: 
     let retries = match &action.retry_policy {
         None => "none".to_owned(),
         Some(retry) => {
-            let count = retry.num_retries.as_ref().map_or(1, |it| it.value);
+            let count = retry.num_retries.as_ref().map_or(1, |count| count.value);
             let codes: Vec<String> = retry
                 .retriable_status_codes
                 .iter()
                 .map(u32::to_string)
                 .collect();
             let per_try = retry.per_try_timeout.as_ref();
-            let per_try = per_try.map(|it| format!(", per-try timeout {}", format_duration(it)));
+            let per_try =
+                per_try.map(|timeout| format!(", per-try timeout {}", format_duration(timeout)));
             let other_hosts = match retry.retry_host_predicate.is_empty() {
                 true => "",
                 false => ", avoiding previously tried hosts",
@@ -128,7 +129,7 @@ pub fn clusters(
         Some(ClusterSpecifier::Cluster(name)) => cluster(mesh, workload, name, None, explanation),
         Some(ClusterSpecifier::WeightedClusters(weighted)) => {
             for one in &weighted.clusters {
-                let weight = one.weight.as_ref().map_or(0, |it| it.value);
+                let weight = one.weight.as_ref().map_or(0, |weight| weight.value);
                 cluster(mesh, workload, &one.name, Some(weight), explanation);
             }
         }
@@ -164,12 +165,12 @@ pub fn cluster(
 
     let object = metadata::object(message.metadata.as_ref());
     let policy = pb::cluster::LbPolicy::try_from(message.lb_policy);
-    let policy = policy.map_or("?", |it| it.as_str_name());
+    let policy = policy.map_or("?", |policy| policy.as_str_name());
     explanation.add(subject, format!("load balancing policy {policy}"), object);
     let limits = message
         .circuit_breakers
         .iter()
-        .flat_map(|it| &it.thresholds);
+        .flat_map(|breakers| &breakers.thresholds);
     for limits in limits {
         let parts = [
             ("connections", &limits.max_connections),
@@ -189,7 +190,7 @@ pub fn cluster(
 
     if let Some(outlier) = &message.outlier_detection {
         let count = |label: &str, value: &Option<protobuf::UInt32Value>, default: u32| {
-            let value = value.as_ref().map_or(default, |it| it.value);
+            let value = value.as_ref().map_or(default, |limit| limit.value);
             (value > 0).then(|| format!("{value} {label}"))
         };
         let causes = [
@@ -207,7 +208,7 @@ pub fn cluster(
         let cap = outlier
             .max_ejection_percent
             .as_ref()
-            .map_or(10, |it| it.value);
+            .map_or(10, |percent| percent.value);
         explanation.add(
             "  ejection",
             format!(
@@ -251,12 +252,12 @@ fn endpoints(mesh: &Mesh, workload: &Workload, message: &pb::Cluster) -> String 
     let mut descriptions = Vec::new();
     for group in &load.endpoints {
         let addresses: Vec<String> = group.lb_endpoints.iter().filter_map(address).collect();
-        let locality = group.locality.as_ref().and_then(|it| {
-            let parts = [&it.region, &it.zone, &it.sub_zone];
+        let locality = group.locality.as_ref().and_then(|locality| {
+            let parts = [&locality.region, &locality.zone, &locality.sub_zone];
             let parts: Vec<&str> = parts
                 .iter()
-                .map(|it| it.as_str())
-                .filter(|it| !it.is_empty())
+                .map(|part| part.as_str())
+                .filter(|part| !part.is_empty())
                 .collect();
             (!parts.is_empty()).then(|| format!(" in {}", parts.join("/")))
         });
@@ -302,7 +303,12 @@ pub fn outcome(mesh: &Mesh, workload: &Workload, cluster: &str) -> String {
         return format!("503: cluster {cluster} does not exist (NC)");
     };
     match assignment(mesh, workload, &message) {
-        Some(load) if load.endpoints.iter().all(|it| it.lb_endpoints.is_empty()) => {
+        Some(load)
+            if load
+                .endpoints
+                .iter()
+                .all(|group| group.lb_endpoints.is_empty()) =>
+        {
             format!("503: cluster {cluster} has no endpoints (UH)")
         }
         _ => format!("routed to {cluster}"),

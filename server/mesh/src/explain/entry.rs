@@ -76,7 +76,7 @@ pub fn find(
         ),
     }
 
-    let address = match service.map(|it| it.address()) {
+    let address = match service.map(|service| service.address()) {
         Some(address) if !address.contains('/') => address.to_owned(),
         _ => request.host.clone(),
     };
@@ -87,7 +87,9 @@ pub fn find(
         VIRTUAL_OUTBOUND.to_owned(),
     ];
     let found = listener_name.iter().find_map(|listener_name| {
-        let resource = listeners.iter().find(|it| it.name == *listener_name)?;
+        let resource = listeners
+            .iter()
+            .find(|listener| listener.name == *listener_name)?;
         trireme_proxy_xds::unpack::<pb::Listener>(&resource.body).ok()
     });
     let Some(listener) = found else {
@@ -120,7 +122,7 @@ pub fn without_proxy(
                 let ports: Vec<String> = service
                     .ports
                     .iter()
-                    .map(|it| it.number.to_string())
+                    .map(|port| port.number.to_string())
                     .collect();
                 let ports = ports.join(", ");
                 explanation.with_outcome(format!(
@@ -133,7 +135,7 @@ pub fn without_proxy(
     };
 
     let mut found = crate::endpoint::endpoints(mesh.view(), service, port);
-    found.retain(|it| !service.node_local || it.node == workload.node_name);
+    found.retain(|endpoint| !service.node_local || endpoint.node == workload.node_name);
     explanation.add(
         format!("host {}", request.host),
         format!(
@@ -176,18 +178,18 @@ pub fn resolve_service<'a>(
             || service.addresses.contains(&text)
             || host::aliases(&service.host, &workload.namespace).contains(&text)
     };
-    let found = scope.service(&text).map(|it| it.as_ref());
+    let found = scope.service(&text).map(|service| service.as_ref());
     let found = found.or_else(|| {
         scope
             .services
             .values()
-            .map(|it| it.as_ref())
-            .find(|it| matches_name(it))
+            .map(|service| service.as_ref())
+            .find(|service| matches_name(service))
     })?;
     match found.resolution {
         Resolution::Alias => {
             let target = scope.service(&found.external_name);
-            Some(target.map_or(found, |it| it.as_ref()))
+            Some(target.map_or(found, |service| service.as_ref()))
         }
         _ => Some(found),
     }
@@ -202,14 +204,17 @@ fn at_gateway(
     let servers = gateway::servers(mesh.view(), workload);
     let on_port = servers
         .into_iter()
-        .find(|(_, servers)| servers.iter().any(|it| it.number == request.port));
+        .find(|(_, servers)| servers.iter().any(|server| server.number == request.port));
     let Some(((bind, port), servers)) = on_port else {
         return Entry::Unhandled(format!(
             "no Gateway that selects this workload declares port {}",
             request.port
         ));
     };
-    for server in servers.iter().filter(|it| it.number == request.port) {
+    for server in servers
+        .iter()
+        .filter(|server| server.number == request.port)
+    {
         let hosts: Vec<&str> = server.hosts.iter().map(|(_, host)| host.as_str()).collect();
         explanation.add(
             format!("port {}", request.port),
@@ -224,8 +229,11 @@ fn at_gateway(
 
     let listeners = mesh.generate(workload, Kind::Listener, &Subscription::All);
     let listener_name = name(&bind, port);
-    let found = listeners.iter().find(|it| it.name == listener_name);
-    match found.and_then(|it| trireme_proxy_xds::unpack::<pb::Listener>(&it.body).ok()) {
+    let found = listeners
+        .iter()
+        .find(|listener| listener.name == listener_name);
+    match found.and_then(|listener| trireme_proxy_xds::unpack::<pb::Listener>(&listener.body).ok())
+    {
         Some(listener) => select_chain(&listener, request, explanation),
         None => Entry::Unhandled("the port is closed because no routes are bound to it".to_owned()),
     }
@@ -245,7 +253,7 @@ fn select_chain(
         if matched
             .destination_port
             .as_ref()
-            .is_some_and(|it| it.value != request.port)
+            .is_some_and(|port| port.value != request.port)
         {
             return None;
         }
@@ -257,8 +265,9 @@ fn select_chain(
             return Some(usize::from(plain));
         }
         let names = matched.server_names.iter();
-        let fits = names.filter(|it| https && host::covers(it, &request.host.to_ascii_lowercase()));
-        fits.map(|it| it.len() + 1).max()
+        let fits =
+            names.filter(|name| https && host::covers(name, &request.host.to_ascii_lowercase()));
+        fits.map(|name| name.len() + 1).max()
     };
 
     let chains = listener.filter_chains.iter();
@@ -277,10 +286,13 @@ fn select_chain(
 
     let object = trireme_proxy_xds::metadata::object(chain.metadata.as_ref());
     let object = object.or_else(|| trireme_proxy_xds::metadata::object(listener.metadata.as_ref()));
-    let any = chain.filters.last().and_then(|it| match &it.config_type {
-        Some(pb::filter::ConfigType::TypedConfig(any)) => Some(any),
-        _ => None,
-    });
+    let any = chain
+        .filters
+        .last()
+        .and_then(|filter| match &filter.config_type {
+            Some(pb::filter::ConfigType::TypedConfig(any)) => Some(any),
+            _ => None,
+        });
     let Some(any) = any else {
         return Entry::Unhandled(format!("listener {} has no filter", listener.name));
     };
@@ -309,7 +321,7 @@ fn select_chain(
         Some(tcp::tcp_proxy::ClusterSpecifier::WeightedClusters(several)) => several
             .clusters
             .into_iter()
-            .map(|it| (it.weight, it.name))
+            .map(|cluster| (cluster.weight, cluster.name))
             .collect(),
         None => Vec::new(),
     };

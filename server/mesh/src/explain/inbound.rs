@@ -53,7 +53,7 @@ pub fn at_cluster(
     let scope = mesh.scope(client);
     let Some((service, port)) = scope
         .service(host)
-        .and_then(|it| Some((it, it.port(number)?)))
+        .and_then(|service| Some((service, service.port(number)?)))
     else {
         explanation.add(
             "cause",
@@ -64,8 +64,8 @@ pub fn at_cluster(
     };
 
     let rule = scope.rule(host);
-    let object = rule.map(|it| object_name(&it.reference));
-    let subset = rule.and_then(|it| it.subset(subset_name));
+    let object = rule.map(|rule| object_name(&rule.reference));
+    let subset = rule.and_then(|rule| rule.subset(subset_name));
     let mut found = endpoints(mesh.view(), service, port);
     if subset.is_none() && !subset_name.is_empty() {
         explanation.add(
@@ -87,7 +87,7 @@ pub fn at_cluster(
         return None;
     }
 
-    found.retain(|it| subset.is_none_or(|subset| selects(&subset.labels, &it.labels)));
+    found.retain(|endpoint| subset.is_none_or(|subset| selects(&subset.labels, &endpoint.labels)));
     if found.is_empty() && subset.is_some() {
         explanation.add(
             "cause",
@@ -96,8 +96,8 @@ pub fn at_cluster(
         );
     }
 
-    let tls = rule.and_then(|it| it.policy(number, subset).tls);
-    let client_mtls = match tls.map(|it| it.mode).zip(object.as_deref()) {
+    let tls = rule.and_then(|rule| rule.policy(number, subset).tls);
+    let client_mtls = match tls.map(|tls| tls.mode).zip(object.as_deref()) {
         Some((ClientTlsMode::IstioMutual, object)) => ClientMtls::Always(object),
         Some((_, object)) => ClientMtls::Disabled(Some(object)),
         None if mesh.view().mesh.enable_auto_mtls == Some(false) => {
@@ -118,9 +118,12 @@ pub fn at_endpoints(
     client_mtls: ClientMtls<'_>,
     explanation: &mut Explanation,
 ) -> Option<String> {
-    let ports: BTreeMap<&String, u32> = found.iter().map(|it| (&it.address, it.port)).collect();
+    let ports: BTreeMap<&String, u32> = found
+        .iter()
+        .map(|endpoint| (&endpoint.address, endpoint.port))
+        .collect();
     let mut groups = BTreeMap::new();
-    for (key, pod) in mesh.view().pods.iter().filter(|(_, it)| it.live) {
+    for (key, pod) in mesh.view().pods.iter().filter(|(_, pod)| pod.live) {
         if let Some(port) = ports.get(&pod.address) {
             groups
                 .entry((&pod.labels, pod.sidecar))
@@ -191,8 +194,13 @@ fn handshake(
     let mode = pod
         .is_behind_proxy(port)
         .then(|| mtls::mode_at(view, workload_port));
-    let policy = mtls::peer_authentication(view, workload_port)
-        .map(|(_, it)| format!("PeerAuthentication {}/{}", it.namespace(), it.name()));
+    let policy = mtls::peer_authentication(view, workload_port).map(|(_, policy)| {
+        format!(
+            "PeerAuthentication {}/{}",
+            policy.namespace(),
+            policy.name()
+        )
+    });
     let policy = policy
         .or_else(|| legacy_policy(mesh, workload_port))
         .unwrap_or_default();

@@ -54,7 +54,7 @@ fn text(fields: &Fields, name: &str) -> String {
 fn number(fields: &Fields, name: &str) -> Option<u32> {
     let value = field(fields, name)?;
     let number = value.as_u64().or_else(|| value.as_str()?.parse().ok());
-    number.and_then(|it| u32::try_from(it).ok())
+    number.and_then(|number| u32::try_from(number).ok())
 }
 
 fn bool_field(fields: &Fields, name: &str) -> Option<bool> {
@@ -166,11 +166,11 @@ fn local(config: &Fields) -> LocalRateLimit {
 fn global(config: &Fields) -> RateLimit {
     let service = inner(config, "rate_limit_service").map(|service| {
         let grpc = inner(service, "grpc_service");
-        let envoy = grpc.and_then(|it| inner(it, "envoy_grpc"));
+        let envoy = grpc.and_then(|grpc| inner(grpc, "envoy_grpc"));
         trireme_proxy_xds::pb::envoy::config::ratelimit::v3::RateLimitServiceConfig {
             grpc_service: Some(core::GrpcService {
                 timeout: grpc
-                    .and_then(|it| duration_field(it, "timeout"))
+                    .and_then(|grpc| duration_field(grpc, "timeout"))
                     .and_then(duration),
                 target_specifier: envoy.map(|envoy| {
                     core::grpc_service::TargetSpecifier::EnvoyGrpc(core::grpc_service::EnvoyGrpc {
@@ -302,7 +302,7 @@ pub fn rate_limits(value: &Fields) -> Vec<route::RateLimit> {
         ..route::RateLimit::default()
     };
     let limits = list(value, "rate_limits").map(one);
-    limits.filter(|it| !it.actions.is_empty()).collect()
+    limits.filter(|limit| !limit.actions.is_empty()).collect()
 }
 
 fn action(fields: &Fields) -> Option<route::rate_limit::Action> {
@@ -390,10 +390,11 @@ pub fn cluster(value: &Fields) -> Option<cluster::Cluster> {
     use upstream::http_protocol_options as options;
     let name = text(value, "name");
     let load = inner(value, "load_assignment")?;
-    let endpoints = list(load, "endpoints").flat_map(|it| list(it, "lb_endpoints"));
+    let endpoints = list(load, "endpoints").flat_map(|group| list(group, "lb_endpoints"));
     let endpoints: Vec<endpoint::LbEndpoint> = endpoints
-        .filter_map(|it| {
-            let socket = inner(it, "endpoint").and_then(|it| inner(it, "address"))?;
+        .filter_map(|entry| {
+            let socket =
+                inner(entry, "endpoint").and_then(|endpoint| inner(endpoint, "address"))?;
             let socket = inner(socket, "socket_address")?;
             let at = address(&text(socket, "address"), number(socket, "port_value")?);
             Some(endpoint::LbEndpoint {

@@ -62,13 +62,13 @@ impl<'a> ManagedGateway<'a> {
             .api
             .classes
             .get(&ObjectKey::new("", &spec.gateway_class_name));
-        let class = class.filter(|it| it.spec.controller_name == CONTROLLER)?;
+        let class = class.filter(|class| class.spec.controller_name == CONTROLLER)?;
         let host = spec
             .addresses
             .iter()
-            .find(|it| it.r#type == "Hostname" && !it.value.is_empty());
-        let referenced = host.map(|it| {
-            let mut labels = it.value.split('.');
+            .find(|address| address.r#type == "Hostname" && !address.value.is_empty());
+        let referenced = host.map(|address| {
+            let mut labels = address.value.split('.');
             let name = labels.next().unwrap_or_default();
             ObjectKey::new(labels.next().unwrap_or(object.namespace()), name)
         });
@@ -86,7 +86,7 @@ impl<'a> ManagedGateway<'a> {
         } else if spec
             .addresses
             .iter()
-            .any(|it| it.r#type != "IPAddress" && it.r#type != "Hostname")
+            .any(|address| address.r#type != "IPAddress" && address.r#type != "Hostname")
         {
             Some((
                 "UnsupportedAddress",
@@ -128,7 +128,7 @@ impl<'a> ManagedGateway<'a> {
             .keys()
             .filter_map(|key| ManagedGateway::lookup(view, key))
             .collect();
-        all.sort_by_key(|it| it.object.creation_order());
+        all.sort_by_key(|gateway| gateway.object.creation_order());
         all
     }
 
@@ -140,14 +140,15 @@ impl<'a> ManagedGateway<'a> {
         view.registry
             .for_source(Origin::Kubernetes, &self.service)
             .first()
-            .map(|it| it.as_ref())
+            .map(|service| service.as_ref())
     }
 
     /// Returns the label selector of the Gateway's proxies.
     pub fn selector(&self, view: &View) -> Option<BTreeMap<String, String>> {
         match self.is_dedicated {
             true => Some(deployment::selector(self.object)),
-            false => Some(self.backing_service(view)?.selector.clone()).filter(|it| !it.is_empty()),
+            false => Some(self.backing_service(view)?.selector.clone())
+                .filter(|selector| !selector.is_empty()),
         }
     }
 
@@ -156,7 +157,7 @@ impl<'a> ManagedGateway<'a> {
             && workload.namespace == self.service.namespace
             && self
                 .selector(view)
-                .is_some_and(|it| selects(&it, &workload.labels))
+                .is_some_and(|selector| selects(&selector, &workload.labels))
     }
 
     /// Returns the reason why a listener is not accepted, if any.
@@ -166,7 +167,7 @@ impl<'a> ManagedGateway<'a> {
         let is_port_missing = !self.is_dedicated
             && self
                 .backing_service(view)
-                .is_some_and(|it| it.port(port).is_none());
+                .is_some_and(|service| service.port(port).is_none());
         if route_kinds(listener).is_empty() {
             Some((
                 "UnsupportedProtocol",
@@ -188,7 +189,7 @@ impl<'a> ManagedGateway<'a> {
         } else if listener
             .tls
             .as_ref()
-            .is_some_and(|it| !it.options.is_empty() || it.certificate_refs.len() > 1)
+            .is_some_and(|tls| !tls.options.is_empty() || tls.certificate_refs.len() > 1)
         {
             Some((
                 "UnsupportedValue",
@@ -203,10 +204,10 @@ impl<'a> ManagedGateway<'a> {
     /// case, neither listener is served.
     fn conflict(&self, listener: &Listener) -> Option<ConditionError> {
         let same_port = self.object.spec.listeners.iter();
-        let mut same_port = same_port.filter(|it| {
-            it.port == listener.port
-                && it.protocol != listener.protocol
-                && !route_kinds(it).is_empty()
+        let mut same_port = same_port.filter(|other| {
+            other.port == listener.port
+                && other.protocol != listener.protocol
+                && !route_kinds(other).is_empty()
         });
         same_port.find_map(|other| {
             let message = format!(
@@ -215,7 +216,7 @@ impl<'a> ManagedGateway<'a> {
             );
             match [other, listener]
                 .iter()
-                .any(|it| ["HTTP", "TCP"].contains(&it.protocol.as_str()))
+                .any(|listener| ["HTTP", "TCP"].contains(&listener.protocol.as_str()))
             {
                 true => Some((PROTOCOL_CONFLICT, message)),
                 false => {
@@ -231,22 +232,22 @@ impl<'a> ManagedGateway<'a> {
         view: &View,
         listener: &Listener,
     ) -> Result<Option<ObjectKey>, ConditionError> {
-        let tls = listener.tls.as_ref().filter(|it| it.mode == "Terminate");
+        let tls = listener.tls.as_ref().filter(|tls| tls.mode == "Terminate");
         if tls.is_none() && listener.protocol != "HTTPS" {
             return Ok(None);
         }
         let invalid = |message: String| ("InvalidCertificateRef", message);
         let referenced = tls
-            .and_then(|it| it.certificate_refs.first())
-            .filter(|it| it.is("", "Secret"));
+            .and_then(|tls| tls.certificate_refs.first())
+            .filter(|reference| reference.is("", "Secret"));
         let referenced = referenced
             .ok_or_else(|| invalid("tls.certificateRefs must name a Secret".to_owned()))?;
         let key = resolve_reference(view, "Gateway", self.object.namespace(), referenced)?;
         let contains_marker = |pem: &[u8], end: &str| String::from_utf8_lossy(pem).contains(end);
         match view.certificate(&key) {
-            Some(it)
-                if contains_marker(&it.certificate, "CERTIFICATE-----")
-                    && contains_marker(&it.private_key, "PRIVATE KEY-----") =>
+            Some(credential)
+                if contains_marker(&credential.certificate, "CERTIFICATE-----")
+                    && contains_marker(&credential.private_key, "PRIVATE KEY-----") =>
             {
                 Ok(Some(key))
             }
@@ -287,10 +288,10 @@ fn resolve_reference(
     let is_granted = in_namespace(&view.api.grants, target_namespace).any(|grant| {
         let mut from = grant.spec.from.iter();
         let mut to = grant.spec.to.iter();
-        from.any(|it| it.is(GROUP, kind) && it.namespace == namespace)
-            && to.any(|it| {
-                it.is(&referenced.group, &referenced.kind)
-                    && (it.name.is_empty() || it.name == referenced.name)
+        from.any(|source| source.is(GROUP, kind) && source.namespace == namespace)
+            && to.any(|target| {
+                target.is(&referenced.group, &referenced.kind)
+                    && (target.name.is_empty() || target.name == referenced.name)
             })
     });
     let key = ObjectKey::new(target_namespace, &referenced.name);
@@ -319,8 +320,13 @@ fn reference(kind: &str, key: &ObjectKey) -> String {
 /// pods that serve the Gateway.
 pub fn workloads(view: &View) -> Vec<Workload> {
     let all = ManagedGateway::all(view).into_iter();
-    all.filter_map(|it| Some(Workload::router(&it.service.namespace, it.selector(view)?)))
-        .collect()
+    all.filter_map(|gateway| {
+        Some(Workload::router(
+            &gateway.service.namespace,
+            gateway.selector(view)?,
+        ))
+    })
+    .collect()
 }
 
 /// Converts each valid Gateway API listener that `workload` serves into the internal `Server` type, which also
@@ -329,7 +335,7 @@ pub fn servers(view: &View, workload: &Workload) -> Vec<Server> {
     let mut servers = Vec::new();
     for gateway in ManagedGateway::all(view)
         .iter()
-        .filter(|it| it.error.is_none() && it.is_run_by(view, workload))
+        .filter(|gateway| gateway.error.is_none() && gateway.is_run_by(view, workload))
     {
         let key = gateway.key();
         for (index, listener) in gateway.object.spec.listeners.iter().enumerate() {

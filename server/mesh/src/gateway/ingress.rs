@@ -71,9 +71,9 @@ impl Ingress<'_> {
     pub fn routed_hosts(&self) -> impl Iterator<Item = &str> {
         let hosts = self
             .rules()
-            .map(|it| it.host.as_deref().filter(|it| !it.is_empty()));
+            .map(|rule| rule.host.as_deref().filter(|host| !host.is_empty()));
         let default = self.default_backend().map(|_| ANY);
-        hosts.map(|it| it.unwrap_or(ANY)).chain(default)
+        hosts.map(|host| host.unwrap_or(ANY)).chain(default)
     }
 
     pub fn reference(&self) -> String {
@@ -84,12 +84,12 @@ impl Ingress<'_> {
 
     pub fn rules(&self) -> impl Iterator<Item = &networking::IngressRule> {
         let spec = self.object.spec.iter();
-        spec.flat_map(|it| it.rules.iter().flatten())
+        spec.flat_map(|spec| spec.rules.iter().flatten())
     }
 
     /// Returns the hosts that are set explicitly in the Ingress's rules.
     pub fn hosts(&self) -> impl Iterator<Item = &str> {
-        let hosts = self.rules().filter_map(|it| it.host.as_deref());
+        let hosts = self.rules().filter_map(|rule| rule.host.as_deref());
         hosts.filter(|host| !host.is_empty())
     }
 
@@ -99,12 +99,12 @@ impl Ingress<'_> {
 
     pub fn tls(&self) -> impl Iterator<Item = &networking::IngressTLS> {
         let spec = self.object.spec.iter();
-        spec.flat_map(|it| it.tls.iter().flatten())
+        spec.flat_map(|spec| spec.tls.iter().flatten())
     }
 
     /// Returns true if plaintext requests for the host are redirected to HTTPS.
     pub fn redirects(&self, host: &str) -> bool {
-        let has_certificate = self.tls().any(|it| match it.hosts.as_deref() {
+        let has_certificate = self.tls().any(|tls| match tls.hosts.as_deref() {
             None | Some([]) => true,
             Some(names) => host == ANY || names.iter().any(|name| host::covers(name, host)),
         });
@@ -118,9 +118,13 @@ pub fn all(view: &View) -> Vec<Ingress<'_>> {
     let mut all = Vec::new();
     for (key, object) in &view.ingresses {
         let spec = object.spec.as_ref();
-        let class = spec.and_then(|it| it.ingress_class_name.as_deref());
+        let class = spec.and_then(|spec| spec.ingress_class_name.as_deref());
         let class = class.or_else(|| annotation(object, INGRESS_CLASS_ANNOTATION));
-        let created = object.metadata.creation_timestamp.as_ref().map(|it| it.0);
+        let created = object
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map(|time| time.0);
         let annotations = object.metadata.annotations.iter().flatten();
         let access_control: Vec<&str> = annotations
             .filter(|(name, value)| is_access_control(name, value))
@@ -145,9 +149,9 @@ pub fn all(view: &View) -> Vec<Ingress<'_>> {
         });
     }
 
-    all.sort_by_key(|it| {
-        let created = it.object.metadata.creation_timestamp.as_ref();
-        created.map(|it| it.0)
+    all.sort_by_key(|ingress| {
+        let created = ingress.object.metadata.creation_timestamp.as_ref();
+        created.map(|time| time.0)
     });
     all
 }
@@ -170,11 +174,14 @@ pub fn for_workload<'a>(view: &'a View, workload: &Workload) -> Vec<Ingress<'a>>
     let services = view
         .registry
         .services_selecting(&workload.namespace, &workload.labels);
-    match workload.role == Role::Router && services.iter().any(|it| is_ingress_gateway(&it.source))
+    match workload.role == Role::Router
+        && services
+            .iter()
+            .any(|service| is_ingress_gateway(&service.source))
     {
         true => all(view)
             .into_iter()
-            .filter(|it| it.not_served.is_none() || it.is_blocked)
+            .filter(|ingress| ingress.not_served.is_none() || ingress.is_blocked)
             .collect(),
         false => Vec::new(),
     }
@@ -185,13 +192,13 @@ pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
     let mut found = Vec::new();
     for ingress in for_workload(view, workload)
         .iter()
-        .filter(|it| !it.is_blocked)
+        .filter(|ingress| !ingress.is_blocked)
     {
-        let rules = ingress.rules().filter_map(|it| it.http.as_ref());
-        let rule_backends = rules.flat_map(|it| &it.paths).map(|it| &it.backend);
+        let rules = ingress.rules().filter_map(|rule| rule.http.as_ref());
+        let rule_backends = rules.flat_map(|http| &http.paths).map(|path| &path.backend);
         let services = rule_backends.chain(ingress.default_backend());
-        let services = services.filter_map(|it| it.service.as_ref());
-        found.extend(services.map(|it| host::service(&it.name, &ingress.key.namespace)));
+        let services = services.filter_map(|backend| backend.service.as_ref());
+        found.extend(services.map(|service| host::service(&service.name, &ingress.key.namespace)));
     }
     found
 }
@@ -237,13 +244,13 @@ pub fn add_servers(
             let is_free = |name: &&String| {
                 let existing = on_port
                     .iter()
-                    .filter(|it| !view.ownership.is_enforced || it.occupies(name));
+                    .filter(|server| !view.ownership.is_enforced || server.occupies(name));
                 !existing
-                    .flat_map(|it| &it.hosts)
+                    .flat_map(|server| &server.hosts)
                     .any(|(_, host)| host == *name)
             };
             let free = names.iter().filter(is_free);
-            let hosts: Vec<_> = free.map(|it| (ANY.to_owned(), it.clone())).collect();
+            let hosts: Vec<_> = free.map(|name| (ANY.to_owned(), name.clone())).collect();
             if hosts.is_empty() {
                 continue;
             }
@@ -283,7 +290,7 @@ fn certificates<'a>(
     port: u32,
 ) -> Vec<(BTreeSet<String>, ObjectKey, &'a Ingress<'a>)> {
     let mut found = Vec::new();
-    for ingress in served.iter().filter(|it| !it.is_orphaned()) {
+    for ingress in served.iter().filter(|ingress| !ingress.is_orphaned()) {
         for tls in ingress.tls() {
             let name = tls.secret_name.as_deref().unwrap_or_default();
             let secret = ObjectKey::new(ingress.key.namespace.as_str(), name);
@@ -295,7 +302,7 @@ fn certificates<'a>(
                 Some(names) => names.iter().cloned().collect(),
             };
             let has_names = !names.is_empty();
-            names.retain(|it| owners.permits(view, &ingress.key.namespace, it, port));
+            names.retain(|name| owners.permits(view, &ingress.key.namespace, name, port));
             if !(has_names && names.is_empty()) {
                 found.push((names, secret, ingress));
             }

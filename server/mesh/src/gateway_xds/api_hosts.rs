@@ -29,12 +29,13 @@ fn hostnames_on_port<'a>(
         .spec
         .listeners
         .iter()
-        .filter(|it| it.port == listener.port)
+        .filter(|other| other.port == listener.port)
         .map(hostname)
 }
 
 fn owns(gateway: &Gateway, listener: &Listener, name: &str) -> bool {
-    let covering = hostnames_on_port(gateway, listener).filter(|it| host::covers(it, name));
+    let covering =
+        hostnames_on_port(gateway, listener).filter(|pattern| host::covers(pattern, name));
     covering.min_by(|one, other| host::by_specificity(one, other)) == Some(hostname(listener))
 }
 
@@ -48,10 +49,13 @@ pub fn hosts(
     owners: &GatewayOwners,
 ) -> BTreeMap<String, (Vec<pb::Route>, BTreeSet<String>)> {
     let mut hosts: BTreeMap<String, (Vec<pb::Route>, BTreeSet<String>)> = BTreeMap::new();
-    let port = servers.first().map_or(0, |it| it.port);
+    let port = servers.first().map_or(0, |server| server.port);
     let permits = |namespace: &str, host: &str| owners.permits(view, namespace, host, port);
     let mut candidates = Vec::new();
-    for (gateway, listener) in servers.iter().filter_map(|it| listener_of(view, it)) {
+    for (gateway, listener) in servers
+        .iter()
+        .filter_map(|server| listener_of(view, server))
+    {
         let tls = listener.tls.is_some();
         let context = Context {
             view,
@@ -66,7 +70,7 @@ pub fn hosts(
         }
 
         for other in
-            hostnames_on_port(gateway, listener).filter(|it| tls && *it != hostname(listener))
+            hostnames_on_port(gateway, listener).filter(|other| tls && *other != hostname(listener))
         {
             // This hostname belongs to another TLS listener on the same port. A request for it can only arrive here if
             // the client reused a connection that it opened for this listener. Return 421 (Misdirected Request), which
@@ -79,8 +83,8 @@ pub fn hosts(
         }
 
         for (route, mut names) in attached(view, gateway, listener) {
-            names.retain(|it| permits(route.object.namespace(), it));
-            for name in names.iter().filter(|it| owns(gateway, listener, it)) {
+            names.retain(|name| permits(route.object.namespace(), name));
+            for name in names.iter().filter(|name| owns(gateway, listener, name)) {
                 hosts.entry((*name).to_owned()).or_default();
             }
             candidates.push((
@@ -96,8 +100,10 @@ pub fn hosts(
     for (name, (routes, namespaces)) in &mut hosts {
         let mut found = Vec::new();
         for (gateway, listener, route, names, generated) in &candidates {
-            let covering = names.iter().filter(|it| host::covers(it, name));
-            let best = covering.map(|it| (!host::is_wildcard(it), it.len())).max();
+            let covering = names.iter().filter(|pattern| host::covers(pattern, name));
+            let best = covering
+                .map(|pattern| (!host::is_wildcard(pattern), pattern.len()))
+                .max();
             let namespace = route.object.namespace();
             if best.is_some() && owns(gateway, listener, name) && permits(namespace, name) {
                 namespaces.insert(namespace.to_owned());
@@ -135,13 +141,15 @@ pub fn chains(
             transport_socket: server
                 .certificate
                 .as_ref()
-                .map(|it| server_tls::with_certificate(it, false)),
+                .map(|secret| server_tls::with_certificate(secret, false)),
             ..Chain::default()
         };
         trireme_proxy_xds::metadata::set_object(&mut chain.metadata, &route.reference());
-        let owned = names.into_iter().filter(|it| owns(gateway, listener, it));
+        let owned = names
+            .into_iter()
+            .filter(|name| owns(gateway, listener, name));
         let namespace = route.object.namespace();
-        for name in owned.filter(|it| owners.permits(view, namespace, it, server.port)) {
+        for name in owned.filter(|name| owners.permits(view, namespace, name, server.port)) {
             let sni_chain = Chain {
                 server_names: Vec::from_iter(server.protocol.is_tls().then(|| name.to_owned())),
                 ..chain.clone()

@@ -59,7 +59,7 @@ impl<'a> PathRule<'a> {
         ingress: &'a Ingress<'a>,
         rule: &'a networking::HTTPIngressPath,
     ) -> Option<PathRule<'a>> {
-        let text = rule.path.as_deref().filter(|it| !it.is_empty());
+        let text = rule.path.as_deref().filter(|path| !path.is_empty());
         let text = text.unwrap_or("/");
         let is_exact = rule.path_type == "Exact";
         let location = ingress.annotations.location(text, is_exact).ok()?;
@@ -169,13 +169,13 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
             let host = rule
                 .host
                 .as_deref()
-                .filter(|it| !it.is_empty())
+                .filter(|host| !host.is_empty())
                 .unwrap_or(ANY);
             if !permits(ingress, host) {
                 continue;
             }
             let host_rules = path_rules.entry(host).or_default();
-            let paths = rule.http.iter().flat_map(|it| &it.paths);
+            let paths = rule.http.iter().flat_map(|http| &http.paths);
             match ingress.is_blocked {
                 true => blocked
                     .entry(host)
@@ -187,14 +187,14 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
     }
 
     // Add default backends after all rules, so that an older Ingress's default does not shadow a newer Ingress's path.
-    for ingress in served.iter().filter(|it| !it.is_orphaned()) {
+    for ingress in served.iter().filter(|ingress| !ingress.is_orphaned()) {
         let Some(backend) = ingress.default_backend() else {
             continue;
         };
         for host in ingress
             .hosts()
             .chain([ANY])
-            .filter(|it| permits(ingress, it))
+            .filter(|host| permits(ingress, host))
         {
             path_rules.entry(host).or_default().push(PathRule {
                 ingress,
@@ -208,27 +208,29 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
 
     let routed = path_rules.into_iter().map(|(host, mut path_rules)| {
         // The sort is stable, so for equal paths the older Ingress wins.
-        path_rules.sort_by_key(|it| (Reverse(it.length), matches!(it.path, Path::Prefix(_))));
+        path_rules.sort_by_key(|rule| (Reverse(rule.length), matches!(rule.path, Path::Prefix(_))));
         let mut seen = BTreeSet::new();
-        path_rules.retain(|it| seen.insert(it.path.clone()));
+        path_rules.retain(|rule| seen.insert(rule.path.clone()));
         for blocker in blocked.remove(host).unwrap_or_default() {
             let before = path_rules
                 .iter()
-                .position(|it| !it.ingress.is_blocked && blocker.must_precede(it));
+                .position(|rule| !rule.ingress.is_blocked && blocker.must_precede(rule));
             path_rules.insert(before.unwrap_or(path_rules.len()), blocker);
         }
-        let open = path_rules.iter().filter(|it| !it.ingress.is_blocked);
+        let open = path_rules.iter().filter(|rule| !rule.ingress.is_blocked);
         let built = Host {
             deep_subdomain_routes: Vec::new(),
             routes: path_rules
                 .iter()
-                .map(|it| route(context, host, it))
+                .map(|path_rule| route(context, host, path_rule))
                 .collect(),
             blocking_len: path_rules
                 .iter()
-                .rposition(|it| it.ingress.is_blocked)
+                .rposition(|rule| rule.ingress.is_blocked)
                 .map_or(0, |last| last + 1),
-            namespaces: open.map(|it| it.ingress.key.namespace.clone()).collect(),
+            namespaces: open
+                .map(|rule| rule.ingress.key.namespace.clone())
+                .collect(),
         };
         (host.to_owned(), built)
     });
@@ -236,7 +238,7 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
     let mut routed: BTreeMap<String, Host> = routed.collect();
     let others = routed
         .get(ANY)
-        .map(|it| (it.routes.clone(), it.namespaces.clone()));
+        .map(|fallback| (fallback.routes.clone(), fallback.namespaces.clone()));
     let (others, namespaces) = others.unwrap_or_default();
     for (host, built) in &mut routed {
         if let Some(parent) = host.strip_prefix("*.") {
@@ -246,7 +248,7 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
             // host.
             let is_permitted = namespaces
                 .iter()
-                .all(|it| owners.permits(context.view, it, host, port));
+                .all(|namespace| owners.permits(context.view, namespace, host, port));
             built.deep_subdomain_routes =
                 deep_subdomain_routes(parent, if is_permitted { &others } else { &[] });
         }
@@ -305,7 +307,7 @@ fn destination<'a>(
         service = scope.service(&service.external_name)?;
     }
     let backend_port = service_backend.port.as_ref()?;
-    let name = backend_port.name.as_deref().filter(|it| !it.is_empty());
+    let name = backend_port.name.as_deref().filter(|name| !name.is_empty());
     let mut ports = service.ports.iter();
     let port = ports.find(|port| {
         let is_match = match name {
@@ -336,7 +338,7 @@ fn deep_subdomain_routes(parent: &str, others: &[pb::Route]) -> Vec<pb::Route> {
         ..respond_with(404)
     };
     let mut routes: Vec<pb::Route> = others.iter().cloned().chain([not_found]).collect();
-    for matched in routes.iter_mut().filter_map(|it| it.r#match.as_mut()) {
+    for matched in routes.iter_mut().filter_map(|route| route.r#match.as_mut()) {
         matched.headers.push(deeper.clone());
     }
     routes

@@ -29,9 +29,15 @@ fn specificity(chain: &Chain, name: &str) -> Option<usize> {
     let covering = chain
         .server_names
         .iter()
-        .filter(|it| host::covers(it, name));
+        .filter(|pattern| host::covers(pattern, name));
     covering
-        .map(|it| if it == name { usize::MAX } else { it.len() })
+        .map(|pattern| {
+            if pattern == name {
+                usize::MAX
+            } else {
+                pattern.len()
+            }
+        })
         .max()
 }
 
@@ -111,19 +117,21 @@ pub fn hosts_to_isolate<'a>(
 ) -> Vec<&'a str> {
     let wildcards: Vec<_> = receivers
         .iter()
-        .filter(|(it, _)| host::is_wildcard(it))
+        .filter(|(name, _)| host::is_wildcard(name))
         .collect();
     let owned = owners.owned_hosts(view).into_iter();
     let exposed = owned
         .filter(|name| !receivers.contains_key(*name))
         .filter(|name| {
-            let covering = wildcards.iter().filter(|(it, _)| host::covers(it, name));
+            let covering = wildcards
+                .iter()
+                .filter(|(pattern, _)| host::covers(pattern, name));
             covering
-                .max_by_key(|(it, _)| it.len())
+                .max_by_key(|(pattern, _)| pattern.len())
                 .is_some_and(|(_, namespaces)| {
                     namespaces
                         .iter()
-                        .any(|it| !owners.permits(view, it, name, port))
+                        .any(|namespace| !owners.permits(view, namespace, name, port))
                 })
         });
     exposed.collect()

@@ -42,7 +42,7 @@ pub fn routes(
     let servers: Vec<Server> = servers(view, workload)
         .into_values()
         .flatten()
-        .filter(|it| it.has_http_routes() && it.route_name == name)
+        .filter(|server| server.has_http_routes() && server.route_name == name)
         .collect();
     let owners = ownership::enforced(view, workload);
     let mut hosts: BTreeMap<String, pb::VirtualHost> = BTreeMap::new();
@@ -56,7 +56,7 @@ pub fn routes(
             .server
             .tls
             .as_ref()
-            .is_some_and(|it| it.https_redirect);
+            .is_some_and(|tls| tls.https_redirect);
         let gateways = BTreeSet::from([server.gateway.clone()]);
         let context = Context {
             view,
@@ -113,7 +113,10 @@ pub fn routes(
         }
     }
 
-    if let Some(server) = servers.iter().find(|it| it.gateway == ingress::NAME) {
+    if let Some(server) = servers
+        .iter()
+        .find(|server| server.gateway == ingress::NAME)
+    {
         let context = Context {
             view,
             scope,
@@ -140,7 +143,7 @@ pub fn routes(
             // subdomains at any depth.
             let vhost = vhost.or_insert_with(|| pb::VirtualHost {
                 routes: subdomain_routes,
-                metadata: routes.first().and_then(|it| it.metadata.clone()),
+                metadata: routes.first().and_then(|route| route.metadata.clone()),
                 ..virtual_host(&host, server.number)
             });
             if !is_new {

@@ -23,7 +23,7 @@ pub struct Chain {
 
 impl Chain {
     pub fn is_match_all(&self) -> bool {
-        (self.server_names.is_empty() || self.server_names.iter().any(|it| it == "*"))
+        (self.server_names.is_empty() || self.server_names.iter().any(|name| name == "*"))
             && self.destinations.is_empty()
             && self.destination_port.is_none()
             && !self.plain_http
@@ -46,14 +46,18 @@ impl Chain {
     }
 
     pub fn build(self) -> pb::FilterChain {
-        let all_names = self.server_names.iter().any(|it| it == "*");
+        let all_names = self.server_names.iter().any(|name| name == "*");
         let has_match = !self.is_match_all();
         let matched = pb::FilterChainMatch {
             server_names: match all_names {
                 true => Vec::new(),
                 false => self.server_names,
             },
-            prefix_ranges: self.destinations.iter().filter_map(|it| cidr(it)).collect(),
+            prefix_ranges: self
+                .destinations
+                .iter()
+                .filter_map(|destination| cidr(destination))
+                .collect(),
             destination_port: self.destination_port.and_then(uint),
             application_protocols: match (self.plain_http, self.tls) {
                 (true, _) => PLAIN_HTTP.map(str::to_owned).to_vec(),
@@ -61,7 +65,7 @@ impl Chain {
                     .iter()
                     .copied()
                     .flatten()
-                    .map(|it| (*it).to_owned())
+                    .map(|protocol| (*protocol).to_owned())
                     .collect(),
             },
             transport_protocol: match (self.plain_http, self.tls) {
@@ -85,11 +89,11 @@ impl Chain {
 /// Returns the listener filters (TLS inspector and HTTP inspector) that are needed to select among the filter chains.
 pub fn listener_filters(chains: &[Chain]) -> Vec<pb::ListenerFilter> {
     let mut filters = Vec::new();
-    let matches_on_tls = |it: &Chain| !it.server_names.is_empty() || it.tls.is_some();
+    let matches_on_tls = |chain: &Chain| !chain.server_names.is_empty() || chain.tls.is_some();
     if chains.iter().any(matches_on_tls) {
         filters.push(tls_inspector());
     }
-    if chains.iter().any(|it| it.plain_http) {
+    if chains.iter().any(|chain| chain.plain_http) {
         filters.push(http_inspector());
     }
     filters

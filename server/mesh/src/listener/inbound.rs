@@ -31,7 +31,7 @@ const UNDECLARED_PORT: TcpPort = TcpPort {
 pub fn inbound(view: &View, scope: &Scope, workload: &Workload) -> Vec<Resource> {
     let ports = inbound_ports(view, scope, workload);
     let mut listeners = vec![virtual_inbound(view, workload, &ports)];
-    for port in ports.iter().filter(|it| it.bind.is_some()) {
+    for port in ports.iter().filter(|port| port.bind.is_some()) {
         listeners.push(bound_listener(view, workload, port));
     }
     super::finish(view, workload, ListenerClass::Inbound, listeners)
@@ -62,7 +62,7 @@ fn virtual_inbound(view: &View, workload: &Workload, ports: &[InboundPort]) -> p
 
     let default_mode = mode(view, workload, 0);
     chains.extend(undeclared.chains(view, default_mode));
-    for port in ports.iter().filter(|it| it.bind.is_none()) {
+    for port in ports.iter().filter(|port| port.bind.is_none()) {
         chains.extend(port_chains(view, workload, port));
     }
 
@@ -83,7 +83,7 @@ fn virtual_inbound(view: &View, workload: &Workload, ports: &[InboundPort]) -> p
         core::TrafficDirection::Inbound,
     );
     listener.listener_filters = vec![original_destination()];
-    if chains.iter().any(|it| it.tls.is_some()) {
+    if chains.iter().any(|chain| chain.tls.is_some()) {
         listener.listener_filters.push(tls_inspector());
     }
 
@@ -164,14 +164,17 @@ impl PortFilters {
 /// Returns the HTTP inspector, disabled on ports whose protocol is declared.
 fn inspector(chains: &[Chain]) -> pb::ListenerFilter {
     use pb::listener_filter_chain_match_predicate::{MatchSet, Rule};
-    let mut declared_ports: Vec<u32> = chains.iter().filter_map(|it| it.destination_port).collect();
+    let mut declared_ports: Vec<u32> = chains
+        .iter()
+        .filter_map(|chain| chain.destination_port)
+        .collect();
     declared_ports.sort_unstable();
     declared_ports.dedup();
     declared_ports.retain(|port| {
         let mut on_port = chains
             .iter()
-            .filter(|it| it.destination_port == Some(*port));
-        !on_port.any(|it| it.plain_http)
+            .filter(|chain| chain.destination_port == Some(*port));
+        !on_port.any(|chain| chain.plain_http)
     });
 
     let mut rules: Vec<pb::ListenerFilterChainMatchPredicate> = declared_ports
@@ -269,7 +272,7 @@ fn port_manager(
     let host = port
         .services
         .first()
-        .map(|it| it.host.clone())
+        .map(|service| service.host.clone())
         .unwrap_or_default();
     let grpc = matches!(port.protocol, Protocol::Grpc | Protocol::GrpcWeb);
     let operation = format!("{host}:{}/*", port.service_port);

@@ -192,26 +192,26 @@ fn add_service_ports(
                 !by_pod || (found.is_empty() && is_entry_without_selector(service));
             let each = found
                 .iter()
-                .filter(|it| it.address.parse::<IpAddr>().is_ok())
+                .filter(|endpoint| endpoint.address.parse::<IpAddr>().is_ok())
                 // Pod IPs are assigned by the cluster, so they can be trusted. A WorkloadEntry can claim any address,
                 // so check that the WorkloadEntry's namespace may capture traffic to that address.
-                .filter(|it| {
-                    !it.node.is_empty()
+                .filter(|endpoint| {
+                    !endpoint.node.is_empty()
                         || ownership::may_capture(
                             view,
                             &service.namespace,
                             &workload.namespace,
-                            &it.address,
+                            &endpoint.address,
                         )
                 })
-                .map(|it| Some(it.address.clone()));
+                .map(|endpoint| Some(endpoint.address.clone()));
 
             let is_by_ip = by_address && !service.address().contains('/');
             let others = service
                 .addresses
                 .iter()
                 .skip(1)
-                .filter(|it| is_by_ip && !it.contains('/'));
+                .filter(|address| is_by_ip && !address.contains('/'));
             let each = each.chain(others.cloned().map(Some));
             for bind in needs_service_listener
                 .then_some(None)
@@ -235,7 +235,7 @@ fn add_service_ports(
 /// Returns the services oldest first, so that the oldest wins an address conflict.
 fn oldest_first(egress: &Egress) -> Vec<&Arc<Service>> {
     let mut services: Vec<_> = egress.services.values().collect();
-    services.sort_by_key(|it| (it.created, it.host.clone()));
+    services.sort_by_key(|service| (service.created, service.host.clone()));
     services
 }
 
@@ -401,8 +401,8 @@ fn build(view: &View, scope: &Scope, entry: ListenerEntry) -> pb::Listener {
     listener.listener_filters = listener_filters(&entry.chains);
     // Disable the protocol detection timeout on a port that is declared as HTTP, so that HTTP routes also apply to
     // clients that are slow to send their request.
-    let detects = entry.chains.iter().any(|it| !it.plain_http);
-    let sniffs = entry.chains.iter().any(|it| it.plain_http);
+    let detects = entry.chains.iter().any(|chain| !chain.plain_http);
+    let sniffs = entry.chains.iter().any(|chain| chain.plain_http);
     listener.listener_filters_timeout = match sniffs && detects {
         true => detection_timeout(&view.mesh),
         false => no_timeout(),

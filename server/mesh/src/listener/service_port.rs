@@ -43,7 +43,7 @@ pub fn tcp_chains(
     });
     let mut matching: Vec<&Arc<Routing>> = matching.collect();
     if matching.len() > 1 && ownership::prefers_own_route(view, client, host) {
-        matching.sort_by_key(|it| it.key.namespace != *client);
+        matching.sort_by_key(|routing| routing.key.namespace != *client);
     }
     match service_port.protocol.is_tls() {
         true => sni_chains(context, &matching, bind, service_port),
@@ -59,13 +59,18 @@ fn sni_chains(
 ) -> Vec<Chain> {
     let mut chains: Vec<Chain> = Vec::new();
     for routing in routings {
-        for route in routing.spec.tls.iter().filter(|it| !it.route.is_empty()) {
+        for route in routing
+            .spec
+            .tls
+            .iter()
+            .filter(|route| !route.route.is_empty())
+        {
             for matched in &route.r#match {
                 let matches_gateway = matched.gateways.is_empty()
                     || matched
                         .gateways
                         .iter()
-                        .any(|it| context.gateways.contains(it));
+                        .any(|gateway| context.gateways.contains(gateway));
                 let matches_port = matched.port == 0 || matched.port == context.port;
                 let workload = context.workload;
                 let matches_source = selects(&matched.source_labels, &workload.labels)
@@ -86,7 +91,7 @@ fn sni_chains(
                     let namespace = &routing.key.namespace;
                     let client = &workload.namespace;
                     server_names
-                        .retain(|it| ownership::may_route(context.view, namespace, client, it));
+                        .retain(|name| ownership::may_route(context.view, namespace, client, name));
                     if server_names.is_empty() && !matched.sni_hosts.is_empty() {
                         continue;
                     }
@@ -134,7 +139,12 @@ fn address_chains(
 ) -> Vec<Chain> {
     let mut chains = Vec::new();
     for routing in routings {
-        for route in routing.spec.tcp.iter().filter(|it| !it.route.is_empty()) {
+        for route in routing
+            .spec
+            .tcp
+            .iter()
+            .filter(|route| !route.route.is_empty())
+        {
             let mut subnets = Vec::new();
             let mut is_catch_all = route.r#match.is_empty();
             for matched in &route.r#match {
@@ -142,7 +152,7 @@ fn address_chains(
                     || matched
                         .gateways
                         .iter()
-                        .any(|it| context.gateways.contains(it));
+                        .any(|gateway| context.gateways.contains(gateway));
                 let matches_port = matched.port == 0 || matched.port == context.port;
                 let workload = context.workload;
                 let matches_source = selects(&matched.source_labels, &workload.labels)
@@ -191,7 +201,7 @@ fn may_capture(context: &Context<'_>, routing: &Routing, subnets: &[String]) -> 
     let namespace = &routing.key.namespace;
     let client = &context.workload.namespace;
     let mut subnets = subnets.iter();
-    subnets.all(|it| ownership::may_capture(context.view, namespace, client, it))
+    subnets.all(|subnet| ownership::may_capture(context.view, namespace, client, subnet))
 }
 
 fn default_tcp_proxy(context: &Context<'_>, service_port: &ServicePort<'_>) -> pb::Filter {

@@ -39,12 +39,14 @@ pub fn to_service(context: &Context<'_>, port: u32, subset: &str, host: &str) ->
         let settings = policy.connection_pool.and_then(|pool| pool.tcp);
         proxy.idle_timeout = settings
             .as_ref()
-            .and_then(|it| it.idle_timeout)
+            .and_then(|settings| settings.idle_timeout)
             .and_then(duration);
-        let longest = settings.and_then(|it| it.max_connection_duration);
+        let longest = settings.and_then(|settings| settings.max_connection_duration);
         proxy.max_downstream_connection_duration = longest.and_then(duration);
-        let hash = policy.load_balancer.and_then(|it| it.consistent_hash);
-        if hash.is_some_and(|it| it.use_source_ip == Some(true)) {
+        let hash = policy
+            .load_balancer
+            .and_then(|settings| settings.consistent_hash);
+        if hash.is_some_and(|hash| hash.use_source_ip == Some(true)) {
             use kind::hash_policy::{PolicySpecifier, SourceIp};
             proxy.hash_policy = vec![kind::HashPolicy {
                 policy_specifier: Some(PolicySpecifier::SourceIp(SourceIp {})),
@@ -107,14 +109,14 @@ pub fn to_route_backends(route: AnyRoute<'_>, context: &Context<'_>) -> pb::Filt
         .spec
         .rules
         .iter()
-        .flat_map(|it| &it.backend_refs);
+        .flat_map(|rule| &rule.backend_refs);
     let destinations = backends
-        .filter(|it| it.weight > 0)
-        .map(|it| RouteDestination {
+        .filter(|backend| backend.weight > 0)
+        .map(|backend| RouteDestination {
             destination: route
-                .destination(context.view, &it.to)
+                .destination(context.view, &backend.to)
                 .unwrap_or_else(|_| api_rule::invalid_backend()),
-            weight: it.weight as i32,
+            weight: backend.weight as i32,
         });
     weighted(
         context,

@@ -96,14 +96,14 @@ impl<'a> Collector<'a> {
 
     fn add_ingresses(&mut self, workload: &Workload, http: &[u32], https: &[u32]) {
         let all = ingress::for_workload(self.view, workload);
-        for ingress in all.iter().filter(|it| !it.is_orphaned()) {
+        for ingress in all.iter().filter(|ingress| !ingress.is_orphaned()) {
             let claimant = Claimant::of(kinds::INGRESS, &ingress.object.metadata);
             let has_tls = ingress.tls().next().is_some();
             let secure = https
                 .iter()
                 .filter(|_| has_tls)
-                .map(|it| (*it, Traffic::Tls));
-            for (port, traffic) in http.iter().map(|it| (*it, Traffic::Http)).chain(secure) {
+                .map(|port| (*port, Traffic::Tls));
+            for (port, traffic) in http.iter().map(|port| (*port, Traffic::Http)).chain(secure) {
                 self.ports.push(PortUse {
                     source: claimant.source.clone(),
                     port,
@@ -116,7 +116,7 @@ impl<'a> Collector<'a> {
                 }
             }
 
-            for host in ingress.tls().flat_map(|it| it.hosts.iter().flatten()) {
+            for host in ingress.tls().flat_map(|tls| tls.hosts.iter().flatten()) {
                 // A certificate for a wildcard host does not reserve the wildcard's subdomains. Several namespaces
                 // often hold copies of one wildcard certificate, and each namespace uses its copy for its own hosts.
                 self.claims.push(Claim {
@@ -196,8 +196,8 @@ impl<'a> Collector<'a> {
             for host in BTreeSet::from_iter(hosts) {
                 let written = route.object.spec.hostnames.iter();
                 let rank = written
-                    .filter(|it| host::covers(it, host))
-                    .map(|it| rank_of(it))
+                    .filter(|pattern| host::covers(pattern, host))
+                    .map(|pattern| rank_of(pattern))
                     .min();
                 let rank = rank.unwrap_or_else(|| rank_of("*"));
                 found.push(claim(&claimant, name(host, server.port), rank));
@@ -222,8 +222,8 @@ impl<'a> Collector<'a> {
             .get(&server.gateway)
             .into_iter()
             .flatten();
-        for (object, claimant) in
-            bound.filter(|(it, _)| host_namespace == "*" || host_namespace == it.namespace())
+        for (object, claimant) in bound
+            .filter(|(object, _)| host_namespace == "*" || host_namespace == object.namespace())
         {
             let rank_of = |written: &str| claimant.rank(written, Some(&server.gateway), None);
             let mut add =
@@ -241,8 +241,8 @@ impl<'a> Collector<'a> {
                 } else if !admitted.insert(claimant.source.key.clone()) {
                     break;
                 } else if server.is_tls_passthrough() {
-                    let matches = object.spec.tls.iter().flat_map(|it| &it.r#match);
-                    for host in matches.flat_map(|it| &it.sni_hosts) {
+                    let matches = object.spec.tls.iter().flat_map(|tls| &tls.r#match);
+                    for host in matches.flat_map(|matched| &matched.sni_hosts) {
                         add(&host.to_ascii_lowercase(), rank.max(rank_of(host)));
                     }
                 } else if !object.spec.tcp.is_empty() {
@@ -278,18 +278,18 @@ impl GatewayOwners {
         // Sort the gateway servers by their priority for holding a port. Servers from the root namespace or the
         // gateway's own namespace come first. Next are HTTP servers on port 80 and TLS servers on port 443, which route
         // by hostname and so can share the port. Within each group, the earliest claim comes first.
-        ports.sort_by_cached_key(|it| {
-            let is_standard_port = match it.shares_with {
-                Some(Traffic::Http) => http.contains(&it.port),
-                Some(Traffic::Tls) => https.contains(&it.port),
+        ports.sort_by_cached_key(|port_use| {
+            let is_standard_port = match port_use.shares_with {
+                Some(Traffic::Http) => http.contains(&port_use.port),
+                Some(Traffic::Tls) => https.contains(&port_use.port),
                 _ => false,
             };
-            let is_privileged = privileged.contains(&it.source.key.namespace);
+            let is_privileged = privileged.contains(&port_use.source.key.namespace);
             (
                 !is_privileged,
                 !is_standard_port,
-                it.rank,
-                it.source.clone(),
+                port_use.rank,
+                port_use.source.clone(),
             )
         });
 
@@ -323,13 +323,13 @@ impl GatewayOwners {
             .keys()
             .map(|(source, port)| (source.key.namespace.as_str(), name("*", *port)))
             .collect();
-        claims.retain(|it| {
-            let gateway = it
+        claims.retain(|claim| {
+            let gateway = claim
                 .gateway_namespace
                 .as_ref()
-                .unwrap_or(&it.source.key.namespace);
-            !is_catch_all(&it.name)
-                || !displaced_names.contains(&(gateway.as_str(), it.name.clone()))
+                .unwrap_or(&claim.source.key.namespace);
+            !is_catch_all(&claim.name)
+                || !displaced_names.contains(&(gateway.as_str(), claim.name.clone()))
         });
         GatewayOwners {
             is_active: true,
@@ -385,7 +385,7 @@ impl GatewayOwners {
         let assigned = view.ownership.assigned.keys().filter(|_| self.is_active);
         let all = self.owners.names().chain(assigned);
         all.map(String::as_str)
-            .filter(|it| !is_catch_all(it))
+            .filter(|name| !is_catch_all(name))
             .collect()
     }
 
@@ -395,14 +395,17 @@ impl GatewayOwners {
         view: &'a View,
     ) -> impl Iterator<Item = &'a Claim> {
         let claims = self.claims.iter();
-        claims.filter(|it| self.check(view, &it.source.key.namespace, &it.name).is_ok())
+        claims.filter(|claim| {
+            self.check(view, &claim.source.key.namespace, &claim.name)
+                .is_ok()
+        })
     }
 
     /// Returns each host that is routed through a Gateway, with the namespace of that Gateway.
     pub fn attachments<'a>(&'a self, view: &'a View) -> BTreeSet<(&'a str, &'a str)> {
         let claims = self.permitted_claims(view);
         claims
-            .filter_map(|it| Some((it.name.as_str(), it.gateway_namespace.as_deref()?)))
+            .filter_map(|claim| Some((claim.name.as_str(), claim.gateway_namespace.as_deref()?)))
             .collect()
     }
 
@@ -413,14 +416,16 @@ impl GatewayOwners {
             reason,
             is_on_gateway: true,
         };
-        let host_violations = self.claims.iter().filter_map(|it| {
-            let reason = self.check(view, &it.source.key.namespace, &it.name).err()?;
-            let host = if is_catch_all(&it.name) {
+        let host_violations = self.claims.iter().filter_map(|claim| {
+            let reason = self
+                .check(view, &claim.source.key.namespace, &claim.name)
+                .err()?;
+            let host = if is_catch_all(&claim.name) {
                 "*"
             } else {
-                &it.name
+                &claim.name
             };
-            Some(violation(&it.source, format!("host {host}"), reason))
+            Some(violation(&claim.source, format!("host {host}"), reason))
         });
         let port_violations = self.displaced.iter().map(|((source, port), owner)| {
             violation(

@@ -39,10 +39,14 @@ impl MeshOwners {
         if let Some(workload) = crate::gateway::ingress::workload(view) {
             let owners = gateway_owners(view, &workload);
             let permitted = owners.permitted_claims(view);
-            claims.extend(permitted.filter(|it| !is_catch_all(&it.name)).cloned());
+            claims.extend(
+                permitted
+                    .filter(|claim| !is_catch_all(&claim.name))
+                    .cloned(),
+            );
         }
 
-        let ingress_hosts = claims.iter().map(|it| it.name.clone()).collect();
+        let ingress_hosts = claims.iter().map(|claim| claim.name.clone()).collect();
         let mut addresses = Vec::new();
         for entry in view.service_entries.values() {
             let claimant = Claimant::of(kinds::SERVICE_ENTRY, &entry.metadata);
@@ -52,7 +56,7 @@ impl MeshOwners {
             let namespace = entry.namespace();
             if !services
                 .iter()
-                .any(|it| is_exported(&it.visibility, namespace))
+                .any(|service| is_exported(&service.visibility, namespace))
             {
                 continue;
             }
@@ -73,8 +77,9 @@ impl MeshOwners {
 
             for address in &entry.spec.addresses {
                 let rank = claimant.rank(address, None, None);
-                addresses
-                    .extend(address_range(address).map(|it| (rank, claimant.source.clone(), it)));
+                addresses.extend(
+                    address_range(address).map(|range| (rank, claimant.source.clone(), range)),
+                );
             }
         }
 
@@ -90,7 +95,7 @@ impl MeshOwners {
         };
         for key in view.service_entries.keys() {
             let service = view.registry.for_source(Origin::ServiceEntry, key).first();
-            if let Some(found) = service.and_then(|it| owners.captured_by(view, it)) {
+            if let Some(found) = service.and_then(|service| owners.captured_by(view, service)) {
                 owners.capturing.insert(key.clone(), found);
             }
         }
@@ -107,9 +112,9 @@ impl MeshOwners {
         if entry.address() == ANY_ADDRESS && !by_endpoint {
             // Without an address, Host header or SNI to match on, the listener would capture every connection to the
             // port.
-            let opaque = entry.ports.iter().find(|it| {
-                matches!(it.protocol.treatment(), Treatment::Tcp | Treatment::Auto)
-                    && !it.protocol.is_tls()
+            let opaque = entry.ports.iter().find(|port| {
+                matches!(port.protocol.treatment(), Treatment::Tcp | Treatment::Auto)
+                    && !port.protocol.is_tls()
             });
             if let Some(port) = opaque {
                 let subject = format!("TCP port {} without spec.addresses", port.number);
@@ -132,9 +137,13 @@ impl MeshOwners {
             return Ok(());
         };
         for (host, services) in view.registry.all() {
-            let kubernetes_services = services.iter().filter(|it| it.origin == Origin::Kubernetes);
-            let mut addresses = kubernetes_services.flat_map(|it| &it.addresses);
-            if addresses.any(|it| address_range(it).is_some_and(|it| it.overlaps(&range))) {
+            let kubernetes_services = services
+                .iter()
+                .filter(|service| service.origin == Origin::Kubernetes);
+            let mut addresses = kubernetes_services.flat_map(|service| &service.addresses);
+            if addresses.any(|address| {
+                address_range(address).is_some_and(|address_cidr| address_cidr.overlaps(&range))
+            }) {
                 assignment(view, namespace, host)
                     .or_else(|| check_service_host(view, namespace, host))
                     .unwrap_or(Ok(()))?;
@@ -145,7 +154,7 @@ impl MeshOwners {
             .node_ranges
             .values()
             .flatten()
-            .any(|it| it.overlaps(&range))
+            .any(|node_range| node_range.overlaps(&range))
         {
             return Err(DenialReason::TooBroad);
         }
@@ -153,7 +162,7 @@ impl MeshOwners {
         let first = self
             .entry_addresses
             .iter()
-            .find(|(it, _)| it.overlaps(&range));
+            .find(|(entry_range, _)| entry_range.overlaps(&range));
         match first.filter(|(_, source)| source.key.namespace != namespace) {
             Some((_, source)) => Err(DenialReason::OwnedBy(source.clone())),
             None => Ok(()),
@@ -165,7 +174,7 @@ fn is_exported(visibility: &Visibility, namespace: &str) -> bool {
     match visibility {
         Visibility::Everywhere => true,
         Visibility::Nowhere => false,
-        Visibility::In(all) => all.iter().any(|it| it != namespace),
+        Visibility::In(all) => all.iter().any(|other| other != namespace),
     }
 }
 
@@ -177,7 +186,7 @@ pub fn check_service_host(
 ) -> Option<Result<(), DenialReason>> {
     let rest = host.trim_end_matches('.').strip_suffix(CLUSTER_DOMAIN)?;
     let mut labels = rest.strip_suffix(".svc.")?.rsplit('.');
-    let owner = labels.next().filter(|it| !host::is_wildcard(it))?;
+    let owner = labels.next().filter(|label| !host::is_wildcard(label))?;
     if owner == namespace {
         return Some(Ok(()));
     }
@@ -229,7 +238,7 @@ fn check(view: &View, namespace: &str, host: &str) -> Result<(), DenialReason> {
         for covered in owners
             .ingress_hosts
             .iter()
-            .filter(|it| host::covers(host, it))
+            .filter(|name| host::covers(host, name))
         {
             owners.external.check(namespace, covered)?;
         }
@@ -243,8 +252,8 @@ pub fn may_route(view: &View, namespace: &str, client: &str, host: &str) -> bool
         return true;
     }
     let mut services = view.registry.for_host(host).iter();
-    let is_clients_entry =
-        services.any(|it| it.origin == Origin::ServiceEntry && it.namespace == client);
+    let is_clients_entry = services
+        .any(|service| service.origin == Origin::ServiceEntry && service.namespace == client);
     !is_clients_entry && check(view, namespace, &host.to_ascii_lowercase()).is_ok()
 }
 
@@ -301,7 +310,7 @@ pub fn violations(view: &View) -> BTreeSet<Violation> {
         };
         let visibility = Visibility::read(export_to.iter().map(String::as_str), &key.namespace);
         let is_in_mesh =
-            spec.gateways.is_empty() || spec.gateways.iter().any(|it| it == MESH_GATEWAY);
+            spec.gateways.is_empty() || spec.gateways.iter().any(|gateway| gateway == MESH_GATEWAY);
         if !is_in_mesh
             || !is_exported(&visibility, &key.namespace)
             || key.namespace == view.mesh.root_namespace
@@ -310,21 +319,21 @@ pub fn violations(view: &View) -> BTreeSet<Violation> {
         }
 
         let source = Source::of(kinds::VIRTUAL_SERVICE, &object.metadata);
-        let tls = || spec.tls.iter().flat_map(|it| &it.r#match);
+        let tls = || spec.tls.iter().flat_map(|tls| &tls.r#match);
         let hosts = spec
             .hosts
             .iter()
-            .map(|it| host::resolve(it, &key.namespace));
-        let server_names = tls().flat_map(|it| &it.sni_hosts);
-        for host in hosts.chain(server_names.map(|it| it.to_ascii_lowercase())) {
+            .map(|host| host::resolve(host, &key.namespace));
+        let server_names = tls().flat_map(|matched| &matched.sni_hosts);
+        for host in hosts.chain(server_names.map(|name| name.to_ascii_lowercase())) {
             for reason in denial_reasons(view, &key.namespace, &host) {
                 add(&source, format!("host {host}"), reason);
             }
         }
 
-        let tcp = spec.tcp.iter().flat_map(|it| &it.r#match);
-        let subnets = tcp.flat_map(|it| &it.destination_subnets);
-        for subnet in subnets.chain(tls().flat_map(|it| &it.destination_subnets)) {
+        let tcp = spec.tcp.iter().flat_map(|route| &route.r#match);
+        let subnets = tcp.flat_map(|matched| &matched.destination_subnets);
+        for subnet in subnets.chain(tls().flat_map(|matched| &matched.destination_subnets)) {
             if let Err(reason) = mesh_owners(view).check_address(view, &key.namespace, subnet) {
                 add(&source, format!("address {subnet}"), reason);
             }
@@ -334,7 +343,7 @@ pub fn violations(view: &View) -> BTreeSet<Violation> {
     for (key, object) in &view.service_entries {
         let source = Source::of(kinds::SERVICE_ENTRY, &object.metadata);
         let services = view.registry.for_source(Origin::ServiceEntry, key).iter();
-        for service in services.filter(|it| is_exported(&it.visibility, &key.namespace)) {
+        for service in services.filter(|service| is_exported(&service.visibility, &key.namespace)) {
             for reason in denial_reasons(view, &key.namespace, &service.host) {
                 add(&source, format!("host {}", service.host), reason);
             }
@@ -351,8 +360,11 @@ pub fn violations(view: &View) -> BTreeSet<Violation> {
 fn denial_reasons(view: &View, namespace: &str, host: &str) -> Vec<DenialReason> {
     let mut found: Vec<DenialReason> = check(view, namespace, host).err().into_iter().collect();
     if host::is_wildcard(host) && !found.is_empty() {
-        let covered = view.registry.all().filter(|(it, _)| host::covers(host, it));
-        let owned = covered.filter_map(|(it, _)| check(view, namespace, it).err());
+        let covered = view
+            .registry
+            .all()
+            .filter(|(name, _)| host::covers(host, name));
+        let owned = covered.filter_map(|(name, _)| check(view, namespace, name).err());
         found.extend(owned.take(MAX_REPORTED_PER_WILDCARD));
     }
     found

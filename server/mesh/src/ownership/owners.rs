@@ -77,11 +77,14 @@ fn closest<'a, T>(
 ) -> Option<&'a T> {
     entries.get(name).or_else(|| {
         // Wildcards sort before every letter and digit.
-        let wildcards = entries.iter().take_while(|(it, _)| host::is_wildcard(it));
-        let covering = wildcards
-            .filter(|(it, entry)| !is_catch_all(it) && host::covers(it, name) && covers(entry));
+        let wildcards = entries
+            .iter()
+            .take_while(|(pattern, _)| host::is_wildcard(pattern));
+        let covering = wildcards.filter(|(pattern, entry)| {
+            !is_catch_all(pattern) && host::covers(pattern, name) && covers(entry)
+        });
         covering
-            .max_by_key(|(it, _)| it.len())
+            .max_by_key(|(pattern, _)| pattern.len())
             .map(|(_, entry)| entry)
     })
 }
@@ -103,14 +106,16 @@ impl Owners {
             by_name: BTreeMap::new(),
             privileged,
         };
-        let routes = claims.iter().filter(|it| it.is_route);
-        let routed: BTreeSet<(&str, &str)> = routes.map(|it| (&*it.name, it.claimant())).collect();
+        let routes = claims.iter().filter(|claim| claim.is_route);
+        let routed: BTreeSet<(&str, &str)> = routes
+            .map(|claim| (&*claim.name, claim.claimant()))
+            .collect();
         let mut in_order: Vec<&Claim> = claims.iter().collect();
-        in_order.sort_by_key(|it| (it.order, it.is_route, &it.source));
+        in_order.sort_by_key(|claim| (claim.order, claim.is_route, &claim.source));
         for claim in in_order {
             let namespace = claim.claimant();
             let is_privileged = owners.is_privileged(namespace);
-            let is_free = |it: &Owner| it.namespace == namespace || is_privileged;
+            let is_free = |owner: &Owner| owner.namespace == namespace || is_privileged;
             if owners.owner(&claim.name).is_none_or(is_free) {
                 let entry = owners.by_name.entry(claim.name.clone());
                 let owner = entry.or_insert_with(|| Owner {
@@ -138,11 +143,13 @@ impl Owners {
     }
 
     pub fn is_privileged(&self, namespace: &str) -> bool {
-        self.privileged.iter().any(|it| it == namespace)
+        self.privileged
+            .iter()
+            .any(|privileged| privileged == namespace)
     }
 
     fn owner(&self, name: &str) -> Option<&Owner> {
-        closest(&self.by_name, name, |it| it.reserves_subdomains)
+        closest(&self.by_name, name, |owner| owner.reserves_subdomains)
     }
 
     /// Returns the names that have an owner.
@@ -154,8 +161,10 @@ impl Owners {
     /// unclaimed name.
     pub fn check(&self, namespace: &str, name: &str) -> Result<(), DenialReason> {
         match self.owner(name) {
-            Some(it) if it.namespace != namespace && !includes(&it.shared_with, namespace) => {
-                Err(DenialReason::OwnedBy(it.source.clone()))
+            Some(owner)
+                if owner.namespace != namespace && !includes(&owner.shared_with, namespace) =>
+            {
+                Err(DenialReason::OwnedBy(owner.source.clone()))
             }
             _ => Ok(()),
         }

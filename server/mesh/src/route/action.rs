@@ -112,12 +112,14 @@ pub fn translate(
     context: &Context<'_>,
 ) -> Option<pb::Route> {
     let mut route = pb::Route {
-        name: match matched.map(|it| it.name.as_str()).unwrap_or("") {
+        name: match matched.map(|matched| matched.name.as_str()).unwrap_or("") {
             "" => http.name.clone(),
             name => format!("{}.{name}", http.name),
         },
         r#match: Some(matched.map_or_else(matching::match_any, matching::route_match)),
-        stat_prefix: matched.map(|it| it.stat_prefix.clone()).unwrap_or_default(),
+        stat_prefix: matched
+            .map(|matched| matched.stat_prefix.clone())
+            .unwrap_or_default(),
         ..pb::Route::default()
     };
     trireme_proxy_xds::metadata::set_object(&mut route.metadata, reference);
@@ -167,7 +169,7 @@ fn destinations(
     context: &Context<'_>,
 ) -> pb::RouteAction {
     let mut action = pb::RouteAction::default();
-    let timeout = http.timeout.filter(|it| !it.is_zero());
+    let timeout = http.timeout.filter(|timeout| !timeout.is_zero());
     action.timeout = timeout.map_or_else(no_timeout, duration);
     match context.workload.role {
         Role::Grpc => {
@@ -281,7 +283,7 @@ fn mirrors(http: &HttpRoute, context: &Context<'_>) -> Vec<pb::route_action::Req
     let new = http
         .mirrors
         .iter()
-        .map(|it| (&it.destination, &it.percentage));
+        .map(|mirror| (&mirror.destination, &mirror.percentage));
     let mut policies = Vec::new();
     for (to, percentage) in old.into_iter().chain(new) {
         let share = match percentage {
@@ -315,7 +317,7 @@ fn service_of<'a>(destination: &Destination, context: &'a Context<'_>) -> Option
     context
         .scope
         .service(&destination.host)
-        .map(|it| it.as_ref())
+        .map(|service| service.as_ref())
 }
 
 fn destination_port(
@@ -323,7 +325,10 @@ fn destination_port(
     service: Option<&Service>,
     listener_port: u32,
 ) -> u32 {
-    match (&destination.port, service.map(|it| it.ports.as_slice())) {
+    match (
+        &destination.port,
+        service.map(|service| service.ports.as_slice()),
+    ) {
         (Some(port), _) => port.number,
         (None, Some([single])) => single.number,
         (None, _) => listener_port,
@@ -378,7 +383,9 @@ pub fn default_route(context: &Context<'_>, service: &Service, port: &Port) -> p
         .rule(&service.host)
         .map(|rule| rule.policy(port.number, None))
         .unwrap_or_default();
-    let hash = policy.load_balancer.and_then(|it| it.consistent_hash);
+    let hash = policy
+        .load_balancer
+        .and_then(|settings| settings.consistent_hash);
     action.hash_policy = hash.as_ref().and_then(policy::hash).into_iter().collect();
     action.retry_policy = policy::retry(
         context.view.mesh.default_http_retry_policy.as_ref(),
@@ -433,7 +440,7 @@ fn operation(route: &pb::Route, routing: &str, port: u32) -> String {
     let path = match route
         .r#match
         .as_ref()
-        .and_then(|it| it.path_specifier.as_ref())
+        .and_then(|matched| matched.path_specifier.as_ref())
     {
         Some(PathSpecifier::Prefix(prefix)) => format!("{prefix}*"),
         Some(PathSpecifier::Path(path)) => path.clone(),

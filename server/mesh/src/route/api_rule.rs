@@ -37,20 +37,28 @@ pub fn invalid_backend() -> Destination {
 /// Describes an unsupported filter in the rule, if there is one. Such a filter is never skipped: requests that match
 /// the rule fail.
 pub fn unsupported_filter(rule: &Rule) -> Option<String> {
-    let mut backend_filters = rule.backend_refs.iter().flat_map(|it| &it.filters);
-    if let Some(filter) = backend_filters.find(|it| !it.r#type.ends_with("HeaderModifier")) {
+    let mut backend_filters = rule
+        .backend_refs
+        .iter()
+        .flat_map(|backend| &backend.filters);
+    if let Some(filter) = backend_filters.find(|filter| !filter.r#type.ends_with("HeaderModifier"))
+    {
         return Some(format!(
             "backend filters can only modify headers; {} must be set on the rule",
             filter.r#type
         ));
     }
-    if rule.filters.iter().any(|it| it.r#type == "ExternalAuth") {
+    if rule
+        .filters
+        .iter()
+        .any(|filter| filter.r#type == "ExternalAuth")
+    {
         return Some("filters of type ExternalAuth are not supported".to_owned());
     }
     let extension = rule
         .filters
         .iter()
-        .find_map(|it| it.extension_ref.as_ref())?;
+        .find_map(|filter| filter.extension_ref.as_ref())?;
     Some(format!(
         "filters of kind {} are not supported",
         extension.kind
@@ -101,8 +109,8 @@ fn prefix(rule_match: &Match) -> &str {
     let path = rule_match
         .path
         .as_ref()
-        .filter(|it| it.r#type == "PathPrefix");
-    path.map_or("", |it| it.value.trim_end_matches('/'))
+        .filter(|path| path.r#type == "PathPrefix");
+    path.map_or("", |path| path.value.trim_end_matches('/'))
 }
 
 fn translate_match(rule_match: &Match) -> (Rank, pb::RouteMatch) {
@@ -117,7 +125,7 @@ fn translate_match(rule_match: &Match) -> (Rank, pb::RouteMatch) {
     request.query_params = rule_match
         .query_params
         .iter()
-        .map(|it| (it.name.clone(), text(it)))
+        .map(|parameter| (parameter.name.clone(), text(parameter)))
         .collect();
 
     let prefix = prefix(rule_match);
@@ -131,7 +139,7 @@ fn translate_match(rule_match: &Match) -> (Rank, pb::RouteMatch) {
     if let Some(path) = rule_match
         .path
         .as_ref()
-        .filter(|it| it.r#type != "PathPrefix")
+        .filter(|path| path.r#type != "PathPrefix")
     {
         request.uri = Some(text(path));
         rank[0] = if path.r#type == EXPRESSION { 1 } else { 2 };
@@ -183,22 +191,21 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
     let destinations = rule
         .backend_refs
         .iter()
-        .filter(|it| it.weight > 0)
-        .map(|it| istio::HttpRouteDestination {
+        .filter(|backend| backend.weight > 0)
+        .map(|backend| istio::HttpRouteDestination {
             destination: route
-                .destination(view, &it.to)
+                .destination(view, &backend.to)
                 .unwrap_or_else(|_| invalid_backend()),
-            weight: it.weight as i32,
-            headers: Some(headers(&it.filters)),
+            weight: backend.weight as i32,
+            headers: Some(headers(&backend.filters)),
         });
 
     let filters = || rule.filters.iter();
-    let mirrors = filters().filter_map(|it| {
-        let mirror = it.request_mirror.as_ref()?;
-        let fraction = mirror
-            .fraction
-            .as_ref()
-            .map(|it| 100.0 * f64::from(it.numerator) / f64::from(it.denominator));
+    let mirrors = filters().filter_map(|filter| {
+        let mirror = filter.request_mirror.as_ref()?;
+        let fraction = mirror.fraction.as_ref().map(|fraction| {
+            100.0 * f64::from(fraction.numerator) / f64::from(fraction.denominator)
+        });
         Some(istio::HttpMirrorPolicy {
             destination: route.destination(view, &mirror.backend_ref).ok()?,
             percentage: fraction
@@ -207,18 +214,18 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
         })
     });
 
-    let rewrite = filters().find_map(|it| it.url_rewrite.as_ref());
+    let rewrite = filters().find_map(|filter| filter.url_rewrite.as_ref());
     let mut http = HttpRoute {
         name: rule.name.clone(),
         route: destinations.collect(),
         mirrors: mirrors.collect(),
         headers: Some(headers(&rule.filters)),
-        cors_policy: filters().find_map(|it| it.cors.as_ref()).map(cors),
+        cors_policy: filters().find_map(|filter| filter.cors.as_ref()).map(cors),
         redirect: filters()
-            .find_map(|it| it.request_redirect.as_ref())
+            .find_map(|filter| filter.request_redirect.as_ref())
             .map(redirect),
-        rewrite: rewrite.map(|it| istio::HttpRewrite {
-            authority: it.hostname.clone(),
+        rewrite: rewrite.map(|rewrite| istio::HttpRewrite {
+            authority: rewrite.hostname.clone(),
             ..Default::default()
         }),
         // A timed-out request is not retried, so the `backendRequest` timeout also bounds the whole request. The
@@ -226,7 +233,7 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
         timeout: rule
             .timeouts
             .backend_request
-            .filter(|it| !it.is_zero())
+            .filter(|timeout| !timeout.is_zero())
             .or(rule.timeouts.request),
         ..HttpRoute::default()
     };
@@ -235,7 +242,7 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
         && http
             .route
             .iter()
-            .all(|it| it.destination == invalid_backend());
+            .all(|backend| backend.destination == invalid_backend());
     if has_no_valid_backend || unsupported_filter(rule).is_some() {
         // A rule that cannot be served responds with 500. For a GRPCRoute, use 503 instead, which gRPC clients report
         // as `UNAVAILABLE`.
@@ -254,22 +261,22 @@ fn headers(filters: &[Filter]) -> istio::Headers {
     // Escape `%`, which otherwise starts a format operator in the proxy.
     let values = |all: &[TypedValue]| -> BTreeMap<String, String> {
         all.iter()
-            .map(|it| (it.name.clone(), it.value.replace('%', "%%")))
+            .map(|header| (header.name.clone(), header.value.replace('%', "%%")))
             .collect()
     };
-    let changes = |it: &HeaderModifier| istio::HeaderOperations {
-        set: values(&it.set),
-        add: values(&it.add),
-        remove: it.remove.clone(),
+    let changes = |modifier: &HeaderModifier| istio::HeaderOperations {
+        set: values(&modifier.set),
+        add: values(&modifier.add),
+        remove: modifier.remove.clone(),
     };
     istio::Headers {
         request: filters
             .iter()
-            .find_map(|it| it.request_header_modifier.as_ref())
+            .find_map(|filter| filter.request_header_modifier.as_ref())
             .map(changes),
         response: filters
             .iter()
-            .find_map(|it| it.response_header_modifier.as_ref())
+            .find_map(|filter| filter.response_header_modifier.as_ref())
             .map(changes),
     }
 }
@@ -279,7 +286,7 @@ fn cors(cors: &Cors) -> istio::CorsPolicy {
         allow_origins: cors
             .allow_origins
             .iter()
-            .map(|it| StringMatch::Regex(wildcard_regex(it)))
+            .map(|origin| StringMatch::Regex(wildcard_regex(origin)))
             .collect(),
         allow_methods: cors.allow_methods.clone(),
         allow_headers: cors.allow_headers.clone(),
@@ -312,13 +319,15 @@ fn apply_extras(
     rule_match: &Match,
     port: u32,
 ) {
-    let location = rule
-        .filters
-        .iter()
-        .find_map(|it| it.request_redirect.as_ref().or(it.url_rewrite.as_ref()));
+    let location = rule.filters.iter().find_map(|filter| {
+        filter
+            .request_redirect
+            .as_ref()
+            .or(filter.url_rewrite.as_ref())
+    });
     let path = location
-        .and_then(|it| it.path.as_ref())
-        .map(|it| replacement(it, prefix(rule_match)));
+        .and_then(|location| location.path.as_ref())
+        .map(|modifier| replacement(modifier, prefix(rule_match)));
     match (&mut one.action, location) {
         (Some(Action::Route(action)), _) => {
             action.regex_rewrite = path;
@@ -346,7 +355,7 @@ fn replacement(modifier: &PathModifier, prefix: &str) -> matcher::RegexMatchAndS
     let (pattern, new) = match modifier
         .replace_prefix_match
         .as_deref()
-        .map(|it| it.trim_end_matches('/'))
+        .map(|prefix| prefix.trim_end_matches('/'))
     {
         None => (
             "^/.*".to_owned(),

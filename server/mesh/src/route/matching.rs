@@ -41,7 +41,10 @@ pub fn source_matches(
     gateways: &BTreeSet<String>,
 ) -> bool {
     if !matched.gateways.is_empty() {
-        return matched.gateways.iter().any(|it| gateways.contains(it));
+        return matched
+            .gateways
+            .iter()
+            .any(|gateway| gateways.contains(gateway));
     }
     selects(&matched.source_labels, labels)
         && (matched.source_namespace.is_empty() || matched.source_namespace == namespace)

@@ -59,7 +59,7 @@ pub fn retry(retries: Option<&HttpRetry>, hashed: bool) -> Option<pb::RetryPolic
     app_unreachable::add_retry_condition(&mut policy);
     policy.per_try_timeout = retries
         .per_try_timeout
-        .filter(|it| !it.is_zero())
+        .filter(|timeout| !timeout.is_zero())
         .and_then(duration);
     match retries.retry_ignore_previous_hosts {
         Some(true) => policy.retry_host_predicate = vec![previous_hosts()],
@@ -109,7 +109,11 @@ pub fn inbound_retry() -> pb::RetryPolicy {
 fn retry_on(text: &str) -> (String, Vec<u32>) {
     let mut conditions = Vec::new();
     let mut codes = Vec::new();
-    for part in text.split(',').map(str::trim).filter(|it| !it.is_empty()) {
+    for part in text
+        .split(',')
+        .map(str::trim)
+        .filter(|part| !part.is_empty())
+    {
         match part.parse::<u32>() {
             Ok(code @ 100..=599) => codes.push(code),
             _ => conditions.push(part),
@@ -123,30 +127,32 @@ fn retry_on(text: &str) -> (String, Vec<u32>) {
 
 /// Builds the fault filter configuration. Returns `None` if the policy has no delay or abort that Envoy supports.
 pub fn fault(fault: &HttpFaultInjection) -> Option<fault_filter::HttpFault> {
-    let delay = fault.delay.as_ref().and_then(|it| {
+    let delay = fault.delay.as_ref().and_then(|injected| {
         Some(delay::FaultDelay {
             percentage: Some(
-                it.percentage
+                injected
+                    .percentage
                     .as_ref()
                     .map(fractional_percent)
                     .unwrap_or_default(),
             ),
             fault_delay_secifier: Some(delay::fault_delay::FaultDelaySecifier::FixedDelay(
-                duration(it.fixed_delay?)?,
+                duration(injected.fixed_delay?)?,
             )),
         })
     });
 
-    let abort = fault.abort.as_ref().and_then(|it| {
+    let abort = fault.abort.as_ref().and_then(|injected| {
         use fault_filter::fault_abort::ErrorType;
-        let error = match (it.http_status, &it.grpc_status) {
+        let error = match (injected.http_status, &injected.grpc_status) {
             (Some(status), _) => ErrorType::HttpStatus(status),
             (None, Some(status)) => ErrorType::GrpcStatus(grpc_status(status)?),
             (None, None) => return None,
         };
         Some(fault_filter::FaultAbort {
             percentage: Some(
-                it.percentage
+                injected
+                    .percentage
                     .as_ref()
                     .map(fractional_percent)
                     .unwrap_or_default(),
@@ -170,7 +176,7 @@ pub fn cors(cors: &CorsPolicy) -> cors_filter::CorsPolicy {
         expose_headers: cors.expose_headers.join(","),
         max_age: cors
             .max_age
-            .map(|it| it.as_secs().to_string())
+            .map(|age| age.as_secs().to_string())
             .unwrap_or_default(),
         allow_credentials: cors.allow_credentials.and_then(boolean),
         filter_enabled: runtime_fraction(hundred_percent()),
@@ -259,9 +265,9 @@ pub fn hash(hash: &ConsistentHash) -> Option<pb::route_action::HashPolicy> {
             attributes: cookie
                 .attributes
                 .iter()
-                .map(|it| CookieAttribute {
-                    name: it.name.clone(),
-                    value: it.value.clone(),
+                .map(|attribute| CookieAttribute {
+                    name: attribute.name.clone(),
+                    value: attribute.value.clone(),
                 })
                 .collect(),
         })

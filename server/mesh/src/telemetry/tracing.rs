@@ -39,19 +39,19 @@ pub fn of(
     let mut percent = view
         .overrides(workload)
         .sampling
-        .map(|it| f64::from(it.min(1_000_000)) / 10_000.0)
+        .map(|sampling| f64::from(sampling.min(1_000_000)) / 10_000.0)
         .or(view.mesh.default_config.tracing.sampling);
     let mut is_off = false;
     let mut tags = &BTreeMap::<String, CustomTag>::new();
     for one in levels
         .iter()
-        .flat_map(|it| &it.tracing)
-        .filter(|it| mode_applies(it.r#match.mode, class))
+        .flat_map(|level| &level.tracing)
+        .filter(|tracing| mode_applies(tracing.r#match.mode, class))
     {
         name = one
             .providers
             .first()
-            .map(|it| it.name.as_str())
+            .map(|provider| provider.name.as_str())
             .or(name)
             .or(Some(BUILT_IN_TRACING));
         percent = one.random_sampling_percentage.or(percent);
@@ -79,7 +79,8 @@ pub fn of(
             &ProviderService::of(view, provider)?,
             workload,
         ));
-        tracing.max_path_tag_length = uint(collector.max_tag_length).filter(|it| it.value > 0);
+        tracing.max_path_tag_length =
+            uint(collector.max_tag_length).filter(|length| length.value > 0);
     }
     Some(tracing)
 }
@@ -99,8 +100,8 @@ fn exporter(
         } else {
             &http.path
         };
-        let headers = http.headers.iter().map(|it| core::HeaderValueOption {
-            header: Some(header(&it.name, &it.value)),
+        let headers = http.headers.iter().map(|entry| core::HeaderValueOption {
+            header: Some(header(&entry.name, &entry.value)),
             ..core::HeaderValueOption::default()
         });
         core::HttpService {
@@ -131,17 +132,21 @@ fn tag(name: &str, from: &CustomTag) -> tags::CustomTag {
         environment,
         header,
     } = from.clone();
-    let literal = literal.map(|it| Type::Literal(Literal { value: it.value }));
-    let environment = environment.map(|it| {
-        Type::Environment(Environment {
-            name: it.name,
-            default_value: it.default_value,
+    let literal = literal.map(|literal| {
+        Type::Literal(Literal {
+            value: literal.value,
         })
     });
-    let header = header.map(|it| {
+    let environment = environment.map(|variable| {
+        Type::Environment(Environment {
+            name: variable.name,
+            default_value: variable.default_value,
+        })
+    });
+    let header = header.map(|header| {
         Type::RequestHeader(Header {
-            name: it.name,
-            default_value: it.default_value,
+            name: header.name,
+            default_value: header.default_value,
         })
     });
     tags::CustomTag {

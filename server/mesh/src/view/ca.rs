@@ -37,7 +37,7 @@ impl View {
     /// it is marked as in use.
     pub fn signing_ca(&self) -> Option<&SigningCa> {
         let all = CA_SECRETS.iter().filter_map(|name| self.cas.get(*name));
-        all.min_by_key(|it| !it.in_use)
+        all.min_by_key(|ca| !ca.in_use)
     }
 
     /// Returns the root certificates of all CAs. During a rotation, the bundle includes the new CA, so workloads trust
@@ -57,7 +57,7 @@ impl View {
         // `mesh.trireme.io/in-use` annotation. The built-in CA is deleted only after the plug-in CA has been activated.
         // The annotation can therefore only be missing briefly, after the `cacerts` Secret has been rewritten.
         let is_replaced = self.cas.keys().eq([PLUG_IN_CA_SECRET]);
-        is_replaced || self.cas.values().any(|it| it.in_use)
+        is_replaced || self.cas.values().any(|ca| ca.in_use)
     }
 
     /// Applies a change to one of the mesh CA Secrets.
@@ -66,7 +66,7 @@ impl View {
         let take = |name: &str| Some(data?.get(name)?.0.clone());
         let read = || {
             let certificate = take("ca-cert.pem")?;
-            let chain = take("cert-chain.pem").filter(|it| *it != certificate);
+            let chain = take("cert-chain.pem").filter(|chain| *chain != certificate);
             Some(SigningCa {
                 private_key: take("ca-key.pem")?,
                 chain: chain.unwrap_or_default(),

@@ -45,7 +45,7 @@ impl GatewayApi {
             (kinds::TCP_ROUTE, &self.tcp_routes),
         ];
         all.into_iter()
-            .flat_map(|(kind, routes)| routes.values().map(move |it| (kind, it)))
+            .flat_map(|(kind, routes)| routes.values().map(move |route| (kind, route)))
             .collect()
     }
 
@@ -56,10 +56,11 @@ impl GatewayApi {
                 .spec
                 .listeners
                 .iter()
-                .filter_map(|it| it.tls.as_ref());
-            let mut references = tls.flat_map(|it| &it.certificate_refs);
-            references.any(|it| {
-                it.name == secret.name && it.namespace_or(gateway.namespace()) == secret.namespace
+                .filter_map(|listener| listener.tls.as_ref());
+            let mut references = tls.flat_map(|tls| &tls.certificate_refs);
+            references.any(|reference| {
+                reference.name == secret.name
+                    && reference.namespace_or(gateway.namespace()) == secret.namespace
             })
         })
     }
@@ -100,13 +101,14 @@ impl GatewayApi {
         }
         if kind == kinds::SERVICE {
             self.load_balancers.remove(key);
-            if let Some(service) = value.filter(|it| it["spec"]["type"] == "LoadBalancer") {
+            if let Some(service) = value.filter(|service| service["spec"]["type"] == "LoadBalancer")
+            {
                 let addresses = service["status"]["loadBalancer"]["ingress"]
                     .as_array()
                     .into_iter()
                     .flatten();
-                let addresses =
-                    addresses.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str()));
+                let addresses = addresses
+                    .filter_map(|address| address["ip"].as_str().or(address["hostname"].as_str()));
                 self.load_balancers
                     .insert(key.clone(), addresses.map(str::to_owned).collect());
             }
@@ -114,14 +116,14 @@ impl GatewayApi {
 
         let slot = (kind.clone(), key.clone());
         let before = self.objects.remove(&slot);
-        let after = value.map(|it| {
-            let metadata = &it["metadata"];
+        let after = value.map(|object| {
+            let metadata = &object["metadata"];
             let is_generated = metadata["annotations"][DIGEST_ANNOTATION].is_string()
                 && metadata["ownerReferences"][0]["kind"] == "Gateway";
-            is_generated.then(|| it.clone())
+            is_generated.then(|| object.clone())
         });
         let differs = before != after || kind == kinds::SERVICE;
-        self.objects.extend(after.map(|it| (slot, it)));
+        self.objects.extend(after.map(|object| (slot, object)));
         differs && !self.gateways.is_empty()
     }
 }
@@ -138,7 +140,7 @@ impl View {
         let after = namespace.map(meta::labels);
         let conditions = before != after;
         self.namespaces
-            .extend(after.map(|it| (name.to_owned(), it)));
+            .extend(after.map(|labels| (name.to_owned(), labels)));
         Invalidation {
             conditions,
             ..Invalidation::when(conditions && !self.api.gateways.is_empty(), GATEWAY_TYPES)

@@ -45,7 +45,11 @@ impl View {
         key: &ObjectKey,
         ingress: Option<networking::Ingress>,
     ) -> Invalidation {
-        let status = |view: &View| view.ingresses.get(key).and_then(|it| it.status.clone());
+        let status = |view: &View| {
+            view.ingresses
+                .get(key)
+                .and_then(|ingress| ingress.status.clone())
+        };
         let before = status(self);
         let changed = store_object(&mut self.ingresses, key, ingress);
         Invalidation {
@@ -60,16 +64,19 @@ impl View {
         name: &str,
         class: Option<networking::IngressClass>,
     ) -> Invalidation {
-        let after = class.map(|it| Class {
-            is_default: it.metadata.annotations.is_some_and(|all| {
+        let after = class.map(|class| Class {
+            is_default: class.metadata.annotations.is_some_and(|all| {
                 all.get(DEFAULT_INGRESS_CLASS_ANNOTATION)
-                    .is_some_and(|it| it == "true")
+                    .is_some_and(|value| value == "true")
             }),
-            controller: it.spec.and_then(|it| it.controller).unwrap_or_default(),
+            controller: class
+                .spec
+                .and_then(|spec| spec.controller)
+                .unwrap_or_default(),
         });
         let classes = &mut self.ingress_classes.present;
         let changed = classes.remove(name) != after;
-        classes.extend(after.map(|it| (name.to_owned(), it)));
+        classes.extend(after.map(|class| (name.to_owned(), class)));
         Invalidation {
             types: if changed { GATEWAY_TYPES } else { Types::NONE },
             conditions: changed,
@@ -86,8 +93,8 @@ impl View {
         if !is_ingress_gateway(key) {
             return false;
         }
-        let status = service.and_then(|it| it.status.as_ref()?.load_balancer.as_ref());
-        let addresses = status.and_then(|it| it.ingress.as_ref());
+        let status = service.and_then(|service| service.status.as_ref()?.load_balancer.as_ref());
+        let addresses = status.and_then(|status| status.ingress.as_ref());
         let addresses: Vec<_> = addresses
             .into_iter()
             .flatten()
@@ -101,19 +108,22 @@ impl View {
     /// Returns the TLS certificate, private key and CA bundle that are stored in `secret`. Returns `None` if the Secret
     /// does not exist or contains no certificate.
     pub fn certificate(&self, secret: &ObjectKey) -> Option<&Credential> {
-        let found = self.credentials.get(secret).map(|it| it.as_ref());
-        found.filter(|it| !it.certificate.is_empty())
+        let found = self
+            .credentials
+            .get(secret)
+            .map(|credential| credential.as_ref());
+        found.filter(|credential| !credential.certificate.is_empty())
     }
 
     /// Returns true if some Ingress uses the Secret for TLS.
     pub(super) fn is_ingress_secret(&self, secret: &ObjectKey) -> bool {
         let in_namespace = self.ingresses.iter();
         let mut in_namespace = in_namespace.filter(|(key, _)| key.namespace == secret.namespace);
-        in_namespace.any(|(_, it)| {
-            let tls = it.spec.as_ref().and_then(|it| it.tls.as_ref());
+        in_namespace.any(|(_, ingress)| {
+            let tls = ingress.spec.as_ref().and_then(|spec| spec.tls.as_ref());
             tls.into_iter()
                 .flatten()
-                .any(|it| it.secret_name.as_ref() == Some(&secret.name))
+                .any(|tls| tls.secret_name.as_ref() == Some(&secret.name))
         })
     }
 }

@@ -39,9 +39,10 @@ impl View {
             return Invalidation::default();
         }
         let settings = namespace.map(Settings::read).unwrap_or_default();
-        let former = namespace.and_then(|it| meta::annotation(it, FORMER_CLASSES_ANNOTATION));
+        let former =
+            namespace.and_then(|namespace| meta::annotation(namespace, FORMER_CLASSES_ANNOTATION));
         let former = former
-            .and_then(|it| former_classes(it).ok())
+            .and_then(|text| former_classes(text).ok())
             .unwrap_or_default();
         let changed = self.ownership != settings || self.ingress_classes.former != former;
         self.ownership = settings;
@@ -56,16 +57,16 @@ impl View {
         key: &ObjectKey,
         service: Option<&core::Service>,
     ) -> bool {
-        let after = service.map(|it| {
+        let after = service.map(|service| {
             (
-                Source::of(kinds::SERVICE, &it.metadata),
-                shares(&it.metadata),
+                Source::of(kinds::SERVICE, &service.metadata),
+                shares(&service.metadata),
             )
         });
         let before = self.service_owners.remove(key);
         let changed = before != after;
         self.service_owners
-            .extend(after.map(|it| (key.clone(), it)));
+            .extend(after.map(|owner| (key.clone(), owner)));
         changed
     }
 
@@ -74,16 +75,16 @@ impl View {
         name: &str,
         node: Option<&core::Node>,
     ) -> Invalidation {
-        let spec = node.and_then(|it| it.spec.as_ref());
+        let spec = node.and_then(|node| node.spec.as_ref());
         let cidrs = spec
             .into_iter()
-            .flat_map(|it| it.pod_cidrs.iter().flatten().chain(&it.pod_cidr));
-        let status = node.and_then(|it| it.status.as_ref());
+            .flat_map(|spec| spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr));
+        let status = node.and_then(|node| node.status.as_ref());
         let addresses = status
             .into_iter()
-            .flat_map(|it| it.addresses.iter().flatten());
-        let all = cidrs.chain(addresses.map(|it| &it.address));
-        let after: Vec<IpRange> = all.filter_map(|it| address_range(it)).collect();
+            .flat_map(|status| status.addresses.iter().flatten());
+        let all = cidrs.chain(addresses.map(|address| &address.address));
+        let after: Vec<IpRange> = all.filter_map(|address| address_range(address)).collect();
         let changed = self.node_ranges.remove(name).unwrap_or_default() != after;
         if !after.is_empty() {
             self.node_ranges.insert(name.to_owned(), after);
@@ -94,10 +95,13 @@ impl View {
     /// Returns true if a change to this object can change which namespace owns a hostname.
     pub(super) fn claims_hosts(&self, kind: &Kind, key: &ObjectKey) -> bool {
         match kind == kinds::VIRTUAL_SERVICE {
-            true => self
-                .virtual_services
-                .get(key)
-                .is_some_and(|it| it.spec.gateways.iter().any(|it| it != MESH_GATEWAY)),
+            true => self.virtual_services.get(key).is_some_and(|object| {
+                object
+                    .spec
+                    .gateways
+                    .iter()
+                    .any(|gateway| gateway != MESH_GATEWAY)
+            }),
             false => CLAIMING_KINDS.contains(&kind),
         }
     }

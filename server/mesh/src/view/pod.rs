@@ -63,7 +63,10 @@ impl Pod {
             main.into_iter().chain(init).flatten()
         };
         let mut ports = BTreeMap::new();
-        for port in containers().filter_map(|it| it.ports.as_ref()).flatten() {
+        for port in containers()
+            .filter_map(|container| container.ports.as_ref())
+            .flatten()
+        {
             if let Some(name) = &port.name
                 && let Ok(number) = u32::try_from(port.container_port)
             {
@@ -80,10 +83,14 @@ impl Pod {
         // apply.
         let annotations = pod.metadata.annotations.as_ref().filter(|_| !is_ambient);
         let annotation = |name: &str| annotations.and_then(|all| all.get(name));
-        let address = status.and_then(|it| it.pod_ip.clone()).unwrap_or_default();
-        let phase = status.and_then(|it| it.phase.as_deref()).unwrap_or("");
+        let address = status
+            .and_then(|status| status.pod_ip.clone())
+            .unwrap_or_default();
+        let phase = status
+            .and_then(|status| status.phase.as_deref())
+            .unwrap_or("");
         let ready = status
-            .and_then(|it| it.conditions.as_ref())
+            .and_then(|status| status.conditions.as_ref())
             .into_iter()
             .flatten()
             .any(|condition| condition.type_ == "Ready" && condition.status == "True");
@@ -91,9 +98,11 @@ impl Pod {
             workload: ambient::workload_name(&pod.metadata).to_owned(),
             name,
             namespace: pod.metadata.namespace.clone().unwrap_or_default(),
-            node: spec.and_then(|it| it.node_name.clone()).unwrap_or_default(),
+            node: spec
+                .and_then(|spec| spec.node_name.clone())
+                .unwrap_or_default(),
             service_account: spec
-                .and_then(|it| it.service_account_name.clone())
+                .and_then(|spec| spec.service_account_name.clone())
                 .unwrap_or_else(|| "default".to_owned()),
             live: !address.is_empty() && phase != "Succeeded" && phase != "Failed",
             ready: ready && pod.metadata.deletion_timestamp.is_none(),
@@ -104,9 +113,10 @@ impl Pod {
                 .filter(|text| text.trim() != "*")
                 .map(|text| self::ports(text)),
             excluded_ports: annotation(EXCLUDED_PORTS)
-                .map_or_else(BTreeSet::new, |it| self::ports(it)),
+                .map_or_else(BTreeSet::new, |text| self::ports(text)),
             address,
-            second_address: status.and_then(|it| Some(it.pod_ips.as_ref()?.get(1)?.ip.clone())),
+            second_address: status
+                .and_then(|status| Some(status.pod_ips.as_ref()?.get(1)?.ip.clone())),
             ports,
             labels: Arc::new(labels),
             overrides: annotation(OVERRIDES_ANNOTATION)
@@ -119,7 +129,7 @@ impl Pod {
         let is_intercepted = self
             .intercepted_ports
             .as_ref()
-            .is_none_or(|it| it.contains(&port));
+            .is_none_or(|ports| ports.contains(&port));
         self.sidecar && is_intercepted && !self.excluded_ports.contains(&port)
     }
 
@@ -134,8 +144,15 @@ fn is_gateway(spec: &core::PodSpec) -> bool {
     let mut proxies = spec
         .containers
         .iter()
-        .filter(|it| it.name == PROXY_CONTAINER);
-    proxies.any(|it| !has_sidecar(spec) || it.args.iter().flatten().any(|it| it == "router"))
+        .filter(|container| container.name == PROXY_CONTAINER);
+    proxies.any(|proxy| {
+        !has_sidecar(spec)
+            || proxy
+                .args
+                .iter()
+                .flatten()
+                .any(|argument| argument == "router")
+    })
 }
 
 /// Returns true if the pod runs the mesh proxy container next to an application container. A pod that runs only the
@@ -143,8 +160,11 @@ fn is_gateway(spec: &core::PodSpec) -> bool {
 fn has_sidecar(spec: &core::PodSpec) -> bool {
     let mut before = spec.init_containers.iter().flatten();
     let main = &spec.containers;
-    before.any(|it| it.name == PROXY_CONTAINER)
-        || (main.len() > 1 && main.iter().any(|it| it.name == PROXY_CONTAINER))
+    before.any(|container| container.name == PROXY_CONTAINER)
+        || (main.len() > 1
+            && main
+                .iter()
+                .any(|container| container.name == PROXY_CONTAINER))
 }
 
 /// Returns the Istio canonical service name and revision for a workload with these labels. The

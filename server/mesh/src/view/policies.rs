@@ -19,7 +19,7 @@ const MTLS_TYPES: Types = Types::LISTENERS
 pub fn in_namespace<'a, T>(objects: &'a Typed<T>, namespace: &str) -> impl Iterator<Item = &'a T> {
     let from = objects.range(ObjectKey::new(namespace, "")..);
     from.take_while(move |(key, _)| key.namespace == namespace)
-        .map(|(_, it)| it.as_ref())
+        .map(|(_, object)| object.as_ref())
 }
 
 impl View {
@@ -61,13 +61,14 @@ impl View {
             return None;
         }
         let before = self.jwks.remove(&key.name);
-        let Some(secret) = secret.filter(|it| it.type_.as_deref() == Some(SECRET_TYPE)) else {
+        let Some(secret) = secret.filter(|secret| secret.type_.as_deref() == Some(SECRET_TYPE))
+        else {
             return before.map(|_| Invalidation::when(true, Types::LISTENERS));
         };
         let text = |name: &str| {
-            let bytes = secret.data.as_ref().and_then(|it| it.get(name));
+            let bytes = secret.data.as_ref().and_then(|data| data.get(name));
             bytes
-                .map(|it| String::from_utf8_lossy(&it.0).into_owned())
+                .map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned())
                 .unwrap_or_default()
         };
 
@@ -77,7 +78,8 @@ impl View {
             error: text("error"),
             failing_since: text("failingSince"),
         };
-        let has_changed = before.is_none_or(|it| it.keys != after.keys || it.url != after.url);
+        let has_changed =
+            before.is_none_or(|before| before.keys != after.keys || before.url != after.url);
         self.jwks.insert(key.name.clone(), after);
         Some(Invalidation {
             conditions: true,

@@ -77,7 +77,7 @@ impl Registry {
     /// Replaces the registry's services for one Kubernetes Service or ServiceEntry (`origin` and `key`) with
     /// `services`. Returns true if they changed.
     pub fn replace(&mut self, origin: Origin, key: &ObjectKey, mut services: Vec<Service>) -> bool {
-        for service in services.iter_mut().filter(|it| !it.has_export_to) {
+        for service in services.iter_mut().filter(|service| !service.has_export_to) {
             service.visibility = Visibility::read(
                 self.default_export_to.iter().map(String::as_str),
                 &service.namespace,
@@ -128,7 +128,10 @@ impl Registry {
                 self.replace(
                     origin,
                     &key,
-                    services.iter().map(|it| Service::clone(it)).collect(),
+                    services
+                        .iter()
+                        .map(|service| Service::clone(service))
+                        .collect(),
                 );
             }
         }
@@ -203,8 +206,11 @@ fn pick_visible<'a>(
     namespace: &str,
     is_permitted: &impl Fn(&Service) -> bool,
 ) -> Option<&'a Arc<Service>> {
-    let is_visible = |it: &&Arc<Service>| it.visibility.includes(namespace) && is_permitted(it);
-    let local = services.iter().filter(|it| it.namespace == namespace);
+    let is_visible =
+        |service: &&Arc<Service>| service.visibility.includes(namespace) && is_permitted(service);
+    let local = services
+        .iter()
+        .filter(|service| service.namespace == namespace);
     local
         .clone()
         .find(is_visible)

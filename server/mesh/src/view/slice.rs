@@ -48,7 +48,7 @@ impl Slice {
                 });
             Some(SliceEndpoint {
                 address: endpoint.addresses.first()?.clone(),
-                ready: conditions.is_none_or(|it| it.ready != Some(false)),
+                ready: conditions.is_none_or(|conditions| conditions.ready != Some(false)),
                 node: endpoint.node_name.clone().unwrap_or_default(),
                 zone: endpoint.zone.clone().unwrap_or_default(),
                 pod,
@@ -69,6 +69,8 @@ impl Slice {
     }
 
     pub fn pods(&self) -> impl Iterator<Item = &ObjectKey> {
-        self.endpoints.iter().filter_map(|it| it.pod.as_ref())
+        self.endpoints
+            .iter()
+            .filter_map(|endpoint| endpoint.pod.as_ref())
     }
 }

@@ -30,7 +30,7 @@ impl World {
             (kinds::PERSISTENT_VOLUME, VOLUME_PROTECTION),
         ] {
             let mut finalizers = meta::finalizers(object);
-            if kind == protected && !finalizers.iter().any(|it| it == finalizer) {
+            if kind == protected && !finalizers.iter().any(|other| other == finalizer) {
                 finalizers.push(finalizer.to_owned());
                 meta::set_finalizers(object, &finalizers);
             }
@@ -96,7 +96,9 @@ impl World {
                 continue;
             }
             let of_kind = self.all(kind).into_iter();
-            for object in of_kind.filter(|it| meta::namespace(it) == meta::namespace(stored)) {
+            for object in
+                of_kind.filter(|object| meta::namespace(object) == meta::namespace(stored))
+            {
                 Subject::read(kind, object, |subject| tally.add(kind, subject, self.now))
                     .expect("objects stored by the API should parse");
             }

@@ -20,7 +20,7 @@ impl World {
         let mut due = Vec::new();
         for ((kind, key), object) in &self.objects {
             let node = at(object, "/spec/nodeName");
-            if kind != kinds::POD || !node.as_str().is_some_and(|it| self.alive.contains(it)) {
+            if kind != kinds::POD || !node.as_str().is_some_and(|name| self.alive.contains(name)) {
                 continue;
             }
             let terminating = !at(object, "/metadata/deletionTimestamp").is_null();
@@ -32,9 +32,9 @@ impl World {
                 && object["status"]["conditions"]
                     .as_array()
                     .is_some_and(|conditions| {
-                        conditions
-                            .iter()
-                            .any(|it| it["type"] == "Ready" && it["status"] == "True")
+                        conditions.iter().any(|condition| {
+                            condition["type"] == "Ready" && condition["status"] == "True"
+                        })
                     });
             if terminating || (self.pods_get_ready && !ready && self.can_mount_volumes(object)) {
                 due.push((key.clone(), terminating));
@@ -127,7 +127,8 @@ impl World {
                 && node.is_some_and(|node| self.alive.contains(node))
         };
         let mut volumes = self.objects.iter();
-        let due = volumes.find(|((kind, _), it)| kind == kinds::PERSISTENT_VOLUME && is_due(it));
+        let due =
+            volumes.find(|((kind, _), volume)| kind == kinds::PERSISTENT_VOLUME && is_due(volume));
         due.map(|(id, _)| id.clone())
     }
 
@@ -147,11 +148,14 @@ impl World {
                 continue;
             };
             let containers = pod["spec"]["containers"].as_array().into_iter().flatten();
-            let name = |it: &Value| it["name"].as_str().unwrap_or_default().to_owned();
+            let name =
+                |container: &Value| container["name"].as_str().unwrap_or_default().to_owned();
             let usage = PodUsage {
                 until: self.now,
                 window: SignedDuration::from_secs(15),
-                containers: containers.map(|it| (name(it), usage.clone())).collect(),
+                containers: containers
+                    .map(|container| (name(container), usage.clone()))
+                    .collect(),
             };
             measured.insert(key.clone(), usage);
         }

@@ -136,7 +136,7 @@ impl World {
         let terminating = !at(&object, "/metadata/deletionTimestamp").is_null();
         let has_finalizers = at(&object, "/metadata/finalizers")
             .as_array()
-            .is_some_and(|it| !it.is_empty());
+            .is_some_and(|finalizers| !finalizers.is_empty());
         let waits = id.0 == *kinds::NAMESPACE
             || id.0 == *kinds::POD && at(&object, "/metadata/deletionGracePeriodSeconds") != 0;
         if terminating && !has_finalizers && !waits {

@@ -23,7 +23,11 @@ impl World {
     /// Returns the number of changes so far to the API objects and to the containers on the simulated nodes. If two
     /// calls return the same number, nothing changed between them.
     pub fn changes(&self) -> u64 {
-        self.revision + self.machines.as_ref().map_or(0, |it| it.changes())
+        self.revision
+            + self
+                .machines
+                .as_ref()
+                .map_or(0, |machines| machines.changes())
     }
 
     pub(super) fn requeue_with_backoff(&mut self, item: (usize, ObjectKey)) {
@@ -50,7 +54,10 @@ impl World {
                 false => HEARTBEAT_INTERVAL,
             };
             let timers = self.timers.values().copied().chain(self.schedule_at);
-            let completion_times = self.machines.iter().flat_map(|it| it.completion_times());
+            let completion_times = self
+                .machines
+                .iter()
+                .flat_map(|machines| machines.completion_times());
             let due = timers.chain(completion_times).min().unwrap_or(end);
             let next = due.min(self.last_heartbeat + heartbeat_interval).min(end);
             self.now = next.max(self.now + MIN_TIME_STEP);

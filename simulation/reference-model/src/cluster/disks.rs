@@ -44,7 +44,7 @@ impl World {
         disks.iter().all(|disk| {
             node.is_some_and(|node| {
                 items(node, "/status/volumesInUse").any(|used| used == disk)
-                    && items(node, "/status/volumesAttached").any(|it| it["name"] == **disk)
+                    && items(node, "/status/volumesAttached").any(|volume| volume["name"] == **disk)
             })
         })
     }
@@ -84,8 +84,8 @@ impl World {
                 .flat_map(|pod| self.attachable_volumes_of(pod))
                 .collect();
             // Include running pods that have been force-deleted from the API.
-            let running = self.running().filter(|it| it.node == name);
-            used.extend(running.flat_map(|it| it.disks.iter().cloned()));
+            let running = self.running().filter(|pod| pod.node == name);
+            used.extend(running.flat_map(|pod| pod.disks.iter().cloned()));
             used.sort();
             used.dedup();
             if !items(node, "/status/volumesInUse").eq(used.iter()) {

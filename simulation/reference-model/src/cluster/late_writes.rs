@@ -25,9 +25,9 @@ impl World {
             return;
         }
         self.crash_pending = true;
-        let wave = rest.first().map(|it| it.wave);
-        let sent = rest.iter().take_while(|it| Some(it.wave) == wave);
-        let sent = sent.filter(|it| has_fixed_target(it));
+        let wave = rest.first().map(|intent| intent.wave);
+        let sent = rest.iter().take_while(|intent| Some(intent.wave) == wave);
+        let sent = sent.filter(|intent| has_fixed_target(intent));
         self.in_flight_writes.extend(sent.copied().cloned());
     }
 

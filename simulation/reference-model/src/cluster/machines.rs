@@ -89,7 +89,7 @@ impl Machines {
 
     /// Returns the times at which running tasks will complete.
     pub(super) fn completion_times(&self) -> impl Iterator<Item = Timestamp> + '_ {
-        self.running.values().filter_map(|it| it.completes_at)
+        self.running.values().filter_map(|pod| pod.completes_at)
     }
 
     fn terminate(&mut self, uid: &str, code: i32) {
@@ -132,7 +132,7 @@ pub(super) fn set_condition(pod: &mut Value, type_: &str, is_true: bool, at: &st
     let condition = json!({"type": type_, "status": status, "lastTransitionTime": at});
     match pod["status"]["conditions"].as_array_mut() {
         Some(conditions) => {
-            conditions.retain(|it| it["type"] != type_);
+            conditions.retain(|condition| condition["type"] != type_);
             conditions.push(condition);
         }
         None => pod["status"]["conditions"] = json!([condition]),
@@ -175,8 +175,8 @@ impl World {
     /// Powers off a node, which kills all of its pods.
     pub fn power_off(&mut self, node: &str) {
         self.alive.remove(node);
-        let node_pods = self.running().filter(|it| it.node == node);
-        let lost: Vec<String> = node_pods.map(|it| it.uid.clone()).collect();
+        let node_pods = self.running().filter(|pod| pod.node == node);
+        let lost: Vec<String> = node_pods.map(|pod| pod.uid.clone()).collect();
         if let Some(machines) = &mut self.machines {
             for uid in lost {
                 machines.terminate(&uid, KILLED);
@@ -196,9 +196,9 @@ impl World {
             return;
         };
         let finished = machines.running.values();
-        let finished = finished.filter(|it| it.completes_at.is_some_and(|ends| ends <= self.now));
+        let finished = finished.filter(|pod| pod.completes_at.is_some_and(|ends| ends <= self.now));
         let finished: Vec<(String, WorkKey)> = finished
-            .map(|it| (it.uid.clone(), it.work.clone()))
+            .map(|pod| (pod.uid.clone(), pod.work.clone()))
             .collect();
         for (uid, work) in finished {
             let code = machines.record_attempt(&work);
@@ -234,12 +234,12 @@ impl World {
             return false;
         };
         let mut due: Vec<(ObjectKey, String, Step)> = Vec::new();
-        for it in self.running().filter(|it| self.alive.contains(&it.node)) {
+        for running in self.running().filter(|pod| self.alive.contains(&pod.node)) {
             // Stop the containers of a running pod if its Pod object was force-deleted, or was replaced by a new pod
             // with the same name.
-            let stored = self.get(kinds::POD, &it.pod.namespace, &it.pod.name);
-            if stored.is_none_or(|pod| meta::uid(pod) != it.uid) {
-                due.push((it.pod.clone(), it.uid.clone(), Step::Stop));
+            let stored = self.get(kinds::POD, &running.pod.namespace, &running.pod.name);
+            if stored.is_none_or(|pod| meta::uid(pod) != running.uid) {
+                due.push((running.pod.clone(), running.uid.clone(), Step::Stop));
             }
         }
         for ((kind, key), pod) in &self.objects {
@@ -306,7 +306,7 @@ impl World {
         if self
             .machines
             .as_mut()
-            .is_some_and(|it| it.exits.remove(meta::uid(&pod)).is_some())
+            .is_some_and(|machines| machines.exits.remove(meta::uid(&pod)).is_some())
         {
             let waiting = json!({"waiting": {"reason": "CrashLoopBackOff"}});
             let containers = container_status(&pod, restart_count(&pod) + 1, waiting);

@@ -68,7 +68,10 @@ pub(super) fn daemon_pod_spec(template: &PodTemplateSpec) -> PodSpec {
 /// it is already on the node.
 pub(super) fn should_run_on_node(pod_spec: &PodSpec, node: &Node) -> (bool, bool) {
     let name = node.metadata.name.as_deref();
-    let fixed_node = pod_spec.node_name.as_deref().filter(|it| !it.is_empty());
+    let fixed_node = pod_spec
+        .node_name
+        .as_deref()
+        .filter(|name| !name.is_empty());
     if fixed_node.is_some() && fixed_node != name || !node_affinity::allows(pod_spec, node) {
         return (false, false);
     }
@@ -79,7 +82,11 @@ pub(super) fn should_run_on_node(pod_spec: &PodSpec, node: &Node) -> (bool, bool
         .flat_map(|spec| spec.taints.iter().flatten());
     let mut should_run = true;
     let mut should_continue_running = true;
-    for taint in taints.filter(|taint| !tolerations.iter().any(|it| tolerates(it, taint))) {
+    for taint in taints.filter(|taint| {
+        !tolerations
+            .iter()
+            .any(|toleration| tolerates(toleration, taint))
+    }) {
         should_run &= !matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute");
         should_continue_running &= taint.effect != "NoExecute";
     }
@@ -125,7 +132,8 @@ pub(super) fn target_node_name(pod: &Pod) -> Option<&str> {
             .node_selector_terms
             .iter()
             .flat_map(|term| term.match_fields.iter().flatten());
-        let this = fields.find(|it| it.key == NODE_NAME && it.operator == "In")?;
+        let this = fields
+            .find(|requirement| requirement.key == NODE_NAME && requirement.operator == "In")?;
         this.values.as_ref()?.first().map(String::as_str)
     })
 }

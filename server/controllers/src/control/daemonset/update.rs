@@ -51,7 +51,7 @@ pub(super) fn steps<'v>(
     let on_delete = spec
         .update_strategy
         .as_ref()
-        .and_then(|it| it.type_.as_deref());
+        .and_then(|strategy| strategy.type_.as_deref());
     if on_delete != Some("OnDelete") {
         bounds.rolling_update(view, spec, &candidates, &mut steps);
     }
@@ -119,12 +119,12 @@ impl Bounds {
             .count();
         let desired = i32::try_from(desired).unwrap_or(i32::MAX);
         let rolling = spec.update_strategy.as_ref();
-        let rolling = rolling.and_then(|it| it.rolling_update.as_ref());
+        let rolling = rolling.and_then(|strategy| strategy.rolling_update.as_ref());
         let amount = |value: Option<&IntOrString>| {
             usize::try_from(resolve_int_or_percent(value, desired, true)).unwrap_or(0)
         };
-        let surge = amount(rolling.and_then(|it| it.max_surge.as_ref()));
-        let unavailable = amount(rolling.and_then(|it| it.max_unavailable.as_ref()));
+        let surge = amount(rolling.and_then(|rolling| rolling.max_surge.as_ref()));
+        let unavailable = amount(rolling.and_then(|rolling| rolling.max_unavailable.as_ref()));
         Bounds {
             // Without surge, allow at least one unavailable pod, because a rolling update could never progress if
             // `maxSurge` and `maxUnavailable` were both 0.

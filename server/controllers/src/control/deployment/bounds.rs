@@ -65,10 +65,13 @@ impl Bounds {
 
         let rolling: Option<&RollingUpdateDeployment> =
             strategy(deployment).and_then(|strategy| strategy.rolling_update.as_ref());
-        let max_surge =
-            resolve_int_or_percent(rolling.and_then(|it| it.max_surge.as_ref()), replicas, true);
+        let max_surge = resolve_int_or_percent(
+            rolling.and_then(|rolling| rolling.max_surge.as_ref()),
+            replicas,
+            true,
+        );
         let mut max_unavailable = resolve_int_or_percent(
-            rolling.and_then(|it| it.max_unavailable.as_ref()),
+            rolling.and_then(|rolling| rolling.max_unavailable.as_ref()),
             replicas,
             false,
         );

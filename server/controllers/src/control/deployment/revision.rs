@@ -77,7 +77,12 @@ pub(super) fn annotate_newest(set: &mut ReplicaSet, deployment: &Deployment, rev
         .map(|history| history.split(',').map(str::to_owned).collect())
         .unwrap_or_default();
     history.push(old);
-    while history.iter().map(|it| it.len() + 1).sum::<usize>() > MAX_HISTORY_CHARACTERS {
+    while history
+        .iter()
+        .map(|revision| revision.len() + 1)
+        .sum::<usize>()
+        > MAX_HISTORY_CHARACTERS
+    {
         history.remove(0);
     }
     annotations.insert(REVISION_HISTORY.to_owned(), history.join(","));

@@ -75,8 +75,8 @@ impl Rollout {
             // first.
             return false;
         }
-        active().any(|it| {
-            integer_annotation(&it.set.metadata, DESIRED_REPLICAS)
+        active().any(|member| {
+            integer_annotation(&member.set.metadata, DESIRED_REPLICAS)
                 .is_some_and(|desired| desired != i64::from(self.bounds.replicas))
         })
     }
@@ -90,7 +90,10 @@ impl Rollout {
         }
         // Use the larger of the replica count and the active pod count, because excess pods that still exist also count
         // against `maxSurge`.
-        let taken: i32 = self.members().map(|it| it.size().max(it.active)).sum();
+        let taken: i32 = self
+            .members()
+            .map(|member| member.size().max(member.active))
+            .sum();
         let headroom = self.bounds.max_total() - taken;
         if headroom <= 0 {
             return current;
@@ -115,7 +118,8 @@ impl Rollout {
     /// `min_available` available pods remain.
     pub fn scale_down_old(&mut self) -> bool {
         let newest = self.newest.as_ref();
-        let newest_unavailable = newest.map_or(0, |it| (it.size() - it.available).max(0));
+        let newest_unavailable =
+            newest.map_or(0, |member| (member.size() - member.available).max(0));
         let min_available = self.bounds.min_available();
         let limit = self.total_size() - min_available - newest_unavailable;
         if limit <= 0 {
@@ -133,7 +137,7 @@ impl Rollout {
             }
         }
 
-        let available: i32 = self.members().map(|it| it.available).sum();
+        let available: i32 = self.members().map(|member| member.available).sum();
         // `spare` is the number of available pods that may be removed without violating `maxUnavailable`. It needs no
         // separate check against the overall scale-down `limit`, because a ReplicaSet's available count never exceeds
         // its replica count.
@@ -182,11 +186,11 @@ impl Rollout {
             return;
         }
 
-        let saturated = self.newest.as_ref().is_some_and(|it| {
-            it.size() == bounds.replicas
-                && integer_annotation(&it.set.metadata, DESIRED_REPLICAS)
+        let saturated = self.newest.as_ref().is_some_and(|newest| {
+            newest.size() == bounds.replicas
+                && integer_annotation(&newest.set.metadata, DESIRED_REPLICAS)
                     == Some(i64::from(bounds.replicas))
-                && it.available == bounds.replicas
+                && newest.available == bounds.replicas
         });
         if saturated {
             self.scale_old_to_zero();

@@ -113,7 +113,7 @@ pub(super) fn status(
             rollout
                 .newest
                 .as_ref()
-                .map_or(0, |it| actual_replicas(&it.original)),
+                .map_or(0, |newest| actual_replicas(&newest.original)),
         ),
         ready_replicas: nonzero(sum(rollout, |set| status_of(set).ready_replicas)),
         available_replicas: nonzero(available),
@@ -234,7 +234,9 @@ fn sync_progress_condition(
 ) -> Option<SignedDuration> {
     let count = |value: Option<i32>| value.unwrap_or(0);
     let existing = find_condition(conditions, PROGRESSING).cloned();
-    let existing_reason = existing.as_ref().and_then(|it| it.reason.as_deref());
+    let existing_reason = existing
+        .as_ref()
+        .and_then(|condition| condition.reason.as_deref());
     let replicas = count(new.replicas);
     let updated = count(new.updated_replicas);
     if replicas == updated && existing_reason == Some(COMPLETE) {
@@ -297,7 +299,9 @@ fn sync_progress_condition(
 fn sync_replica_failure(conditions: &mut Vec<DeploymentCondition>, rollout: &Rollout) {
     let failed = rollout.members().find_map(|member| {
         let conditions = member.original.status.as_ref()?.conditions.as_ref()?;
-        conditions.iter().find(|it| it.type_ == REPLICA_FAILURE)
+        conditions
+            .iter()
+            .find(|condition| condition.type_ == REPLICA_FAILURE)
     });
     match failed {
         Some(failed) => set_condition(

@@ -15,7 +15,9 @@ fn normalized(template: &PodTemplateSpec) -> PodTemplateSpec {
         labels.remove(HASH_LABEL);
     }
     metadata.labels = metadata.labels.filter(|labels| !labels.is_empty());
-    metadata.annotations = metadata.annotations.filter(|it| !it.is_empty());
+    metadata.annotations = metadata
+        .annotations
+        .filter(|annotations| !annotations.is_empty());
     template.metadata = Some(metadata);
     template
 }

@@ -75,14 +75,17 @@ fn weight_of(node: &Node) -> Option<(Option<String>, i128)> {
         return None;
     }
     let zone = labels.and_then(|labels| labels.get(ZONE)).cloned();
-    let allocatable = node.status.as_ref().and_then(|it| it.allocatable.as_ref());
+    let allocatable = node
+        .status
+        .as_ref()
+        .and_then(|status| status.allocatable.as_ref());
     let cpu = allocatable.and_then(|all| Quantity::parse(&all.get("cpu")?.0).ok());
     Some((zone, cpu.map_or(0, |cpu| cpu.milli())))
 }
 
 fn is_ready(endpoint: &Endpoint) -> bool {
     let conditions = endpoint.conditions.as_ref();
-    conditions.and_then(|it| it.ready) == Some(true)
+    conditions.and_then(|conditions| conditions.ready) == Some(true)
 }
 
 fn ready(endpoints_by_ports: &mut DesiredEndpoints) -> impl Iterator<Item = &mut Endpoint> {
@@ -115,7 +118,7 @@ pub(super) fn set_hints(
                     for_nodes: node.map(|name| vec![ForNode { name: name.clone() }]),
                     for_zones: endpoint.zone.as_deref().and_then(zone_hint),
                 };
-                endpoint.hints = Some(hints).filter(|it| *it != EndpointHints::default());
+                endpoint.hints = Some(hints).filter(|hints| *hints != EndpointHints::default());
             }
             None
         }

@@ -19,10 +19,13 @@ pub(super) fn of(
     new: &[Endpoint],
 ) -> Option<Timestamp> {
     let serving = |endpoint: &Endpoint| endpoint.conditions.as_ref()?.serving;
-    let known: BTreeMap<_, _> = old.iter().map(|it| (&it.addresses, serving(it))).collect();
+    let known: BTreeMap<_, _> = old
+        .iter()
+        .map(|endpoint| (&endpoint.addresses, serving(endpoint)))
+        .collect();
     let changed = new
         .iter()
-        .filter(|it| known.get(&it.addresses) != Some(&serving(it)));
+        .filter(|endpoint| known.get(&endpoint.addresses) != Some(&serving(endpoint)));
     let times = changed.filter_map(|endpoint| {
         let target = endpoint.target_ref.clone()?;
         let pod = view
@@ -32,7 +35,7 @@ pub(super) fn of(
         let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
         Some(
             conditions
-                .find(|it| it.type_ == "Ready")?
+                .find(|condition| condition.type_ == "Ready")?
                 .last_transition_time
                 .as_ref()?
                 .0,
@@ -49,5 +52,5 @@ pub(super) fn annotate(slice: &mut EndpointSlice, time: Option<Timestamp>) {
     let mut annotations = slice.metadata.annotations.take().unwrap_or_default();
     annotations.remove(ANNOTATION);
     annotations.extend(time.map(|time| (ANNOTATION.to_owned(), time.to_string())));
-    slice.metadata.annotations = Some(annotations).filter(|it| !it.is_empty());
+    slice.metadata.annotations = Some(annotations).filter(|annotations| !annotations.is_empty());
 }

@@ -43,8 +43,8 @@ impl ScaleLimiter<'_> {
     fn rules(&self, up: bool) -> HPAScalingRules {
         let behavior = self.behavior;
         let configured = match up {
-            true => behavior.and_then(|it| it.scale_up.clone()),
-            false => behavior.and_then(|it| it.scale_down.clone()),
+            true => behavior.and_then(|behavior| behavior.scale_up.clone()),
+            false => behavior.and_then(|behavior| behavior.scale_down.clone()),
         };
         configured.unwrap_or_else(|| {
             let percent_policy = policy("Percent", 100);

@@ -277,7 +277,9 @@ fn group_pods(
 
         let of = usage.containers.iter();
         let own = of.filter(|(name, _)| container.is_none_or(|desired| desired == name.as_str()));
-        let amounts: Option<Vec<i64>> = own.map(|(_, it)| it.get(resource).copied()).collect();
+        let amounts: Option<Vec<i64>> = own
+            .map(|(_, amounts)| amounts.get(resource).copied())
+            .collect();
         let Some(amounts) = amounts else {
             groups.missing.insert(name);
             continue;
@@ -352,7 +354,8 @@ fn requests(
             all.insert(name, pod_level);
             continue;
         }
-        let is_sidecar = |it: &&Container| it.restart_policy.as_deref() == Some("Always");
+        let is_sidecar =
+            |container: &&Container| container.restart_policy.as_deref() == Some("Always");
         let sidecars = spec.init_containers.iter().flatten().filter(is_sidecar);
         let mut sum: i64 = 0;
         for each in spec.containers.iter().chain(sidecars) {
@@ -379,11 +382,11 @@ pub(super) fn within_tolerance(
 ) -> bool {
     let tolerance = |rules: Option<&HPAScalingRules>| {
         let configured = rules.and_then(|rules| rules.tolerance.as_ref());
-        let configured = configured.and_then(|it| Quantity::parse(&it.0).ok());
-        configured.map_or(DEFAULT_TOLERANCE, |it| it.nanos() as f64 / 1e9)
+        let configured = configured.and_then(|quantity| Quantity::parse(&quantity.0).ok());
+        configured.map_or(DEFAULT_TOLERANCE, |quantity| quantity.nanos() as f64 / 1e9)
     };
-    let below = tolerance(behavior.and_then(|it| it.scale_down.as_ref()));
-    let above = tolerance(behavior.and_then(|it| it.scale_up.as_ref()));
+    let below = tolerance(behavior.and_then(|behavior| behavior.scale_down.as_ref()));
+    let above = tolerance(behavior.and_then(|behavior| behavior.scale_up.as_ref()));
     (1.0 - below..=1.0 + above).contains(&ratio)
 }
 

@@ -49,7 +49,9 @@ pub fn metric_queries(view: &View) -> BTreeSet<MetricQuery> {
 pub(super) fn format_selector(selector: &LabelSelector) -> String {
     let value = serde_json::to_value(selector).unwrap_or_default();
     let selector = selector::LabelSelector::from_json(&value);
-    selector.map(|it| it.to_string()).unwrap_or_default()
+    selector
+        .map(|selector| selector.to_string())
+        .unwrap_or_default()
 }
 
 /// Builds the adapter query for a metric. Returns `None` for resource metrics and for objects of an unknown kind.
@@ -268,7 +270,7 @@ fn calculate_for_value(
     if let Some(target_value) = positive_target(target.value.as_ref()) {
         let is_ready = |pod: &Pod| {
             let ready = condition(pod, "Ready");
-            phase_of(pod) == "Running" && ready.is_some_and(|it| it.status == "True")
+            phase_of(pod) == "Running" && ready.is_some_and(|ready| ready.status == "True")
         };
         let ready = context.pods.iter().filter(|pod| is_ready(pod)).count();
         let ratio = total as f64 / target_value as f64;
@@ -311,7 +313,10 @@ mod tests {
             let pod = json!({"metadata": {"name": name}, "status": {"phase": "Running", "conditions": [ready]}});
             Arc::new(Pod::read(pod).unwrap())
         };
-        let cached: Vec<(String, i64)> = cached.iter().map(|it| (it.0.to_owned(), it.1)).collect();
+        let cached: Vec<(String, i64)> = cached
+            .iter()
+            .map(|entry| (entry.0.to_owned(), entry.1))
+            .collect();
         let context = MetricContext {
             now: Timestamp::UNIX_EPOCH,
             namespace: "default",
@@ -322,7 +327,7 @@ mod tests {
             behavior: None,
         };
         let proposal = propose(&context, &metric(metric_of));
-        proposal.map(|it| it.replicas).unwrap_or(-1)
+        proposal.map(|proposal| proposal.replicas).unwrap_or(-1)
     }
 
     #[test]

@@ -48,10 +48,10 @@ pub(super) fn outcome(
     let status = job.status.as_ref();
     for (type_, succeeded) in [("SuccessCriteriaMet", true), ("FailureTarget", false)] {
         let recorded = status.and_then(|status| condition(status, type_));
-        if let Some(recorded) = recorded.filter(|it| it.status == "True") {
+        if let Some(recorded) = recorded.filter(|condition| condition.status == "True") {
             let known = REASONS
                 .iter()
-                .find(|it| Some(**it) == recorded.reason.as_deref());
+                .find(|reason| Some(**reason) == recorded.reason.as_deref());
             return Some(Outcome {
                 succeeded,
                 reason: known.copied().unwrap_or_default(),
@@ -142,7 +142,9 @@ fn past_backoff_limit(spec: &JobSpec, tally: &Tally<'_>) -> bool {
         let main = status.container_statuses.iter().flatten();
         main.chain(status.init_container_statuses.iter().flatten())
     });
-    let restarts: i64 = containers.map(|it| i64::from(it.restart_count)).sum();
+    let restarts: i64 = containers
+        .map(|container| i64::from(container.restart_count))
+        .sum();
     restarts > 0 && restarts >= limit
 }
 
@@ -159,7 +161,7 @@ fn matching_success_rule(spec: &JobSpec, succeeded: &Indexes) -> Option<usize> {
         let rule_indexes = Indexes::parse_lenient(text, completions);
         let outstanding = succeeded
             .missing(completions)
-            .filter(|it| rule_indexes.contains(*it));
+            .filter(|index| rule_indexes.contains(*index));
         let met = rule_indexes.count() - outstanding.count() as i64;
         met >= rule.succeeded_count.map_or(rule_indexes.count(), i64::from)
     })

@@ -99,7 +99,10 @@ fn desired_active(spec: &JobSpec, tally: &Tally<'_>) -> usize {
     let parallelism = i64::from(spec.parallelism.unwrap_or(1));
     let desired = match spec.completions {
         Some(completions) => {
-            let failed_indexes = tally.failed_indexes.as_ref().map_or(0, |it| it.count());
+            let failed_indexes = tally
+                .failed_indexes
+                .as_ref()
+                .map_or(0, |indexes| indexes.count());
             (i64::from(completions) - tally.succeeded() - failed_indexes).min(parallelism)
         }
         // Without `completions`, the first success stops new pods from being created. Running pods may finish.
@@ -209,7 +212,10 @@ fn set_completion_index(
     let init = pod_spec.init_containers.iter_mut().flatten();
     for container in init.chain(&mut pod_spec.containers) {
         let variables = container.env.get_or_insert_default();
-        if variables.iter().any(|it| it.name == INDEX_VARIABLE) {
+        if variables
+            .iter()
+            .any(|variable| variable.name == INDEX_VARIABLE)
+        {
             continue;
         }
         variables.push(EnvVar {

@@ -13,7 +13,10 @@ pub(super) enum Action {
 
 /// Returns the action of the first rule that matches the failed pod, and a failure message if that action is `FailJob`.
 pub(super) fn evaluate(spec: &JobSpec, pod: &Pod) -> (Option<Action>, Option<String>) {
-    let rules = spec.pod_failure_policy.iter().flat_map(|it| &it.rules);
+    let rules = spec
+        .pod_failure_policy
+        .iter()
+        .flat_map(|policy| &policy.rules);
     let key = trireme_reconcile::ObjectKey::of(&pod.metadata);
     for (number, rule) in rules.enumerate() {
         let matched = if let Some(codes) = &rule.on_exit_codes {
@@ -24,11 +27,12 @@ pub(super) fn evaluate(spec: &JobSpec, pod: &Pod) -> (Option<Action>, Option<Str
             let conditions = pod
                 .status
                 .iter()
-                .flat_map(|it| it.conditions.iter().flatten());
+                .flat_map(|status| status.conditions.iter().flatten());
             let patterns = || rule.on_pod_conditions.iter().flatten();
             let mut matched = conditions.filter(|condition| {
-                patterns().any(|it| {
-                    it.type_ == condition.type_ && it.status.as_ref() == Some(&condition.status)
+                patterns().any(|pattern| {
+                    pattern.type_ == condition.type_
+                        && pattern.status.as_ref() == Some(&condition.status)
                 })
             });
             matched

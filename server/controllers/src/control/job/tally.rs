@@ -252,7 +252,8 @@ impl<'v> Tally<'v> {
             terminating: Some(number(self.terminating.len())),
             succeeded: encoding::nonzero(succeeded),
             failed: encoding::nonzero(self.failed),
-            completed_indexes: Some(text(&self.succeeded_indexes)).filter(|it| !it.is_empty()),
+            completed_indexes: Some(text(&self.succeeded_indexes))
+                .filter(|indexes| !indexes.is_empty()),
             failed_indexes: self.failed_indexes.as_ref().map(text),
             uncounted_terminated_pods: Some(UncountedTerminatedPods {
                 succeeded: list(&self.uncounted_succeeded),

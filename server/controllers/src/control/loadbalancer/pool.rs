@@ -48,7 +48,8 @@ fn pools<'a>(view: &'a View, service: &Service) -> Vec<&'a IpAddressPool> {
     let metadata = &service.metadata;
     let namespace = metadata.namespace.as_deref().unwrap_or_default();
     let namespace_labels = view.namespace(namespace);
-    let namespace_labels = namespace_labels.and_then(|it| it.metadata.labels.as_ref());
+    let namespace_labels =
+        namespace_labels.and_then(|namespace| namespace.metadata.labels.as_ref());
     let all = view.objects.ip_address_pools.values().map(Arc::as_ref);
     let mut pools: Vec<&IpAddressPool> = all
         .filter(|pool| pool.metadata.deletion_timestamp.is_none())
@@ -176,7 +177,7 @@ fn addresses_in_use(view: &View, key: &ObjectKey) -> BTreeMap<IpAddr, String> {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let addresses = node.status.iter();
         let addresses = addresses.flat_map(|status| status.addresses.iter().flatten());
-        let addresses = addresses.filter_map(|it| it.address.parse::<IpAddr>().ok());
+        let addresses = addresses.filter_map(|address| address.address.parse::<IpAddr>().ok());
         in_use.extend(addresses.map(|address| (address, format!("node {name}"))));
     }
     in_use

@@ -82,8 +82,9 @@ pub(super) fn is_used_by_pod(view: &View, service: &Service, node: &str) -> bool
         !address
             .parse()
             .is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
-            && ports
-                .any(|it| it.port == *number && it.protocol.as_deref().unwrap_or("TCP") == protocol)
+            && ports.any(|port| {
+                port.port == *number && port.protocol.as_deref().unwrap_or("TCP") == protocol
+            })
     })
 }
 
@@ -97,12 +98,12 @@ pub(super) fn host_ports_changed(before: Option<&Object>, after: Option<&Object>
             .iter()
             .chain(spec.init_containers.iter().flatten());
         let has_host_port = containers
-            .flat_map(|it| it.ports.iter().flatten())
-            .any(|it| it.host_port > Some(0));
+            .flat_map(|container| container.ports.iter().flatten())
+            .any(|port| port.host_port > Some(0));
         has_host_port.then(|| {
             (
                 spec.node_name.is_some(),
-                pod.status.as_ref().and_then(|it| it.phase.clone()),
+                pod.status.as_ref().and_then(|status| status.phase.clone()),
             )
         })
     };

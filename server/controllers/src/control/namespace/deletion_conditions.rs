@@ -48,10 +48,10 @@ impl RemainingContent {
             .into_iter()
             .map(|(type_, remaining, reason, message)| {
                 let status = if remaining { "True" } else { "False" };
-                let existing = old.iter().find(|it| {
-                    it.type_ == type_
-                        && it.status == status
-                        && it.message.as_deref() == Some(message.as_str())
+                let existing = old.iter().find(|condition| {
+                    condition.type_ == type_
+                        && condition.status == status
+                        && condition.message.as_deref() == Some(message.as_str())
                 });
                 changed |= existing.is_none();
                 existing.cloned().unwrap_or_else(|| NamespaceCondition {
@@ -69,7 +69,7 @@ impl RemainingContent {
 
         let written = old
             .iter()
-            .filter_map(|it| it.last_transition_time.as_ref().map(|at| at.0))
+            .filter_map(|condition| condition.last_transition_time.as_ref().map(|at| at.0))
             .max();
         let due = written.unwrap_or(since) + UPDATE_INTERVAL;
         Some(if due <= now {

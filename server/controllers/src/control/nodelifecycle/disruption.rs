@@ -36,7 +36,12 @@ pub(super) struct Disruption {
 }
 
 fn zone_of(node: &Node) -> (Option<&String>, Option<&String>) {
-    let label = |name: &str| node.metadata.labels.as_ref().and_then(|it| it.get(name));
+    let label = |name: &str| {
+        node.metadata
+            .labels
+            .as_ref()
+            .and_then(|labels| labels.get(name))
+    };
     (
         label("topology.kubernetes.io/region"),
         label("topology.kubernetes.io/zone"),

@@ -34,7 +34,7 @@ pub(super) fn new_pod(
     labels.insert(HASH_LABEL.to_owned(), revision.name.clone());
     if let Some(pod_spec) = pod.spec.as_mut() {
         pod_spec.hostname = Some(name.clone());
-        pod_spec.subdomain = spec.service_name.clone().filter(|it| !it.is_empty());
+        pod_spec.subdomain = spec.service_name.clone().filter(|name| !name.is_empty());
         let volumes = pod_spec.volumes.get_or_insert_default();
         for template in templates(spec) {
             volumes.retain(|volume| volume.name != template);

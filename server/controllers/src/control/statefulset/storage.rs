@@ -15,7 +15,7 @@ use crate::view::{Object, View};
 
 pub(super) fn templates(spec: &StatefulSetSpec) -> impl Iterator<Item = &str> {
     let templates = spec.volume_claim_templates.iter().flatten();
-    let names = templates.map(|it| it.metadata.name.as_deref().unwrap_or_default());
+    let names = templates.map(|template| template.metadata.name.as_deref().unwrap_or_default());
     let mut seen = std::collections::BTreeSet::new();
     names.filter(move |name| seen.insert(*name))
 }
@@ -33,7 +33,7 @@ fn generates_claim(set: &StatefulSet, claim: &str) -> bool {
         index.parse::<i32>().ok()
     };
     let spec = set.spec.as_ref();
-    spec.is_some_and(|spec| templates(spec).any(|it| index_after(it).is_some()))
+    spec.is_some_and(|spec| templates(spec).any(|template| index_after(template).is_some()))
 }
 
 /// Returns the StatefulSets to reconcile after a PVC changed. Two changes matter. Deleting or recreating the PVC may
@@ -48,7 +48,7 @@ pub(super) fn sets_for_claim(
         let metadata = claim.metadata();
         (metadata.uid.clone(), metadata.owner_references.clone())
     };
-    let Some(changed) = before.filter(|it| after.map(of) != Some(of(it))) else {
+    let Some(changed) = before.filter(|claim| after.map(of) != Some(of(claim))) else {
         return Vec::new();
     };
     let claim = changed.key();
@@ -143,10 +143,10 @@ pub(super) fn create_missing_claims(
 /// second is true if `whenScaled` is `Delete`.
 fn deletion_policy(spec: &StatefulSetSpec) -> (bool, bool) {
     let policy = spec.persistent_volume_claim_retention_policy.as_ref();
-    let deletes = |when: Option<&String>| when.is_some_and(|it| it == "Delete");
+    let deletes = |when: Option<&String>| when.is_some_and(|policy| policy == "Delete");
     (
-        deletes(policy.and_then(|it| it.when_deleted.as_ref())),
-        deletes(policy.and_then(|it| it.when_scaled.as_ref())),
+        deletes(policy.and_then(|policy| policy.when_deleted.as_ref())),
+        deletes(policy.and_then(|policy| policy.when_scaled.as_ref())),
     )
 }
 

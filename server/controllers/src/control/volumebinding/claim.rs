@@ -36,7 +36,10 @@ pub(super) fn reconcile(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &
 }
 
 fn volume_name(claim: &PersistentVolumeClaim) -> &str {
-    let name = claim.spec.as_ref().and_then(|it| it.volume_name.as_deref());
+    let name = claim
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.volume_name.as_deref());
     name.unwrap_or_default()
 }
 
@@ -138,7 +141,7 @@ fn bind_named_volume(view: &View, claim: &Arc<PersistentVolumeClaim>, name: &str
     let unclaimed = volume
         .spec
         .as_ref()
-        .is_some_and(|it| it.claim_ref.is_none());
+        .is_some_and(|spec| spec.claim_ref.is_none());
     if unclaimed && let Err(cause) = satisfies(volume, claim) {
         let message = format!("Cannot bind to requested volume {name:?}: {cause}");
         record_event(warning(claim, "VolumeMismatch", message), plan);

@@ -137,7 +137,7 @@ fn local_path_volume(
         },
         "spec": {
             "accessModes": spec.and_then(|spec| spec.access_modes.clone()),
-            "capacity": {"storage": requested(claim).and_then(|it| it.get("storage"))},
+            "capacity": {"storage": requested(claim).and_then(|amounts| amounts.get("storage"))},
             "claimRef": {
                 "apiVersion": "v1",
                 "kind": "PersistentVolumeClaim",
@@ -185,7 +185,7 @@ pub(super) fn expand(volume: &PersistentVolume, claim: &PersistentVolumeClaim, p
         let message = "waiting for an external controller to expand this PVC";
         return record_event(normal(claim, "ExternalExpanding", message), plan);
     }
-    let size = requested(claim).and_then(|it| it.get("storage"));
+    let size = requested(claim).and_then(|amounts| amounts.get("storage"));
     let patch = json!({
         "metadata": {
             "uid": volume.metadata.uid,

@@ -47,7 +47,10 @@ pub(super) fn reconcile(view: &View, volume: &Arc<PersistentVolume>, plan: &mut 
 }
 
 fn volume_name(claim: &PersistentVolumeClaim) -> &str {
-    let name = claim.spec.as_ref().and_then(|it| it.volume_name.as_deref());
+    let name = claim
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.volume_name.as_deref());
     name.unwrap_or_default()
 }
 
@@ -60,7 +63,10 @@ fn reclaim_policy(volume: &PersistentVolume) -> &str {
 }
 
 fn phase_of(volume: &PersistentVolume) -> &str {
-    let phase = volume.status.as_ref().and_then(|it| it.phase.as_deref());
+    let phase = volume
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
     phase.unwrap_or_default()
 }
 
@@ -188,8 +194,10 @@ fn finalize_if_node_deleted(view: &View, volume: &PersistentVolume, plan: &mut P
     let metadata = &volume.metadata;
     let mut finalizers = metadata.finalizers.clone().unwrap_or_default();
     let waits = metadata.deletion_timestamp.is_some()
-        && finalizers.iter().any(|it| it == LOCAL_PATH)
-        && !finalizers.iter().any(|it| it == VOLUME_PROTECTION);
+        && finalizers.iter().any(|finalizer| finalizer == LOCAL_PATH)
+        && !finalizers
+            .iter()
+            .any(|finalizer| finalizer == VOLUME_PROTECTION);
     let Some(node) = host_node(volume).filter(|node| waits && view.node(node).is_none()) else {
         return;
     };

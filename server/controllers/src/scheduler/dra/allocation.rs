@@ -64,7 +64,7 @@ pub(in crate::scheduler) fn allocate(
         if allocation_of(claim).is_none() {
             let own = picks
                 .iter()
-                .filter(|it| pod_requests.requests[it.request].claim == number);
+                .filter(|pick| pod_requests.requests[pick.request].claim == number);
             let resolved: Vec<ResolvedPick<'_>> = own
                 .map(|pick| ResolvedPick {
                     pick,
@@ -72,11 +72,11 @@ pub(in crate::scheduler) fn allocate(
                     device: &claims.inventory.pool_devices[pick.device],
                 })
                 .collect();
-            let results: Vec<_> = resolved.iter().map(|it| result(claim, it)).collect();
+            let results: Vec<_> = resolved.iter().map(|pick| result(claim, pick)).collect();
             allocated.extend(
                 resolved
                     .iter()
-                    .map(|it| it.pick.device)
+                    .map(|resolved| resolved.pick.device)
                     .zip(results.clone()),
             );
             planned.status.get_or_insert_default().allocation = Some(AllocationResult {
@@ -189,7 +189,7 @@ pub(in crate::scheduler) fn release_claims(view: &View, pod: &Pod) -> Vec<Intent
     let claims = view
         .claims_reserved_for(pod)
         .into_iter()
-        .filter(|it| is_protected(it));
+        .filter(|claim| is_protected(claim));
     claims
         .map(|claim| {
             Intent::new(
@@ -263,18 +263,18 @@ fn config(
     claim: &ResourceClaim,
     resolved: &[ResolvedPick<'_>],
 ) -> Vec<DeviceAllocationConfiguration> {
-    let mut alternatives: Vec<&Alternative> = resolved.iter().map(|it| it.request).collect();
+    let mut alternatives: Vec<&Alternative> = resolved.iter().map(|pick| pick.request).collect();
     alternatives.dedup_by(|one, other| one.name == other.name);
     let mut all = Vec::new();
     let mut classes = BTreeSet::new();
     for alternative in alternatives
         .iter()
-        .filter(|it| classes.insert(&it.spec.device_class_name))
+        .filter(|alternative| classes.insert(&alternative.spec.device_class_name))
     {
         let of_class = alternatives
             .iter()
-            .filter(|it| Arc::ptr_eq(&it.class, &alternative.class));
-        let names: Vec<String> = of_class.map(|it| it.name.clone()).collect();
+            .filter(|other| Arc::ptr_eq(&other.class, &alternative.class));
+        let names: Vec<String> = of_class.map(|other| other.name.clone()).collect();
         all.extend(
             alternative
                 .class
@@ -294,11 +294,11 @@ fn config(
         .spec
         .devices
         .iter()
-        .flat_map(|it| it.config.iter().flatten());
+        .flat_map(|devices| devices.config.iter().flatten());
     let own = own.filter(|config| {
         alternatives
             .iter()
-            .any(|it| applies_to(config.requests.as_deref(), &it.name))
+            .any(|alternative| applies_to(config.requests.as_deref(), &alternative.name))
     });
     all.extend(own.map(|config| DeviceAllocationConfiguration {
         opaque: config.opaque.clone(),
@@ -312,10 +312,10 @@ fn config(
 fn node_selector_for(resolved: &[ResolvedPick<'_>], node: &str) -> Option<NodeSelector> {
     let mut fields = Vec::new();
     let mut labels = Vec::new();
-    let offers = resolved.iter().map(|it| it.device);
+    let offers = resolved.iter().map(|pick| pick.device);
     if offers
         .clone()
-        .any(|it| it.node_name().is_some() || it.device().binds_to_node == Some(true))
+        .any(|device| device.node_name().is_some() || device.device().binds_to_node == Some(true))
     {
         fields.push(NodeSelectorRequirement {
             key: "metadata.name".to_owned(),
@@ -325,7 +325,7 @@ fn node_selector_for(resolved: &[ResolvedPick<'_>], node: &str) -> Option<NodeSe
     } else {
         for term in offers
             .filter_map(DeviceEntry::node_selector)
-            .flat_map(|it| &it.node_selector_terms)
+            .flat_map(|selector| &selector.node_selector_terms)
         {
             for (all, more) in [
                 (&mut fields, &term.match_fields),

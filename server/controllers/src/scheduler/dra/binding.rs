@@ -20,19 +20,23 @@ fn is_condition_true(
     let reports = claim
         .status
         .iter()
-        .flat_map(|it| it.devices.iter().flatten());
+        .flat_map(|status| status.devices.iter().flatten());
     reports
-        .filter(|it| {
-            (&it.driver, &it.pool, &it.device, &it.share_id)
-                == (
-                    &result.driver,
-                    &result.pool,
-                    &result.device,
-                    &result.share_id,
-                )
+        .filter(|report| {
+            (
+                &report.driver,
+                &report.pool,
+                &report.device,
+                &report.share_id,
+            ) == (
+                &result.driver,
+                &result.pool,
+                &result.device,
+                &result.share_id,
+            )
         })
-        .flat_map(|it| it.conditions.iter().flatten())
-        .any(|it| it.type_ == condition && it.status == "True")
+        .flat_map(|report| report.conditions.iter().flatten())
+        .any(|reported| reported.type_ == condition && reported.status == "True")
 }
 
 /// Returns a description of the claim's first unmet binding condition, if any.
@@ -42,7 +46,7 @@ pub(super) fn pending_condition(claim: &ResourceClaim) -> Option<String> {
             .binding_conditions
             .iter()
             .flatten()
-            .find(|it| !is_condition_true(claim, result, it))?;
+            .find(|condition| !is_condition_true(claim, result, condition))?;
         Some(format!("condition {condition} of device {}", result.device))
     })
 }
@@ -70,7 +74,7 @@ pub(super) fn failure(claim: &ResourceClaim, now: Timestamp) -> Option<String> {
             .binding_failure_conditions
             .iter()
             .flatten()
-            .find(|it| is_condition_true(claim, result, it))?;
+            .find(|condition| is_condition_true(claim, result, condition))?;
         Some(format!(
             "device {} reported the binding failure condition {condition}",
             result.device
@@ -84,6 +88,6 @@ pub(in crate::scheduler) fn deadline(view: &View, pod: &Pod) -> Option<Timestamp
     let ends = view
         .claims_reserved_for(pod)
         .into_iter()
-        .filter_map(|it| binding_deadline(it));
+        .filter_map(|claim| binding_deadline(claim));
     ends.filter(|end| *end > view.now()).min()
 }

@@ -41,7 +41,7 @@ pub(super) fn classes(view: &View, pod: &Pod) -> Classes {
     };
     demand
         .iter()
-        .flat_map(|it| it.requests.extended.keys())
+        .flat_map(|demand| demand.requests.extended.keys())
         .filter_map(class_of)
         .collect()
 }
@@ -76,22 +76,25 @@ pub(super) fn claim(
     let mut request_mappings = Vec::new();
     for resource in resources {
         let mut first_free = requests.len();
-        let init = spec
-            .init_containers
-            .iter()
-            .flatten()
-            .map(|it| (it, it.restart_policy.as_deref() == Some("Always")));
-        for (container, keeps_running) in init.chain(spec.containers.iter().map(|it| (it, true))) {
+        let init = spec.init_containers.iter().flatten().map(|container| {
+            (
+                container,
+                container.restart_policy.as_deref() == Some("Always"),
+            )
+        });
+        for (container, keeps_running) in
+            init.chain(spec.containers.iter().map(|container| (container, true)))
+        {
             let requested = Resources::parse(
                 container
                     .resources
                     .as_ref()
-                    .and_then(|it| it.requests.as_ref()),
+                    .and_then(|resources| resources.requests.as_ref()),
             );
             let count = requested
                 .extended
                 .get(resource)
-                .and_then(|it| usize::try_from(*it).ok());
+                .and_then(|amount| usize::try_from(*amount).ok());
             let end = first_free.saturating_add(count.unwrap_or(0));
             if end > MAX_ALLOCATION_RESULTS {
                 return Err(AllocationFailure::on_node(
@@ -126,7 +129,7 @@ pub(super) fn claim(
 
     let variant: Vec<&str> = resources
         .iter()
-        .flat_map(|it| [it.as_str(), &classes[it]])
+        .flat_map(|resource| [resource.as_str(), &classes[resource]])
         .collect();
     let mut claim = ResourceClaim {
         metadata: metadata_for(pod, PURPOSE, &variant.join(" ")),

@@ -142,9 +142,11 @@ impl Inventory {
                 Ok(entries) => inventory.add(view, pool, entries, &mut availability),
                 Err(error) => {
                     let error = format!("pool {}/{} {error}", pool.0, pool.1);
-                    inventory
-                        .invalid_slices
-                        .extend(slices.into_iter().map(|it| (it.clone(), error.clone())));
+                    inventory.invalid_slices.extend(
+                        slices
+                            .into_iter()
+                            .map(|slice| (slice.clone(), error.clone())),
+                    );
                 }
             }
         }
@@ -170,7 +172,7 @@ impl Inventory {
         for result in view
             .claims_in(pool)
             .into_iter()
-            .flat_map(|it| results_of(it))
+            .flat_map(|claim| results_of(claim))
         {
             if (&result.driver, &result.pool) == (&pool.0, &pool.1)
                 && let Some((number, entry)) = numbers.get(&result.device)
@@ -188,18 +190,18 @@ impl Inventory {
             .name
             .as_ref()
             .and_then(|name| self.by_node.get(name));
-        let remote = self.remote.iter().filter(|it| {
-            self.pool_devices[**it]
+        let remote = self.remote.iter().filter(|number| {
+            self.pool_devices[**number]
                 .node_selector()
                 .is_none_or(|selector| selector_matches(selector, node))
         });
         let mut all: Vec<usize> = local.into_iter().flatten().chain(remote).copied().collect();
-        all.sort_by_key(|it| {
-            self.pool_devices[*it]
+        all.sort_by_key(|number| {
+            self.pool_devices[*number]
                 .device()
                 .binding_conditions
                 .as_ref()
-                .is_some_and(|it| !it.is_empty())
+                .is_some_and(|conditions| !conditions.is_empty())
         });
         all
     }
@@ -216,7 +218,7 @@ impl Inventory {
                     .spec
                     .node_selector
                     .as_ref()
-                    .is_none_or(|it| selector_matches(it, node)),
+                    .is_none_or(|selector| selector_matches(selector, node)),
             });
         found.map(|(_, error)| error.as_str())
     }
@@ -289,7 +291,7 @@ fn pool_devices(
             accounts.extend(
                 entry
                     .capacities()
-                    .map(|(_, (_, it))| amount(&it.value).nanos()),
+                    .map(|(_, (_, capacity))| amount(&capacity.value).nanos()),
             );
             entries.push(entry);
         }

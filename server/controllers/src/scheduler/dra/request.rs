@@ -59,7 +59,7 @@ pub(super) fn applies_to(requests: Option<&[String]>, request_name: &str) -> boo
     requests.is_empty()
         || requests
             .iter()
-            .any(|it| it == request_name || Some(it.as_str()) == outer)
+            .any(|request| request == request_name || Some(request.as_str()) == outer)
 }
 
 fn exact(alternative: DeviceSubRequest) -> ExactDeviceRequest {
@@ -122,10 +122,10 @@ pub(super) fn requests(
         let constraints = devices.constraints.iter().flatten().cloned().enumerate();
         Ok(Alternative {
             selectors: selectors
-                .filter_map(|it| Some(compiled(&it.cel.as_ref()?.expression)))
+                .filter_map(|selector| Some(compiled(&selector.cel.as_ref()?.expression)))
                 .collect(),
             constraints: constraints
-                .filter(|(_, it)| applies_to(it.requests.as_deref(), &name))
+                .filter(|(_, constraint)| applies_to(constraint.requests.as_deref(), &name))
                 .collect(),
             class: class.clone(),
             now: view.now(),
@@ -139,10 +139,14 @@ pub(super) fn requests(
         let exactly = request
             .exactly
             .iter()
-            .map(|it| (request.name.clone(), it.clone()));
+            .map(|exact_request| (request.name.clone(), exact_request.clone()));
         let alternatives = request.first_available.iter().flatten();
-        let alternatives =
-            alternatives.map(|it| (format!("{}/{}", request.name, it.name), exact(it.clone())));
+        let alternatives = alternatives.map(|alternative| {
+            (
+                format!("{}/{}", request.name, alternative.name),
+                exact(alternative.clone()),
+            )
+        });
         let resolved = exactly
             .chain(alternatives)
             .map(resolve)
@@ -221,7 +225,7 @@ impl Alternative {
             .spec
             .capacity
             .iter()
-            .flat_map(|it| it.requests.iter().flatten());
+            .flat_map(|capacity| capacity.requests.iter().flatten());
         all.map(|(name, raw)| (name, amount(raw)))
     }
 
@@ -241,7 +245,7 @@ impl Alternative {
                 .find(|(requested, _)| same_capacity_name(entry, name, requested));
             Some((
                 account,
-                round_up_to_policy(capacity, requested.map(|it| it.1))?,
+                round_up_to_policy(capacity, requested.map(|request| request.1))?,
             ))
         });
         consumption.collect()
@@ -261,15 +265,15 @@ fn round_up_to_policy(capacity: &DeviceCapacity, requested: Option<Quantity>) ->
     let Some(requested) = requested else {
         return Some(amount(
             policy
-                .and_then(|it| it.default.as_ref())
+                .and_then(|policy| policy.default.as_ref())
                 .unwrap_or(&capacity.value),
         ));
     };
-    if let Some(values @ [_, ..]) = policy.and_then(|it| it.valid_values.as_deref()) {
-        return values.iter().map(amount).find(|it| *it >= requested);
+    if let Some(values @ [_, ..]) = policy.and_then(|policy| policy.valid_values.as_deref()) {
+        return values.iter().map(amount).find(|value| *value >= requested);
     }
 
-    let Some(range) = policy.and_then(|it| it.valid_range.as_ref()) else {
+    let Some(range) = policy.and_then(|policy| policy.valid_range.as_ref()) else {
         return Some(requested);
     };
     let minimum = amount(&range.min);

@@ -179,7 +179,7 @@ impl<'a> Search<'a> {
 
             let requested = sub_request
                 .count()
-                .map_or("all".to_owned(), |it| it.to_string());
+                .map_or("all".to_owned(), |count| count.to_string());
             problems.push(format!(
                 "{}: requested {requested}, free {} of {selected}",
                 sub_request.title,
@@ -207,15 +207,15 @@ impl<'a> Search<'a> {
     fn is_oversubscribed(&self, choices: &[Vec<Choice>]) -> bool {
         let mut demand: BTreeMap<Vec<usize>, usize> = BTreeMap::new();
         for choices in choices {
-            let is_exclusive = |it: &Pick| {
-                !self.alternative_of(it).is_admin()
-                    && !self.inventory.pool_devices[it.device].is_shared()
+            let is_exclusive = |pick: &Pick| {
+                !self.alternative_of(pick).is_admin()
+                    && !self.inventory.pool_devices[pick.device].is_shared()
             };
             if let [only] = &choices[..]
                 && only.candidates.iter().all(is_exclusive)
             {
                 *demand
-                    .entry(only.candidates.iter().map(|it| it.device).collect())
+                    .entry(only.candidates.iter().map(|pick| pick.device).collect())
                     .or_default() += only.count;
             }
         }
@@ -230,11 +230,11 @@ impl<'a> Search<'a> {
         let picked = self
             .picks
             .iter()
-            .filter(|it| self.requests[it.request].claim == claim)
+            .filter(|pick| self.requests[pick.request].claim == claim)
             .count();
         for choice in choices
             .iter()
-            .filter(|it| picked + it.count <= MAX_ALLOCATION_RESULTS)
+            .filter(|choice| picked + choice.count <= MAX_ALLOCATION_RESULTS)
         {
             if self.choose(choice.count, &choice.candidates, rest)? {
                 return Ok(true);
@@ -309,17 +309,20 @@ impl<'a> Search<'a> {
     /// devices already picked. Returns `None` if the device is unavailable.
     fn consumption_of(&self, pick: &Pick) -> Option<Vec<Consumption>> {
         let entry = &self.inventory.pool_devices[pick.device];
-        let mut same = self.picks.iter().filter(|it| it.device == pick.device);
-        let claim = |it: &Pick| self.requests[it.request].claim;
-        if !entry.is_shared() && same.clone().any(|it| claim(it) == claim(pick)) {
+        let mut same = self
+            .picks
+            .iter()
+            .filter(|other| other.device == pick.device);
+        let claim = |pick: &Pick| self.requests[pick.request].claim;
+        if !entry.is_shared() && same.clone().any(|other| claim(other) == claim(pick)) {
             return None;
         }
         if self.alternative_of(pick).is_admin() {
             return Some(Vec::new());
         }
         let state = self.availability.states[pick.device];
-        let is_in_use =
-            state != AllocationState::Free || same.any(|it| !self.alternative_of(it).is_admin());
+        let is_in_use = state != AllocationState::Free
+            || same.any(|other| !self.alternative_of(other).is_admin());
         if state == AllocationState::Exclusive || is_in_use && !entry.is_shared() {
             return None;
         }
@@ -343,23 +346,24 @@ impl<'a> Search<'a> {
                     .match_attribute
                     .as_ref()
                     .or(constraint.distinct_attribute.as_ref());
-                let value = |it: &Pick| {
-                    self.inventory.pool_devices[it.device]
+                let value = |pick: &Pick| {
+                    self.inventory.pool_devices[pick.device]
                         .properties()
                         .attribute(name?)
                 };
-                let mut bound = self.picks.iter().filter(|it| {
-                    self.requests[it.request].claim == claim
+                let mut bound = self.picks.iter().filter(|earlier| {
+                    self.requests[earlier.request].claim == claim
                         && self
-                            .alternative_of(it)
+                            .alternative_of(earlier)
                             .constraints
                             .iter()
                             .any(|(other, _)| other == number)
                 });
                 let attribute = value(pick);
                 attribute.is_some()
-                    && bound
-                        .all(|it| (value(it) == attribute) == constraint.match_attribute.is_some())
+                    && bound.all(|other| {
+                        (value(other) == attribute) == constraint.match_attribute.is_some()
+                    })
             })
     }
 }

@@ -57,5 +57,5 @@ pub fn supported_features(name: &str) -> Value {
         all.extend(DEDICATED_FEATURES);
     }
     all.sort_unstable();
-    all.into_iter().map(|it| json!({"name": it})).collect()
+    all.into_iter().map(|name| json!({"name": name})).collect()
 }

@@ -27,8 +27,10 @@ pub struct AnyRoute<'a> {
 pub fn kinds_of(listener: &Listener) -> Vec<&'static str> {
     let referenced = &listener.allowed_routes.kinds;
     let all = route_kinds(listener).iter().copied();
-    all.filter(|kind| referenced.is_empty() || referenced.iter().any(|it| it.is(GROUP, kind)))
-        .collect()
+    all.filter(|kind| {
+        referenced.is_empty() || referenced.iter().any(|allowed| allowed.is(GROUP, kind))
+    })
+    .collect()
 }
 
 /// Returns the routes attached to a listener, oldest first, each with the hostnames that it shares with the listener.
@@ -40,10 +42,10 @@ pub fn attached<'a>(
     let key = Some(ObjectKey::of(&gateway.metadata));
     let all = AnyRoute::all(view).filter(|route| {
         let mut parents = route.object.spec.parent_refs.iter();
-        parents.any(|it| route.gateway(it) == key && selects_listener(it, listener))
+        parents.any(|parent| route.gateway(parent) == key && selects_listener(parent, listener))
             && route.is_allowed(view, gateway, listener)
     });
-    let mut all: Vec<_> = all.map(|it| (it, it.hosts(listener))).collect();
+    let mut all: Vec<_> = all.map(|route| (route, route.hosts(listener))).collect();
     all.retain(|(_, hosts)| !hosts.is_empty());
     all.sort_by_key(|(route, _)| route.object.creation_order());
     all
@@ -51,7 +53,7 @@ pub fn attached<'a>(
 
 fn selects_listener(parent: &Reference, listener: &Listener) -> bool {
     (parent.section_name.is_empty() || parent.section_name == listener.name)
-        && parent.port.is_none_or(|it| it == listener.port)
+        && parent.port.is_none_or(|port| port == listener.port)
 }
 
 impl<'a> AnyRoute<'a> {
@@ -105,9 +107,15 @@ impl<'a> AnyRoute<'a> {
         let shared = own
             .iter()
             .map(String::as_str)
-            .filter(|it| host::matches(it, outer));
+            .filter(|name| host::matches(name, outer));
         shared
-            .map(|it| if host::covers(outer, it) { it } else { outer })
+            .map(|name| {
+                if host::covers(outer, name) {
+                    name
+                } else {
+                    outer
+                }
+            })
             .collect()
     }
 
@@ -123,9 +131,9 @@ impl<'a> AnyRoute<'a> {
                 .spec
                 .listeners
                 .iter()
-                .filter(|it| selects_listener(parent, it))
+                .filter(|listener| selects_listener(parent, listener))
         };
-        let allowing = || chosen().filter(|it| self.is_allowed(view, gateway, it));
+        let allowing = || chosen().filter(|listener| self.is_allowed(view, gateway, listener));
         let (reason, message) = if chosen().next().is_none() {
             (
                 "NoMatchingParent",
@@ -136,7 +144,7 @@ impl<'a> AnyRoute<'a> {
                 "NotAllowedByListeners",
                 "No listener's allowedRoutes permits this route kind and namespace",
             )
-        } else if allowing().all(|it| self.hosts(it).is_empty()) {
+        } else if allowing().all(|listener| self.hosts(listener).is_empty()) {
             (
                 "NoMatchingListenerHostname",
                 "No listener matches any of the route's hostnames",
@@ -153,11 +161,11 @@ impl<'a> AnyRoute<'a> {
             let mirrors = rule
                 .filters
                 .iter()
-                .filter_map(|it| it.request_mirror.as_ref());
+                .filter_map(|filter| filter.request_mirror.as_ref());
             rule.backend_refs
                 .iter()
-                .map(|it| &it.to)
-                .chain(mirrors.map(|it| &it.backend_ref))
+                .map(|backend| &backend.to)
+                .chain(mirrors.map(|mirror| &mirror.backend_ref))
         })
     }
 
@@ -179,7 +187,7 @@ impl<'a> AnyRoute<'a> {
         };
         let number = referenced.port.unwrap_or_default();
         let service = view.registry.for_source(Origin::Kubernetes, &key).first();
-        let Some(service) = service.filter(|it| it.port(number).is_some()) else {
+        let Some(service) = service.filter(|service| service.port(number).is_some()) else {
             return Err((
                 "BackendNotFound",
                 format!("Service {key} does not exist or has no port {number}"),
@@ -210,12 +218,12 @@ pub fn routes_of<'a>(view: &'a View, server: &Server) -> Vec<(AnyRoute<'a>, Vec<
 /// Returns the hosts of all backend Services of a workload's routes.
 pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
     let all = servers(view, workload).into_values().flatten();
-    let listeners = all.filter_map(|it| listener_of(view, &it));
+    let listeners = all.filter_map(|server| listener_of(view, &server));
     let routes = listeners.flat_map(|(gateway, listener)| attached(view, gateway, listener));
     let found = routes.flat_map(|(route, _)| {
         route
             .backends()
-            .filter_map(move |it| route.destination(view, it).ok())
+            .filter_map(move |backend| route.destination(view, backend).ok())
     });
-    found.map(|it| it.host).collect()
+    found.map(|destination| destination.host).collect()
 }

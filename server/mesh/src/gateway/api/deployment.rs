@@ -62,8 +62,9 @@ pub fn requested_addresses(gateway: &Gateway) -> impl Iterator<Item = &String> {
         .spec
         .addresses
         .iter()
-        .filter(|it| it.r#type == "IPAddress");
-    all.map(|it| &it.value).filter(|it| !it.is_empty())
+        .filter(|address| address.r#type == "IPAddress");
+    all.map(|address| &address.value)
+        .filter(|address| !address.is_empty())
 }
 
 fn existing_object<'a>(
@@ -84,8 +85,11 @@ fn is_owned_by(part: &Value, gateway: &ManagedGateway<'_>) -> bool {
 /// object that the Gateway does not own. Returns the kind of that object. Such objects are neither modified nor used.
 fn conflicting_kind(view: &View, gateway: &ManagedGateway<'_>) -> Option<&'static Kind> {
     MANAGED_KINDS.into_iter().find(|kind| {
-        existing_object(view, gateway, kind)
-            .is_some_and(|it| it.as_ref().is_none_or(|it| !is_owned_by(it, gateway)))
+        existing_object(view, gateway, kind).is_some_and(|existing| {
+            existing
+                .as_ref()
+                .is_none_or(|object| !is_owned_by(object, gateway))
+        })
     })
 }
 
@@ -102,7 +106,7 @@ pub fn readiness_error(view: &View, gateway: &ManagedGateway<'_>) -> Option<Cond
         ));
     }
     let deployment = existing_object(view, gateway, kinds::DEPLOYMENT).and_then(Option::as_ref);
-    let ready = deployment.and_then(|it| it["status"]["readyReplicas"].as_u64());
+    let ready = deployment.and_then(|deployment| deployment["status"]["readyReplicas"].as_u64());
     (ready.unwrap_or(0) == 0).then(|| ("Pending", format!("Deployment {key} has no ready pods")))
 }
 
@@ -127,10 +131,10 @@ fn desired_object(gateway: &ManagedGateway<'_>, kind: &Kind, ports: &BTreeSet<u3
             .metadata
             .annotations
             .as_ref()
-            .and_then(|it| it.get(SERVICE_TYPE));
+            .and_then(|annotations| annotations.get(SERVICE_TYPE));
         let ports = ports
             .iter()
-            .map(|it| json!({"name": format!("tcp-{it}"), "port": it}));
+            .map(|port| json!({"name": format!("tcp-{port}"), "port": port}));
         part["spec"] = json!({
             "type": service_type.map_or("LoadBalancer", String::as_str), "loadBalancerIP": requested_addresses(object).next(),
             "selector": selector(object), "ports": ports.collect::<Value>(),
@@ -176,8 +180,8 @@ fn updated_object(existing: &Value, desired: &Value) -> Value {
 pub fn actions(view: &View, gateway: &ManagedGateway<'_>) -> Vec<Action> {
     let listeners = gateway.object.spec.listeners.iter();
     let ports: BTreeSet<u32> = listeners
-        .filter(|it| gateway.listener_error(view, it).is_none())
-        .map(|it| it.port)
+        .filter(|listener| gateway.listener_error(view, listener).is_none())
+        .map(|listener| listener.port)
         .collect();
     let should_deploy = gateway.is_dedicated
         && gateway.error.is_none()
@@ -189,7 +193,7 @@ pub fn actions(view: &View, gateway: &ManagedGateway<'_>) -> Vec<Action> {
     let each = MANAGED_KINDS.into_iter().filter_map(|kind| {
         let object = desired_object(gateway, kind, &ports);
         let digest_annotation =
-            |it: &Value| it["metadata"]["annotations"][DIGEST_ANNOTATION].clone();
+            |object: &Value| object["metadata"]["annotations"][DIGEST_ANNOTATION].clone();
         match (existing_object(view, gateway, kind), kind.clone()) {
             (Some(Some(existing)), _)
                 if digest_annotation(existing) == digest_annotation(&object) =>
@@ -223,7 +227,8 @@ pub fn unused_object_deletions(view: &View) -> impl Iterator<Item = Action> {
                 metadata["ownerReferences"][0]["name"].as_str()?,
             );
             view.api.gateways.get(&owner)?;
-            let is_used = ManagedGateway::lookup(view, &owner).is_some_and(|it| it.service == *key);
+            let is_used =
+                ManagedGateway::lookup(view, &owner).is_some_and(|gateway| gateway.service == *key);
             let action = Action::Delete {
                 kind: kind.clone(),
                 namespace: key.namespace.clone(),

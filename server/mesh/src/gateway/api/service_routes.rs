@@ -55,19 +55,22 @@ pub fn resolve_parent<'a>(
         .registry
         .for_source(Origin::Kubernetes, &key)
         .first()
-        .filter(|it| it.resolution != Resolution::Alias);
+        .filter(|service| service.resolution != Resolution::Alias);
     let treatment = if kind == kinds::TCP_ROUTE {
         Treatment::Tcp
     } else {
         Treatment::Http
     };
 
-    let ports = service.iter().flat_map(|it| &it.ports).filter(|port| {
-        parent.port.is_none_or(|it| it == port.number)
-            && (parent.section_name.is_empty() || parent.section_name == port.name)
-            && [treatment, Treatment::Auto].contains(&port.protocol.treatment())
-    });
-    let ports: Vec<u32> = ports.map(|it| it.number).collect();
+    let ports = service
+        .iter()
+        .flat_map(|service| &service.ports)
+        .filter(|port| {
+            parent.port.is_none_or(|number| number == port.number)
+                && (parent.section_name.is_empty() || parent.section_name == port.name)
+                && [treatment, Treatment::Auto].contains(&port.protocol.treatment())
+        });
+    let ports: Vec<u32> = ports.map(|port| port.number).collect();
     match service {
         Some(service) if !ports.is_empty() => Ok((service, ports)),
         _ => Err((
@@ -94,7 +97,12 @@ impl ServiceRoutes {
             .into_iter()
             .filter(|(kind, _)| is_understood(*kind))
         {
-            for parent in object.spec.parent_refs.iter().filter(|it| it.is_service()) {
+            for parent in object
+                .spec
+                .parent_refs
+                .iter()
+                .filter(|parent| parent.is_service())
+            {
                 if let Ok((service, ports)) = resolve_parent(view, kind, object, parent)
                     && (object.namespace() == service.namespace
                         || object.namespace() == client.namespace)
@@ -120,7 +128,7 @@ impl ServiceRoutes {
         routes.flat_map(move |route| {
             route
                 .backends()
-                .filter_map(move |it| Some(route.destination(view, it).ok()?.host))
+                .filter_map(move |backend| Some(route.destination(view, backend).ok()?.host))
         })
     }
 
@@ -128,14 +136,17 @@ impl ServiceRoutes {
     pub fn attached(&self, service: &Service, port: &Port, is_tcp: bool) -> Vec<AnyRoute<'_>> {
         let all = self.0.get(&service.host).into_iter().flatten();
         let mut routes: Vec<_> = all
-            .filter(|it| it.ports.contains(&port.number) && (it.kind == kinds::TCP_ROUTE) == is_tcp)
+            .filter(|attachment| {
+                attachment.ports.contains(&port.number)
+                    && (attachment.kind == kinds::TCP_ROUTE) == is_tcp
+            })
             .map(Attachment::route)
             .collect();
-        let is_consumer = |it: &AnyRoute<'_>| it.object.namespace() != service.namespace;
+        let is_consumer = |route: &AnyRoute<'_>| route.object.namespace() != service.namespace;
         if routes.iter().any(is_consumer) {
             routes.retain(is_consumer);
         }
-        routes.sort_by_key(|it| it.object.creation_order());
+        routes.sort_by_key(|route| route.object.creation_order());
         routes
     }
 }
