@@ -4,6 +4,7 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReference};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
+use trireme_model::dra;
 use trireme_model::volumes::claim_of;
 use trireme_reconcile::ObjectKey;
 
@@ -45,7 +46,7 @@ pub(crate) fn used_by(pod: &Pod) -> impl Iterator<Item = ObjectKey> {
         .status
         .as_ref()
         .and_then(|status| status.extended_resource_claim_status.as_ref());
-    let names = claims_of(pod).filter_map(|(_, name)| name);
+    let names = dra::claims_of(pod).filter_map(|(_, name)| name);
     names
         .chain(extended.map(|status| status.resource_claim_name.as_str()))
         .map(|name| key_in_pod_namespace(pod, name))

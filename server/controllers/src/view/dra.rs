@@ -1,4 +1,4 @@
-//! Dynamic Resource Allocation (DRA) indexes in the controllers' cache. They link device pools, ResourceClaims and pods.
+//! Dynamic Resource Allocation (DRA) indexes, which link device pools, ResourceClaims and pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -16,7 +16,7 @@ pub struct Resources {
     pub extended: BTreeMap<String, i64>,
 }
 
-pub(super) fn amount(raw: &RawQuantity, milli: bool) -> i64 {
+fn amount(raw: &RawQuantity, milli: bool) -> i64 {
     // The API server has validated the quantity. Treat an unparsable one as zero.
     let Ok(quantity) = Quantity::parse(&raw.0) else {
         return 0;

@@ -10,7 +10,7 @@ use trireme_model::resize::{self, Side};
 use trireme_reconcile::ObjectKey;
 
 use super::Object;
-use super::resources::{Resources, amount};
+use super::resources::Resources;
 use crate::image;
 use crate::pod::{is_finished, node_of};
 

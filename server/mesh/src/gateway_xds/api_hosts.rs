@@ -11,7 +11,7 @@ use crate::authorization::{TcpPort, network_filters};
 use crate::gateway::Server;
 use crate::gateway::api::attachment::{attached, listener_of};
 use crate::gateway::api::hostname;
-use crate::listener::{Chain, tcp};
+use crate::listener::{Chain, to_route_backends};
 use crate::ownership::GatewayOwners;
 use crate::proto::route as pb;
 use crate::route::{Context, api_rule, is_catch_all, match_any, respond_with};
@@ -135,7 +135,7 @@ pub fn chains(
     };
     let mut chains = Vec::new();
     for (route, names) in attached(view, gateway, listener) {
-        let last = tcp::to_route_backends(route, context);
+        let last = to_route_backends(route, context);
         let mut chain = Chain {
             filters: network_filters(view, context.workload, TcpPort::default(), last),
             transport_socket: server
