@@ -1,41 +1,81 @@
-//! Turns a scenario's faults into those of one seed.
+//! The `faults` section of a scenario.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
-use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use trireme_model::meta;
 
-use crate::{FaultType, Manifests, Millis, Scenario, ZONE_LABEL};
+use crate::{Manifests, Millis, ZONE_LABEL};
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct PlannedFault {
-    /// The fault's position in time order, starting at 1.
-    pub number: usize,
+/// A type of fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FaultType {
+    /// A node loses power.
+    NodeLoss,
+    /// A node keeps running, but is cut off from the network.
+    NodePartition,
+    /// All nodes of a zone lose power.
+    ZoneLoss,
+    /// The server that is the Raft leader loses power.
+    LeaderLoss,
+    /// The server that is the Raft leader is cut off from the network.
+    LeaderPartition,
+    /// A workload is restarted, as by `kubectl rollout restart`.
+    Rollout,
+    /// Pods of a workload are deleted.
+    PodKill,
+    /// Pods of a workload stop running, but are not deleted.
+    PodFailure,
+    /// Pods of a workload delay each request.
+    Latency,
+    /// Pods of a workload respond with an error status.
+    Errors,
+}
+
+/// A fault as the scenario file writes it. Validation checks that the fields that are set apply to the type.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct Fault {
+    /// The type of the fault.
     #[serde(rename = "type")]
     pub fault_type: FaultType,
-    pub target: String,
-    pub at: Millis,
-    pub length: Millis,
-    pub pods: u32,
-    pub delay: Millis,
-    pub status: u16,
+    /// A node, a zone or a workload. By default, the seed chooses one.
+    pub target: Option<String>,
+    /// The start time. Exactly one of `at` and `random` is set.
+    pub at: Option<Millis>,
+    /// The number of occurrences at times that the seed chooses.
+    pub random: Option<u32>,
+    /// The duration of the fault. By default, it lasts until the end of the run.
+    #[serde(rename = "for")]
+    pub length: Option<Millis>,
+    /// The number of affected pods. The default is 1.
+    pub pods: Option<u32>,
+    /// The delay that a [`FaultType::Latency`] adds to each request.
+    pub delay: Option<Millis>,
+    /// The HTTP status of a [`FaultType::Errors`]. The default is 500.
+    pub status: Option<u16>,
+}
+
+impl Fault {
+    /// Returns how often the fault occurs in one run.
+    pub(crate) fn occurrences(&self) -> u32 {
+        self.random.unwrap_or(1)
+    }
 }
 
 impl FaultType {
-    /// Returns true if the fault has a duration.
-    pub fn lasts(self) -> bool {
+    /// Returns true if the fault stays in effect for some time, and false if it is a single action.
+    pub fn has_duration(self) -> bool {
         !matches!(self, FaultType::Rollout | FaultType::PodKill)
     }
 
+    /// Returns true if the fault hits the Raft leader.
     pub fn affects_leader(self) -> bool {
         matches!(self, FaultType::LeaderLoss | FaultType::LeaderPartition)
     }
 
+    /// Returns true if the fault hits whole nodes.
     pub fn affects_nodes(self) -> bool {
         matches!(
             self,
@@ -43,103 +83,36 @@ impl FaultType {
         )
     }
 
+    /// Returns true if the fault hits a given number of a workload's pods.
     pub(crate) fn affects_pods(self) -> bool {
-        !self.affects_leader() && !self.affects_nodes() && self != FaultType::Rollout
+        matches!(
+            self,
+            FaultType::PodKill | FaultType::PodFailure | FaultType::Latency | FaultType::Errors
+        )
     }
 
-    /// Returns the possible targets. The leader's name is empty.
+    /// Returns the possible targets in alphabetical order. A fault of the leader has one target, with an empty name.
     pub(crate) fn targets(self, manifests: &Manifests) -> Vec<String> {
-        let all: BTreeSet<String> = match self {
+        let targets: BTreeSet<String> = match self {
             FaultType::ZoneLoss => manifests
                 .nodes()
-                .filter_map(|it| Some(meta::label(it, ZONE_LABEL)?.into()))
+                .filter_map(|node| meta::label(node, ZONE_LABEL))
+                .map(String::from)
                 .collect(),
-            _ if self.affects_nodes() => {
-                manifests.nodes().map(|it| meta::name(it).into()).collect()
-            }
-            _ if self.affects_leader() => [String::new()].into(),
+            FaultType::NodeLoss | FaultType::NodePartition => manifests
+                .nodes()
+                .map(|node| meta::name(node).into())
+                .collect(),
+            FaultType::LeaderLoss | FaultType::LeaderPartition => [String::new()].into(),
             FaultType::Latency | FaultType::Errors => manifests
                 .workloads()
-                .filter(|it| manifests.port_of(it).is_some())
-                .map(|it| it.id)
+                .filter(|workload| manifests.port_of(workload).is_some())
+                .map(|workload| workload.id)
                 .collect(),
-            _ => manifests.workloads().map(|it| it.id).collect(),
-        };
-        all.into_iter().collect()
-    }
-}
-
-impl Scenario {
-    /// Returns the faults of a seed in time order. Random faults start in the first two thirds of the run.
-    pub fn plan(&self, manifests: &Manifests, seed: u64) -> Vec<PlannedFault> {
-        let mut random = ChaCha8Rng::seed_from_u64(seed);
-        let mut planned = Vec::new();
-        for fault in &self.faults {
-            let targets = fault
-                .target
-                .clone()
-                .map_or_else(|| fault.fault_type.targets(manifests), |it| vec![it]);
-            for _ in 0..fault.random.unwrap_or(1) {
-                let at = fault.at.unwrap_or_else(|| {
-                    Millis(random.random_range(0..=self.duration.0 * 2 / 3) / 100 * 100)
-                });
-                let rest = Millis(if fault.fault_type.lasts() {
-                    self.duration.0 - at.0
-                } else {
-                    0
-                });
-                planned.push(PlannedFault {
-                    number: 0,
-                    fault_type: fault.fault_type,
-                    target: targets.choose(&mut random).cloned().unwrap_or_default(),
-                    at,
-                    length: fault.length.unwrap_or(rest).min(rest),
-                    pods: fault.pods.unwrap_or(1),
-                    delay: fault.delay.unwrap_or_default(),
-                    status: fault.status.unwrap_or(500),
-                });
+            FaultType::Rollout | FaultType::PodKill | FaultType::PodFailure => {
+                manifests.workloads().map(|workload| workload.id).collect()
             }
-        }
-
-        planned.sort_by_key(|it| it.at);
-        planned
-            .into_iter()
-            .zip(1..)
-            .map(|(fault, number)| PlannedFault { number, ..fault })
-            .collect()
-    }
-}
-
-impl PlannedFault {
-    /// Returns the names of the nodes that the fault takes away.
-    pub fn nodes(&self, manifests: &Manifests) -> Vec<String> {
-        let lost = manifests.nodes().filter(|node| match self.fault_type {
-            FaultType::ZoneLoss => meta::label(node, ZONE_LABEL) == Some(&self.target),
-            other => other.affects_nodes() && meta::name(node) == self.target,
-        });
-        lost.map(|it| meta::name(it).into()).collect()
-    }
-}
-
-impl fmt::Display for PlannedFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let target = &self.target;
-        let pods = format!(
-            "{} {} of {target}",
-            self.pods,
-            if self.pods == 1 { "pod" } else { "pods" }
-        );
-        match self.fault_type {
-            FaultType::NodeLoss => write!(f, "loss of node {target}"),
-            FaultType::NodePartition => write!(f, "partition of node {target}"),
-            FaultType::ZoneLoss => write!(f, "loss of zone {target}"),
-            FaultType::LeaderLoss => write!(f, "loss of the leader"),
-            FaultType::LeaderPartition => write!(f, "partition of the leader"),
-            FaultType::Rollout => write!(f, "rollout of {target}"),
-            FaultType::PodKill => write!(f, "deletion of {pods}"),
-            FaultType::PodFailure => write!(f, "failure of {pods}"),
-            FaultType::Latency => write!(f, "delay of {} in {pods}", self.delay),
-            FaultType::Errors => write!(f, "errors (status {}) in {pods}", self.status),
-        }
+        };
+        targets.into_iter().collect()
     }
 }

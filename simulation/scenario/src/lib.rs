@@ -9,28 +9,44 @@
 //! Out of scope: I/O, and running anything.
 
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 mod defaults;
 mod diagnosis;
+mod error;
+mod expectation;
 mod faults;
+mod field;
+mod file;
+mod json;
+mod limits;
 mod location;
 mod manifests;
+mod mesh;
+mod nodes;
+mod plan;
 mod report;
+mod requests;
 mod scenario;
+mod target;
 mod timeline;
 mod units;
 mod validation;
 mod verdict;
 
 pub use diagnosis::{Finding, diagnose};
-pub use faults::PlannedFault;
-pub use location::InputError;
-pub use manifests::{Manifests, SIMULATED_KINDS, Source, Target, Workload};
-pub use report::{Report, Run, Summary};
-pub use scenario::{
-    Application, Expectation, Fault, FaultType, Load, NodeGroup, Scenario, ZONE_LABEL,
-};
-pub use timeline::{Event, Impact, Lane, MeshSampler, Second, Timeline};
+pub use error::InputError;
+pub use expectation::Expectation;
+pub use faults::{Fault, FaultType};
+pub use manifests::{Manifests, SIMULATED_KINDS, Source, Workload};
+pub use mesh::{ClusterStatistic, EJECTED_HOSTS, MeshSampler};
+pub use nodes::{NodeGroup, ZONE_LABEL};
+pub use plan::PlannedFault;
+pub use report::{Report, Run, ServiceResult, Summary};
+pub use requests::Requests;
+pub use scenario::{Application, Load, Scenario};
+pub use target::{Target, TargetError};
+pub use timeline::{Event, Impact, Lane, Second, Timeline};
 pub use units::{Millis, Percent};
 pub use verdict::Verdict;
 

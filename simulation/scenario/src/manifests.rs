@@ -1,27 +1,25 @@
-//! The objects under test. A scenario names an object as `NAME` in the main namespace, and as `NAME.NAMESPACE` elsewhere.
+//! The objects under test.
+//!
+//! A scenario refers to an object by its *ID*: `NAME` in the main namespace, and `NAME.NAMESPACE` elsewhere.
+
+mod adapt;
+mod source;
+mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use trireme_model::kinds::Kinds;
-use trireme_model::schema::{self, FieldValidation};
-use trireme_model::selector::LabelSelector;
 use trireme_model::{defaults, meta};
 
-use crate::InputError;
+use crate::error::{InputError, Problem};
+use crate::target::{self, Target, TargetError};
+pub use source::{SIMULATED_KINDS, Source};
+use workload::WORKLOAD_KINDS;
+pub use workload::Workload;
 
-/// The kinds that are simulated, in the order of their creation. Pods precede their owners, which adopt them.
-#[rustfmt::skip]
-pub const SIMULATED_KINDS: [&str; 25] = [
-    "Node", "Namespace", "PriorityClass", "RuntimeClass",
-    "ConfigMap", "ServiceAccount", "LimitRange", "PersistentVolumeClaim", "Service",
-    "PeerAuthentication", "AuthorizationPolicy", "DestinationRule", "VirtualService", "ServiceEntry", "Sidecar",
-    "HTTPRoute", "PodGroup", "PodDisruptionBudget", "Pod", "ReplicaSet", "Deployment", "StatefulSet", "DaemonSet", "Job",
-    "ResourceQuota",
-];
-const WORKLOAD_KINDS: [&str; 3] = ["Deployment", "StatefulSet", "DaemonSet"];
-/// Kinds that cannot change the result, because applications are modelled.
+/// Kinds that are skipped without a note. They cannot change the result, because applications are modelled.
 const IRRELEVANT_KINDS: [&str; 5] = [
     "Secret",
     "Role",
@@ -29,313 +27,160 @@ const IRRELEVANT_KINDS: [&str; 5] = [
     "ClusterRole",
     "ClusterRoleBinding",
 ];
+/// The namespaces whose ConfigMaps are kept. Only the mesh and the scheduler read their configuration.
+const CONFIG_NAMESPACES: [&str; 2] = ["istio-system", "kube-system"];
 /// Relating Services to workloads costs the product of their numbers.
 const MAX_OBJECTS: usize = 5000;
+/// The location of errors and objects that belong to no single file.
+const WHOLE_INPUT: &str = "the input";
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Source {
-    /// The file and document of the object.
-    pub location: String,
-    pub object: Value,
-}
-
+/// The simulated objects of an application, adapted to the simulated cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Manifests {
-    /// The main namespace, in which the load runs.
+    /// The main namespace, in which the load generators run.
     pub namespace: String,
-    /// By kind and ID.
+    /// The objects by kind and ID.
     objects: BTreeMap<String, BTreeMap<String, Source>>,
-    /// How the simulation departs from the input.
+    /// Notes for the report on how the simulation departs from the input.
     pub notes: BTreeSet<String>,
 }
 
-pub struct Workload<'a> {
-    pub id: String,
-    pub object: &'a Value,
-}
-
-/// The destination of requests.
-#[derive(Clone, Debug)]
-pub struct Target {
-    /// The Service's ID.
-    pub service: String,
-    pub host: String,
-    pub port: u16,
-    pub path: String,
-}
-
-pub(crate) fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
-}
-
-impl Workload<'_> {
-    /// A DaemonSet counts as one replica.
-    pub fn replicas(&self) -> u64 {
-        self.object["spec"]["replicas"].as_u64().unwrap_or(1)
-    }
-
-    pub fn is_daemon_set(&self) -> bool {
-        self.object["kind"] == "DaemonSet"
-    }
-
-    /// Returns the sum of the initial delays of the probes that a pod must pass to become ready.
-    pub fn probe_delay_seconds(&self) -> u64 {
-        ["initContainers", "containers"]
-            .iter()
-            .flat_map(|it| items(&self.pod_spec()[it]))
-            .flat_map(|it| [&it["startupProbe"], &it["readinessProbe"]])
-            .filter_map(|it| it["initialDelaySeconds"].as_u64())
-            .sum()
-    }
-
-    pub(crate) fn pod_spec(&self) -> &Value {
-        &self.object["spec"]["template"]["spec"]
-    }
-
-    pub(crate) fn has_labels(&self, expected: &Value) -> bool {
-        let labels = &self.object["spec"]["template"]["metadata"]["labels"];
-        expected
-            .as_object()
-            .into_iter()
-            .flatten()
-            .all(|(key, value)| labels[key] == *value)
-    }
-
-    fn is_behind(&self, service: &Value) -> bool {
-        let selector = &service["spec"]["selector"];
-        meta::namespace(service) == meta::namespace(self.object)
-            && selector.as_object().is_some_and(|it| !it.is_empty())
-            && self.has_labels(selector)
-    }
-}
-
-impl Source {
-    /// Parses the documents of a file, expands lists, and rejects unknown fields in simulated kinds.
-    pub fn parse(file: &str, bytes: &[u8]) -> Result<Vec<Source>, InputError> {
-        let kinds = Kinds::built_in();
-        let mut sources = Vec::new();
-        for (number, document) in schema::parse_documents(bytes) {
-            let location = format!("{file}, document {number}");
-            let error = |message| InputError {
-                location: location.clone(),
-                message,
-            };
-            let (object, duplicates) = document.map_err(|it| error(it.message))?;
-            let objects = if meta::kind(&object).ends_with("List") {
-                items(&object["items"]).to_vec()
-            } else {
-                vec![object]
-            };
-            for mut object in objects {
-                let version = meta::api_version(&object);
-                let kind = meta::kind(&object);
-                if kind.is_empty() && file.ends_with("Chart.yaml") {
-                    return Err(error(
-                        "this is a Helm chart; pipe the output of `helm template` to `-f -`".into(),
-                    ));
-                }
-
-                if version.is_empty() || kind.is_empty() {
-                    return Err(error("apiVersion and kind are required".into()));
-                }
-                if ["v1", "apps/v1"].contains(&version) && kinds.find_kind(version, kind).is_none()
-                {
-                    return Err(error(format!("{version} has no kind {kind:?}")));
-                }
-
-                if let Some(kind) = kinds
-                    .find_kind(version, kind)
-                    .filter(|_| SIMULATED_KINDS.contains(&kind))
-                {
-                    schema::check_parsed(
-                        kind,
-                        &mut object,
-                        duplicates.clone(),
-                        FieldValidation::Strict,
-                    )
-                    .map_err(|it| error(it.message))?;
-                }
-
-                sources.push(Source {
-                    location: location.clone(),
-                    object,
-                });
-            }
-        }
-        Ok(sources)
-    }
-}
-
-/// Removes the fields that a server has set, so that an exported object can be created in another cluster.
-fn remove_server_fields(object: &mut Value) {
-    let kind = meta::kind(object).to_owned();
-    meta::metadata_mut(object).retain(|key, _| {
-        ["name", "generateName", "namespace", "labels", "annotations"].contains(&key.as_str())
-    });
-    let status = meta::map_mut(object).remove("status").unwrap_or_default();
-    let allocated: &[&str] = match kind.as_str() {
-        "Node" => {
-            object["status"] =
-                json!({"capacity": status["capacity"], "allocatable": status["allocatable"]});
-            &["podCIDR", "podCIDRs"]
-        }
-        "Service" if object["spec"]["clusterIP"] == "None" => &["ipFamilies", "ipFamilyPolicy"],
-        "Service" => &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"],
-        "PersistentVolumeClaim" => {
-            meta::metadata_mut(object).remove("annotations");
-            &["volumeName"]
-        }
-        "Pod" => &["ephemeralContainers"],
-        _ => return,
-    };
-    meta::map_mut(&mut object["spec"]).retain(|key, _| !allocated.contains(&key.as_str()));
-}
-
 impl Manifests {
-    /// Without `namespace`, the main namespace is that of the first workload.
+    /// Collects the simulated objects among `sources`, and adds the Namespaces that they need. The main namespace is
+    /// `namespace`, or by default that of the first workload.
     pub fn new(sources: Vec<Source>, namespace: Option<&str>) -> Result<Manifests, InputError> {
-        let first = sources
+        let first_workload = sources
             .iter()
-            .find(|it| WORKLOAD_KINDS.contains(&meta::kind(&it.object)));
-        let missing = || InputError {
-            location: "the input".into(),
-            message: "found no Deployment, StatefulSet or DaemonSet".into(),
-        };
-        let first =
-            Some(meta::namespace(&first.ok_or_else(missing)?.object)).filter(|it| !it.is_empty());
-        let mut manifests = Manifests {
-            namespace: namespace.or(first).unwrap_or("default").into(),
-            ..Manifests::default()
-        };
+            .find(|source| WORKLOAD_KINDS.contains(&meta::kind(&source.object)))
+            .ok_or_else(|| InputError::new(WHOLE_INPUT, Problem::NoWorkload))?;
+        let namespace =
+            namespace.unwrap_or_else(|| match meta::namespace(&first_workload.object) {
+                "" => "default",
+                namespace => namespace,
+            });
         let uses_istio = sources
             .iter()
-            .any(|it| meta::api_version(&it.object).contains(".istio.io/"));
-        sources
-            .into_iter()
-            .try_for_each(|it| manifests.add(&it.location, it.object))?;
+            .any(|source| meta::api_version(&source.object).contains(".istio.io/"));
 
-        let used = manifests
-            .in_order()
-            .map(|it| meta::namespace(&it.object))
-            .chain([&*manifests.namespace]);
-        let absent = used.filter(|it| !it.is_empty() && manifests.find("Namespace", it).is_none());
-        for name in absent.map(String::from).collect::<BTreeSet<_>>() {
-            let mut object =
-                json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-            if uses_istio && !name.ends_with("-system") {
-                meta::set_label(&mut object, "istio-injection", "enabled");
-                manifests.notes.insert(format!("Namespace {name} is not in the input. It gets sidecars, because the input has Istio objects."));
-            }
-            manifests.add("the input", object)?;
+        let mut manifests = Manifests {
+            namespace: namespace.into(),
+            ..Manifests::default()
+        };
+        for source in sources {
+            manifests.add(&source.location, source.object)?;
         }
+        manifests.add_missing_namespaces(uses_istio)?;
         Ok(manifests)
     }
 
+    fn add_missing_namespaces(&mut self, uses_istio: bool) -> Result<(), InputError> {
+        let missing: BTreeSet<String> = self
+            .in_creation_order()
+            .map(|source| meta::namespace(&source.object))
+            .chain([self.namespace.as_str()])
+            .filter(|name| !name.is_empty() && self.find("Namespace", name).is_none())
+            .map(String::from)
+            .collect();
+
+        for name in missing {
+            let mut namespace =
+                json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+            if uses_istio && !name.ends_with("-system") {
+                meta::set_label(&mut namespace, "istio-injection", "enabled");
+                self.notes.insert(format!(
+                    "Namespace {name} is not in the input. It gets sidecars, because the input has Istio objects."
+                ));
+            }
+            self.add(WHOLE_INPUT, namespace)?;
+        }
+        Ok(())
+    }
+
+    /// Adapts and adds an object, or skips it if it is not simulated.
     pub(crate) fn add(&mut self, location: &str, mut object: Value) -> Result<(), InputError> {
         let kinds = Kinds::built_in();
-        let name = meta::kind(&object).to_owned();
-        let error = |message| {
-            Err(InputError {
-                location: location.into(),
-                message,
-            })
-        };
-        let Some(kind) = kinds
-            .find_kind(meta::api_version(&object), &name)
-            .filter(|_| SIMULATED_KINDS.contains(&&*name))
-        else {
-            let note = format!("{name} ({}) is not simulated.", meta::api_version(&object));
-            self.notes
-                .extend((!IRRELEVANT_KINDS.contains(&&*name)).then_some(note));
+        let kind_name = meta::kind(&object).to_owned();
+        let simulated_kind = kinds
+            .find_kind(meta::api_version(&object), &kind_name)
+            .filter(|_| SIMULATED_KINDS.contains(&kind_name.as_str()));
+        let Some(kind) = simulated_kind else {
+            self.note_not_simulated(&object);
             return Ok(());
         };
-        remove_server_fields(&mut object);
-        match kind.is_namespaced() {
-            true if meta::namespace(&object).is_empty() => {
-                meta::set_namespace(&mut object, &self.namespace)
-            }
-            true => {}
-            false => meta::clear_namespace(&mut object),
-        }
 
-        // Only the configuration of the mesh and the scheduler is read.
-        if name == "ConfigMap"
-            && !["istio-system", "kube-system"].contains(&meta::namespace(&object))
-        {
+        adapt::remove_server_fields(&mut object);
+        if !kind.is_namespaced() {
+            meta::clear_namespace(&mut object);
+        } else if meta::namespace(&object).is_empty() {
+            meta::set_namespace(&mut object, &self.namespace);
+        }
+        if kind_name == "ConfigMap" && !CONFIG_NAMESPACES.contains(&meta::namespace(&object)) {
             return Ok(());
         }
 
-        if name == "PersistentVolumeClaim" {
-            self.use_local_storage(&mut object);
-        } else if let Some(Value::Array(claims)) = object.pointer_mut("/spec/volumeClaimTemplates")
-        {
-            claims.iter_mut().for_each(|it| self.use_local_storage(it));
-        }
-
-        let pod_spec = if name == "Pod" {
-            "/spec"
-        } else {
-            "/spec/template/spec"
-        };
-        if let Some(Value::Object(spec)) = object.pointer_mut(pod_spec) {
-            self.adapt_pod_spec(spec);
-        }
-        if name == "Service" {
+        adapt::remove_external_dependencies(&mut object, &mut self.notes);
+        if kind_name == "Service" {
             defaults::apply(kind, &mut object);
         }
 
         let id = self.id(&object);
-        if self.objects.values().map(BTreeMap::len).sum::<usize>() >= MAX_OBJECTS {
-            return error(format!(
-                "the input exceeds the limit of {MAX_OBJECTS} simulated objects"
-            ));
-        }
-
-        if WORKLOAD_KINDS.contains(&&*name)
-            && self
-                .workload(&id)
-                .is_some_and(|it| it.object["kind"] != name)
-        {
-            return error(format!("two workloads of different kinds are named {id}"));
-        }
+        self.check_insertion(&kind_name, &id)
+            .map_err(|problem| InputError::new(location, problem))?;
 
         // As with `kubectl apply`, the last definition of an object wins.
-        self.objects.entry(name).or_default().insert(
-            id,
-            Source {
-                location: location.into(),
-                object,
-            },
-        );
+        let source = Source {
+            location: location.into(),
+            object,
+        };
+        self.objects
+            .entry(kind_name)
+            .or_default()
+            .insert(id, source);
         Ok(())
     }
 
-    /// Removes a pod's dependencies on controllers that do not run in the simulation.
-    fn adapt_pod_spec(&mut self, spec: &mut Map<String, Value>) {
-        if spec
-            .remove("readinessGates")
-            .is_some_and(|it| !items(&it).is_empty())
+    fn note_not_simulated(&mut self, object: &Value) {
+        let kind = meta::kind(object);
+        if !IRRELEVANT_KINDS.contains(&kind) {
+            let api_version = meta::api_version(object);
+            self.notes
+                .insert(format!("{kind} ({api_version}) is not simulated."));
+        }
+    }
+
+    fn check_insertion(&self, kind: &str, id: &str) -> Result<(), Problem> {
+        let count: usize = self.objects.values().map(BTreeMap::len).sum();
+        if count >= MAX_OBJECTS {
+            return Err(Problem::TooManyObjects { limit: MAX_OBJECTS });
+        }
+
+        if WORKLOAD_KINDS.contains(&kind)
+            && let Some(existing) = self.workload(id)
+            && meta::kind(existing.object) != kind
         {
-            self.notes.insert("Readiness gates always pass.".into());
+            return Err(Problem::AmbiguousWorkload { id: id.into() });
         }
-        if let Some(Value::Array(volumes)) = spec.get_mut("volumes") {
-            volumes
-                .iter_mut()
-                .filter_map(|it| it.pointer_mut("/ephemeral/volumeClaimTemplate"))
-                .for_each(|it| self.use_local_storage(it));
-        }
+        Ok(())
     }
 
-    fn use_local_storage(&mut self, claim: &mut Value) {
-        meta::map_mut(&mut claim["spec"]).retain(|key, _| key == "resources");
-        claim["spec"]["accessModes"] = json!(["ReadWriteOnce"]);
-        self.notes.insert(
-            "Every PersistentVolumeClaim gets a local volume, which ties its pods to one node."
-                .into(),
-        );
+    /// Returns the ID of an object. An object without a name is identified by its `generateName`.
+    pub fn id(&self, object: &Value) -> String {
+        let name = match meta::name(object) {
+            "" => meta::generate_name(object),
+            name => name,
+        };
+        self.id_in(meta::namespace(object), name)
     }
 
-    pub fn id_in(&self, namespace: &str, name: &str) -> String {
+    /// Returns the ID of the Service that a client in `namespace` reaches under a host name.
+    pub(crate) fn id_of_host(&self, host: &str, namespace: &str) -> String {
+        let mut labels = host.split('.');
+        let name = labels.next().unwrap_or_default();
+        let namespace = labels.next().unwrap_or(namespace);
+        self.id_in(namespace, name)
+    }
+
+    fn id_in(&self, namespace: &str, name: &str) -> String {
         if namespace.is_empty() || namespace == self.namespace {
             name.into()
         } else {
@@ -343,45 +188,34 @@ impl Manifests {
         }
     }
 
-    pub fn id(&self, object: &Value) -> String {
-        self.id_in(
-            meta::namespace(object),
-            Some(meta::name(object))
-                .filter(|it| !it.is_empty())
-                .unwrap_or(meta::generate_name(object)),
-        )
-    }
-
-    /// Returns the ID of the Service that a host name means in `namespace`.
-    pub fn id_of_host(&self, host: &str, namespace: &str) -> String {
-        let mut parts = host.split('.');
-        let name = parts.next().unwrap_or_default();
-        self.id_in(parts.next().unwrap_or(namespace), name)
-    }
-
-    pub fn in_order(&self) -> impl Iterator<Item = &Source> {
+    /// Returns all objects in the order of [`SIMULATED_KINDS`].
+    pub fn in_creation_order(&self) -> impl Iterator<Item = &Source> {
         SIMULATED_KINDS
             .iter()
             .filter_map(|kind| self.objects.get(*kind))
             .flat_map(BTreeMap::values)
     }
 
+    /// Returns the objects of a kind, ordered by ID.
     pub fn of_kind(&self, kind: &str) -> impl Iterator<Item = &Value> + use<'_> {
         self.objects
             .get(kind)
             .into_iter()
             .flat_map(BTreeMap::values)
-            .map(|it| &it.object)
+            .map(|source| &source.object)
     }
 
+    /// Returns the object with this kind and ID.
     pub fn find(&self, kind: &str, id: &str) -> Option<&Source> {
         self.objects.get(kind)?.get(id)
     }
 
+    /// Returns the Nodes, ordered by name.
     pub fn nodes(&self) -> impl Iterator<Item = &Value> {
         self.of_kind("Node")
     }
 
+    /// Returns the Deployments, StatefulSets and DaemonSets.
     pub fn workloads(&self) -> impl Iterator<Item = Workload<'_>> {
         WORKLOAD_KINDS
             .iter()
@@ -392,6 +226,7 @@ impl Manifests {
             })
     }
 
+    /// Returns the workload with this ID.
     pub fn workload(&self, id: &str) -> Option<Workload<'_>> {
         let source = WORKLOAD_KINDS.iter().find_map(|kind| self.find(kind, id))?;
         Some(Workload {
@@ -400,72 +235,70 @@ impl Manifests {
         })
     }
 
-    /// Returns the ID of the workload that a pod belongs to. Among overlapping selectors, the pod's name decides.
+    /// Returns the ID of the workload that a pod belongs to. If several selectors match, prefers the workload with the
+    /// longest name that is a prefix of the pod's name.
     pub fn workload_of(&self, pod: &Value) -> Option<String> {
-        let owners = self.workloads().filter(|it| {
-            meta::namespace(it.object) == meta::namespace(pod)
-                && LabelSelector::from_json(&it.object["spec"]["selector"])
-                    .is_ok_and(|it| it.matches_object(pod))
-        });
-        Some(
-            owners
-                .max_by_key(|it| {
-                    (
-                        meta::name(pod).starts_with(meta::name(it.object)),
-                        it.id.len(),
-                    )
-                })?
-                .id,
-        )
+        let owner = self
+            .workloads()
+            .filter(|workload| workload.selects(pod))
+            .max_by_key(|workload| {
+                let is_prefix = meta::name(pod).starts_with(meta::name(workload.object));
+                (is_prefix, workload.id.len())
+            })?;
+        Some(owner.id)
     }
 
-    /// Returns the workloads that a Service selects.
-    pub(crate) fn behind(&self, service: &str) -> Vec<Workload<'_>> {
-        let service = self.find("Service", service);
+    /// Returns the workloads whose pods the Service with this ID selects.
+    pub(crate) fn workloads_behind(&self, service: &str) -> Vec<Workload<'_>> {
+        let Some(service) = self.find("Service", service) else {
+            return Vec::new();
+        };
         self.workloads()
-            .filter(|it| service.is_some_and(|service| it.is_behind(&service.object)))
+            .filter(|workload| workload.is_behind(&service.object))
             .collect()
     }
 
     /// Returns the container port to which a workload's first Service sends requests.
     pub fn port_of(&self, workload: &Workload) -> Option<u64> {
-        let target = &self.of_kind("Service").find(|it| workload.is_behind(it))?["spec"]["ports"]
-            [0]["targetPort"];
-        let mut ports = items(&workload.pod_spec()["containers"])
-            .iter()
-            .flat_map(|it| items(&it["ports"]));
-        target
+        let service = self
+            .of_kind("Service")
+            .find(|service| workload.is_behind(service))?;
+        let target_port = &service["spec"]["ports"][0]["targetPort"];
+        target_port
             .as_u64()
-            .or_else(|| ports.find(|it| it["name"] == *target)?["containerPort"].as_u64())
+            .or_else(|| workload.named_port(target_port))
     }
 
     /// Resolves `SERVICE[:PORT][/PATH]`. The default port is the Service's first TCP port.
-    pub fn target(&self, text: &str) -> Result<Target, String> {
-        let (authority, path) = text.split_once('/').unwrap_or((text, ""));
-        let (id, port) = authority.split_once(':').unwrap_or((authority, ""));
-        let Some(Source { object, .. }) = self.find("Service", id) else {
-            let known: Vec<_> = self.of_kind("Service").map(|it| self.id(it)).collect();
-            return Err(format!(
-                "{id:?} is not a Service; expected one of: {:.300}",
-                known.join(", ")
-            ));
+    pub fn target(&self, destination: &str) -> Result<Target, TargetError> {
+        let (authority, path) = destination.split_once('/').unwrap_or((destination, ""));
+        let (id, requested_port) = authority.split_once(':').unwrap_or((authority, ""));
+
+        let Some(Source {
+            object: service, ..
+        }) = self.find("Service", id)
+        else {
+            return Err(TargetError::UnknownService {
+                service: id.into(),
+                known: self
+                    .of_kind("Service")
+                    .map(|service| self.id(service))
+                    .collect(),
+            });
         };
-        if !path
-            .bytes()
-            .all(|it| it.is_ascii_alphanumeric() || b"-._~/?&=%+,:;@".contains(&it))
-        {
-            return Err("the path must be URL-encoded".into());
+        if !target::is_url_encoded(path) {
+            return Err(TargetError::UnencodedPath);
         }
-        let mut ports = items(&object["spec"]["ports"])
-            .iter()
-            .filter(|it| it["protocol"] == "TCP")
-            .filter_map(|it| it["port"].as_u64());
-        let port = ports
-            .find(|it| port.is_empty() || it.to_string() == port)
-            .ok_or_else(|| format!("Service {id} has no TCP port {port}"))?;
+        let port = target::tcp_ports(service)
+            .find(|port| requested_port.is_empty() || port.to_string() == requested_port)
+            .ok_or_else(|| TargetError::UnknownPort {
+                service: id.into(),
+                port: requested_port.into(),
+            })?;
+
         Ok(Target {
             service: id.into(),
-            host: format!("{}.{}", meta::name(object), meta::namespace(object)),
+            host: format!("{}.{}", meta::name(service), meta::namespace(service)),
             port: port as u16,
             path: format!("/{path}"),
         })

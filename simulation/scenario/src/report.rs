@@ -1,32 +1,41 @@
-//! The result of a command, as text and JSON. `html` renders the same result as a page.
+//! The result of a command. It serializes to JSON; `text` and `html` render the other formats.
 
 mod html;
+mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use serde::Serialize;
 
-use crate::timeline::Requests;
-use crate::verdict::{format_percent, longest_outage};
-use crate::{Finding, Manifests, Millis, PlannedFault, Scenario, Timeline, Verdict};
+use crate::timeline::total_requests;
+use crate::verdict::Outages;
+use crate::{Finding, Manifests, PlannedFault, Scenario, Second, Timeline, Verdict, diagnose};
 
+/// The results of all simulated seeds of a scenario, and of its live run if there was one.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
+    /// The title of the HTML page.
     pub title: String,
+    /// True if the live run passed or, without a live run, if all seeds passed.
     pub passed: bool,
+    /// The number of simulated seeds.
     pub seeds: u64,
+    /// The seeds in which an expectation failed or a cluster invariant was violated.
     pub failed_seeds: Vec<u64>,
+    /// The results of each expectation, in the scenario's order.
     pub expectations: Vec<Summary>,
+    /// The fields that explain the failures.
     pub findings: Vec<Finding>,
-    /// The first failing seed after shrinking, or else the first seed.
+    /// The run that the report shows: the first failing seed after shrinking, or else the first seed.
     pub simulated: Run,
-    /// The flags that repeat `simulated`.
+    /// The command-line flags that repeat `simulated`.
     pub replay: String,
+    /// The run on the live cluster.
     pub live: Option<Run>,
-    /// Why the live run ended early.
+    /// The reason why the live run ended early.
     pub aborted: Option<String>,
+    /// Notes on how the runs depart from the input.
     pub notes: Vec<String>,
 }
 
@@ -34,115 +43,135 @@ pub struct Report {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Summary {
+    /// The description of the expectation.
     pub expectation: String,
+    /// The number of seeds in which the expectation failed.
     pub failed_seeds: u64,
     /// The worst result of any seed.
     pub simulated: Verdict,
+    /// The result of the live run.
     pub live: Option<Verdict>,
 }
 
+/// One simulated or live run.
 #[derive(Debug, Default, Serialize)]
 pub struct Run {
+    /// The seed from which the faults were planned.
     pub seed: u64,
+    /// The injected faults.
     pub faults: Vec<PlannedFault>,
+    /// The result of each Service under load.
     pub services: BTreeMap<String, ServiceResult>,
+    /// The recorded events and measurements.
     pub timeline: Timeline,
 }
 
+/// The availability of one Service over a whole run.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ServiceResult {
+    /// The share of requests that succeeded.
     pub success_percent: f64,
-    /// The length of the longest outage.
+    /// The length of the longest outage, or zero if there was none.
     pub recovery_ms: u64,
+    /// False if the run ended during an outage.
     pub recovered: bool,
 }
 
+/// A run with its heading in the report.
+struct TitledRun<'a> {
+    title: String,
+    run: &'a Run,
+}
+
+impl ServiceResult {
+    fn new(seconds: &[Second], service: &str) -> ServiceResult {
+        let outages = Outages::of(seconds, service);
+        let requests = total_requests(seconds, service);
+        ServiceResult {
+            success_percent: requests.success_percent().unwrap_or(0.0),
+            recovery_ms: outages.longest.0,
+            recovered: !outages.is_ongoing,
+        }
+    }
+}
+
 impl Run {
+    /// Creates a run from its timeline, and computes the result of each Service.
     pub fn new(seed: u64, faults: Vec<PlannedFault>, timeline: Timeline) -> Run {
-        let names: BTreeSet<_> = timeline
-            .seconds
+        let seconds = &timeline.seconds;
+        let service_ids: BTreeSet<&String> = seconds
             .iter()
-            .flat_map(|it| it.requests.keys())
+            .flat_map(|second| second.requests.keys())
             .collect();
-        let services = names.into_iter().map(|name| {
-            let (outage, is_ongoing) = longest_outage(&timeline.seconds, name);
-            let success_percent = Requests::sum(&timeline.seconds, name)
-                .success_percent()
-                .unwrap_or(0.0);
-            (
-                name.clone(),
-                ServiceResult {
-                    success_percent,
-                    recovery_ms: outage.0,
-                    recovered: !is_ongoing,
-                },
-            )
-        });
+        let services = service_ids
+            .into_iter()
+            .map(|id| (id.clone(), ServiceResult::new(seconds, id)))
+            .collect();
+
         Run {
             seed,
             faults,
-            services: services.collect(),
+            services,
             timeline,
         }
     }
 }
 
+impl Summary {
+    fn new(expectation: String, first_verdict: Verdict) -> Summary {
+        Summary {
+            expectation,
+            failed_seeds: 0,
+            simulated: first_verdict,
+            live: None,
+        }
+    }
+}
+
 impl Report {
-    /// Counts the verdicts of a seed. Returns true if the seed passed.
-    pub fn add_seed(&mut self, scenario: &Scenario, seed: u64, timeline: &Timeline) -> bool {
-        let mut passed = timeline.violations.is_empty();
-        for (index, (expectation, verdict)) in scenario
-            .expectations
-            .iter()
-            .zip(scenario.verdicts(timeline))
-            .enumerate()
-        {
+    /// Evaluates the timeline of a simulated seed, and adds its verdicts to the summaries.
+    pub fn add_seed(&mut self, scenario: &Scenario, seed: u64, timeline: &Timeline) {
+        let verdicts = scenario.verdicts(timeline);
+        let passed =
+            timeline.violations.is_empty() && verdicts.iter().all(|verdict| verdict.passed);
+
+        for (index, verdict) in verdicts.into_iter().enumerate() {
+            let expectation = &scenario.expectations[index];
             if index == self.expectations.len() {
-                self.expectations.push(Summary {
-                    expectation: expectation.to_string(),
-                    failed_seeds: 0,
-                    simulated: verdict.clone(),
-                    live: None,
-                });
+                self.expectations
+                    .push(Summary::new(expectation.to_string(), verdict.clone()));
             }
+
             let summary = &mut self.expectations[index];
-            passed &= verdict.passed;
-            summary.failed_seeds += u64::from(!verdict.passed);
+            if !verdict.passed {
+                summary.failed_seeds += 1;
+            }
             if expectation.is_worse(&verdict, &summary.simulated) {
                 summary.simulated = verdict;
             }
         }
+
         self.seeds += 1;
-        self.failed_seeds.extend((!passed).then_some(seed));
+        if !passed {
+            self.failed_seeds.push(seed);
+        }
         self.passed = self.failed_seeds.is_empty();
-        passed
     }
 
-    /// Adds the findings of a run.
+    /// Diagnoses a run, and adds its findings.
     pub fn explain(&mut self, manifests: &Manifests, scenario: &Scenario, run: &Run) {
-        self.add_findings(crate::diagnose(
-            manifests,
-            scenario,
-            &run.faults,
-            &run.timeline,
-        ));
+        self.add_findings(diagnose(manifests, scenario, &run.faults, &run.timeline));
     }
 
-    /// Keeps the first finding for each field.
+    /// Adds the findings about fields that have none yet.
     pub fn add_findings(&mut self, findings: Vec<Finding>) {
         for finding in findings {
-            if !self
-                .findings
-                .iter()
-                .any(|it| (&it.object, &it.field) == (&finding.object, &finding.field))
-            {
-                self.findings.push(finding);
-            }
+            finding.add_if_new(&mut self.findings);
         }
     }
 
-    /// Adds the live run, which then decides whether the report passes.
+    /// Adds the live run, which then decides whether the report passes. `aborted` is the reason why it ended early.
     pub fn add_live(
         &mut self,
         manifests: &Manifests,
@@ -151,125 +180,44 @@ impl Report {
         aborted: Option<String>,
     ) {
         self.passed = aborted.is_none();
-        for (summary, verdict) in self
-            .expectations
-            .iter_mut()
-            .zip(scenario.verdicts(&run.timeline))
-        {
+        let verdicts = scenario.verdicts(&run.timeline);
+        for (summary, verdict) in self.expectations.iter_mut().zip(verdicts) {
             self.passed &= verdict.passed;
             summary.live = Some(verdict);
         }
+
         self.explain(manifests, scenario, &run);
-        (self.live, self.aborted) = (Some(run), aborted);
+        self.live = Some(run);
+        self.aborted = aborted;
     }
 
-    fn runs(&self) -> impl Iterator<Item = (String, &Run)> {
-        let simulated = (
-            format!("Simulated, seed {}", self.simulated.seed),
-            &self.simulated,
-        );
-        [simulated]
-            .into_iter()
-            .chain(self.live.iter().map(|it| ("Live".into(), it)))
+    /// Returns the simulated run and, if there is one, the live run.
+    fn runs(&self) -> Vec<TitledRun<'_>> {
+        let mut runs = vec![TitledRun {
+            title: format!("Simulated, seed {}", self.simulated.seed),
+            run: &self.simulated,
+        }];
+        if let Some(run) = &self.live {
+            let title = "Live".into();
+            runs.push(TitledRun { title, run });
+        }
+        runs
     }
 
-    fn problems(&self) -> impl Iterator<Item = String> {
-        let violations = self
-            .simulated
-            .timeline
-            .violations
+    /// Returns the failures that belong to no expectation.
+    fn other_failures(&self) -> Vec<String> {
+        let violations = &self.simulated.timeline.violations;
+        let mut failures: Vec<String> = violations
             .iter()
-            .map(|it| format!("Cluster invariant violated: {it}"));
-        violations.chain(
-            self.aborted
-                .iter()
-                .map(|it| format!("The live run was aborted: {it}")),
-        )
+            .map(|violation| format!("Cluster invariant violated: {violation}"))
+            .collect();
+        if let Some(reason) = &self.aborted {
+            failures.push(format!("The live run was aborted: {reason}"));
+        }
+        failures
     }
 }
 
 fn pass_or_fail(passed: bool) -> &'static str {
     if passed { "PASS" } else { "FAIL" }
-}
-
-impl fmt::Display for ServiceResult {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} succeeded, ", format_percent(self.success_percent))?;
-        match (self.recovery_ms, self.recovered) {
-            (0, _) => write!(f, "no outage"),
-            (ms, true) => write!(f, "recovered in {}", Millis(ms)),
-            (_, false) => write!(f, "did not recover"),
-        }
-    }
-}
-
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Summary {
-            expectation,
-            failed_seeds,
-            simulated,
-            live,
-        } in &self.expectations
-        {
-            let seeds = format!(
-                "{}; {failed_seeds} of {} seeds failed",
-                simulated.observed, self.seeds
-            );
-            match live {
-                None => writeln!(
-                    f,
-                    "{}  {expectation} (worst: {seeds})",
-                    pass_or_fail(simulated.passed)
-                ),
-                Some(live) => writeln!(
-                    f,
-                    "{}  {expectation} (live: {}; predicted: {seeds})",
-                    pass_or_fail(live.passed),
-                    live.observed
-                ),
-            }?;
-        }
-
-        self.problems()
-            .try_for_each(|it| writeln!(f, "FAIL  {it}"))?;
-        for Finding {
-            object,
-            location,
-            field,
-            explanation,
-            suggestion,
-        } in &self.findings
-        {
-            writeln!(
-                f,
-                "\n{object}: {field} ({location})\n  {explanation}\n  {suggestion}"
-            )?;
-        }
-
-        if self.live.is_some() {
-            for (title, run) in self.runs() {
-                writeln!(f, "\n{title}:")?;
-                run.services
-                    .iter()
-                    .try_for_each(|(name, result)| writeln!(f, "  {name}: {result}"))?;
-            }
-        } else if !self.passed {
-            writeln!(
-                f,
-                "\nSeed {} fails with {} fault(s). To replay it, use {}",
-                self.simulated.seed,
-                self.simulated.faults.len(),
-                self.replay
-            )?;
-            self.simulated
-                .faults
-                .iter()
-                .try_for_each(|it| writeln!(f, "  {}. At {}: {it}", it.number, it.at))?;
-        }
-
-        self.notes
-            .iter()
-            .try_for_each(|it| writeln!(f, "Note: {it}"))
-    }
 }

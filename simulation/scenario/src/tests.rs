@@ -24,13 +24,14 @@ fn load(text: impl AsRef<[u8]>) -> Result<(Scenario, Manifests), InputError> {
 
 /// Returns a timeline with one request per second, which fails for each `x`.
 fn timeline(pattern: &str) -> Timeline {
-    let seconds = pattern.chars().map(|it| {
+    let seconds = pattern.chars().map(|mark| {
+        let status = if mark == 'x' { 503 } else { 200 };
         let mut second = Second::default();
         second
             .requests
             .entry("web".into())
             .or_default()
-            .record(if it == 'x' { 503 } else { 200 }, Duration::from_millis(7));
+            .record(Some(status), Duration::from_millis(7));
         second
     });
     Timeline {
@@ -117,7 +118,7 @@ fn the_default_loses_each_node_each_zone_and_the_leader_and_rolls_out() {
     let targets: Vec<_> = scenario
         .plan(&manifests, 0)
         .into_iter()
-        .map(|it| it.target)
+        .map(|fault| fault.target)
         .collect();
     assert_eq!(
         targets,

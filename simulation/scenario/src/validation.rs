@@ -1,401 +1,328 @@
-//! Rejects scenarios that contradict themselves or the manifests, or exceed a limit.
+//! Scenario validation: rejects a scenario that contradicts itself or the manifests, or exceeds a limit.
 
-use std::collections::BTreeMap;
+mod calls;
 
 use trireme_formats::name;
 use trireme_model::quantity::Quantity;
 
+use crate::field::{Field, FieldError, Invalid};
+use crate::limits::{
+    MAX_EXPECTATIONS, MAX_FAULTS, MAX_NODES, MAX_OPEN_REQUESTS, MAX_PODS, MAX_RATE,
+};
 use crate::units::MAX_DURATION;
-use crate::{Application, Expectation, Fault, FaultType, Manifests, Millis, Scenario};
+use crate::{
+    Application, Expectation, Fault, FaultType, Load, Manifests, Millis, NodeGroup, Scenario,
+};
+use calls::CallGraph;
 
-/// The simulated pod CIDR has room for 256 nodes.
-const MAX_NODES: u64 = 250;
-/// These limits keep the memory of a run below a few GiB.
-const MAX_PODS: u64 = 2000;
-const MAX_FAULTS: u64 = 1000;
-const MAX_EXPECTATIONS: usize = 1000;
-const MAX_CALLS_PER_REQUEST: u64 = 1000;
-const MAX_CALL_DEPTH: usize = 64;
-/// The live load generator has a thread for each open request.
-const MAX_OPEN_REQUESTS: f64 = 10_000.0;
-const MAX_RATE: f64 = 5000.0;
+/// A timeline measures whole seconds, so a run and each expectation need at least one.
+const MIN_DURATION: Millis = Millis::from_secs(1);
 
-/// An error is the path of a field and its problem.
-type Checked<T = ()> = Result<T, (String, String)>;
-
-/// The path of a mapping.
-struct At(String);
-
-impl At {
-    fn error(&self, field: &str, problem: &str) -> (String, String) {
-        (
-            format!("{}.{field}", self.0).trim_matches('.').into(),
-            problem.into(),
-        )
+/// Validates the `nodes` section. This precedes [`validate`], which needs the Node objects in the manifests.
+pub(crate) fn validate_nodes(groups: &[NodeGroup]) -> Result<(), FieldError> {
+    let mut total = 0;
+    for (index, group) in groups.iter().enumerate() {
+        let field = Field::new("nodes").index(index);
+        total += u64::from(group.count);
+        field
+            .child("count")
+            .require(group.count > 0 && total <= MAX_NODES, Invalid::NodeCount)?;
+        validate_node_group(&field, group)?;
     }
-
-    fn ensure(&self, is_valid: bool, field: &str, problem: &str) -> Checked {
-        if is_valid {
-            Ok(())
-        } else {
-            Err(self.error(field, problem))
-        }
-    }
-
-    fn one_of(&self, field: &str, name: &str, what: &str, known: &[String]) -> Checked {
-        match known.iter().any(|it| it == name) {
-            true => Ok(()),
-            false if known.is_empty() => Err(self.error(field, &format!("there is no {what}"))),
-            false => Err(self.error(
-                field,
-                &format!(
-                    "{name:?} is not a {what}; expected one of: {:.300}",
-                    known.join(", ")
-                ),
-            )),
-        }
-    }
+    Ok(())
 }
 
-fn each<'a, T>(section: &'a str, list: &'a [T]) -> impl Iterator<Item = (At, &'a T)> {
-    list.iter()
-        .enumerate()
-        .map(move |(index, it)| (At(format!("{section}[{index}]")), it))
+fn validate_node_group(field: &Field, group: &NodeGroup) -> Result<(), FieldError> {
+    let longest_node_name = format!("{}-{MAX_NODES}", group.zone);
+    let is_valid_zone = name::label(&longest_node_name).is_empty();
+    field
+        .child("zone")
+        .require(is_valid_zone, Invalid::ZoneName)?;
+
+    for (resource, amount) in [("cpu", &group.cpu), ("memory", &group.memory)] {
+        let is_positive = Quantity::parse(amount).is_ok_and(|quantity| quantity.milli() > 0);
+        field
+            .child(resource)
+            .require(is_positive, Invalid::Quantity)?;
+    }
+
+    let has_valid_resources = group.resources.iter().all(|(resource, amount)| {
+        (resource.contains('/') || resource.starts_with("hugepages-"))
+            && name::qualified(resource).is_empty()
+            && Quantity::parse(amount).is_ok_and(|quantity| quantity.milli() >= 0)
+    });
+    field
+        .child("resources")
+        .require(has_valid_resources, Invalid::Resources)?;
+
+    let has_valid_labels = group
+        .labels
+        .iter()
+        .all(|(key, value)| name::qualified(key).is_empty() && name::label_value(value).is_empty());
+    field
+        .child("labels")
+        .require(has_valid_labels, Invalid::Labels)
 }
 
-impl Scenario {
-    pub(crate) fn validate_nodes(&self) -> Checked {
-        let mut total = 0;
-        for (at, group) in each("nodes", &self.nodes) {
-            total += u64::from(group.count);
-            at.ensure(
-                group.count > 0 && total <= MAX_NODES,
-                "count",
-                &format!("must be at least 1, and at most {MAX_NODES} in all"),
-            )?;
-            at.ensure(
-                name::label(&format!("{}-250", group.zone)).is_empty(),
-                "zone",
-                "must be a short name of lowercase letters, digits and dashes",
-            )?;
-            for (field, text) in [("cpu", &group.cpu), ("memory", &group.memory)] {
-                at.ensure(
-                    Quantity::parse(text).is_ok_and(|it| it.milli() > 0),
-                    field,
-                    "must be a quantity such as 8 or 32Gi",
-                )?;
-            }
+/// Validates all sections except `nodes`, after their defaults have been filled in. Returns the first error.
+pub(crate) fn validate(scenario: &Scenario, manifests: &Manifests) -> Result<(), FieldError> {
+    validate_size(scenario, manifests)?;
 
-            let is_resource = |(key, amount): (&String, &String)| {
-                (key.contains('/') || key.starts_with("hugepages-"))
-                    && name::qualified(key).is_empty()
-                    && Quantity::parse(amount).is_ok_and(|it| it.milli() >= 0)
-            };
-            at.ensure(group.resources.iter().all(is_resource), "resources", "must give quantities of extended resources or huge pages, such as nvidia.com/gpu: 2")?;
+    let is_valid_duration = (MIN_DURATION..=MAX_DURATION).contains(&scenario.duration);
+    Field::new("duration").require(is_valid_duration, Invalid::Duration)?;
+    Field::new("expectations")
+        .require(!scenario.expectations.is_empty(), Invalid::NoExpectation)?;
 
-            let is_label = |(key, value): (&String, &String)| {
-                name::qualified(key).is_empty() && name::label_value(value).is_empty()
-            };
-            at.ensure(
-                group.labels.iter().all(is_label),
-                "labels",
-                "must be valid Kubernetes labels",
-            )?;
+    let mut validator = Validator {
+        manifests,
+        duration: scenario.duration,
+        workloads: manifests.workloads().map(|workload| workload.id).collect(),
+        services_under_load: Vec::new(),
+    };
+
+    let mut call_graph = CallGraph::new(&scenario.applications, manifests);
+    for (id, application) in &scenario.applications {
+        let field = Field::new("applications").child(id);
+        field.require_known(id, "workload", &validator.workloads)?;
+        validate_application(&field, application)?;
+        call_graph.validate(id)?;
+    }
+    for (index, load) in scenario.load.iter().enumerate() {
+        validator.validate_load(&Field::new("load").index(index), load)?;
+    }
+    for (index, fault) in scenario.faults.iter().enumerate() {
+        validator.validate_fault(&Field::new("faults").index(index), fault)?;
+    }
+    for (index, expectation) in scenario.expectations.iter().enumerate() {
+        validator.validate_expectation(&Field::new("expectations").index(index), expectation)?;
+    }
+    Ok(())
+}
+
+fn validate_size(scenario: &Scenario, manifests: &Manifests) -> Result<(), FieldError> {
+    let require_at_most = |section, noun, count, limit| {
+        Field::new(section).require(count <= limit, Invalid::TooMany { noun, count, limit })
+    };
+
+    let nodes = manifests.nodes().count() as u64;
+    require_at_most("nodes", "nodes", nodes, MAX_NODES)?;
+
+    let replicas: u64 = manifests
+        .workloads()
+        .map(|workload| workload.replicas())
+        .sum();
+    let pods = replicas + scenario.load.len() as u64;
+    require_at_most("applications", "pods", pods, MAX_PODS)?;
+
+    let occurrences = scenario.faults.iter().map(Fault::occurrences);
+    let faults = occurrences.map(u64::from).sum();
+    require_at_most("faults", "faults", faults, MAX_FAULTS)?;
+
+    let expectations = scenario.expectations.len() as u64;
+    require_at_most(
+        "expectations",
+        "expectations",
+        expectations,
+        MAX_EXPECTATIONS,
+    )
+}
+
+fn validate_application(field: &Field, application: &Application) -> Result<(), FieldError> {
+    field
+        .child("capacity")
+        .require(application.capacity > 0, Invalid::NotPositive)?;
+    field
+        .child("timeout")
+        .require(application.timeout > Millis::ZERO, Invalid::NotPositive)?;
+
+    if let Some(p99) = application.latency_p99 {
+        let median = application.latency;
+        field
+            .child("latencyP99")
+            .require(p99 >= median && median > Millis::ZERO, Invalid::LatencyP99)?;
+    }
+    Ok(())
+}
+
+/// Validates the entries that refer to the manifests or to other sections.
+struct Validator<'a> {
+    manifests: &'a Manifests,
+    duration: Millis,
+    workloads: Vec<String>,
+    /// The Services of the `load` entries that have been validated.
+    services_under_load: Vec<String>,
+}
+
+impl Validator<'_> {
+    fn validate_load(&mut self, field: &Field, load: &Load) -> Result<(), FieldError> {
+        let target = self
+            .manifests
+            .target(&load.service)
+            .map_err(|error| field.child("service").error(Invalid::Target(error)))?;
+        self.services_under_load.push(target.service);
+
+        let is_valid_rate = (1.0..=MAX_RATE).contains(&load.rate);
+        field.child("rate").require(is_valid_rate, Invalid::Rate)?;
+
+        let open_requests = load.rate * load.timeout.duration().as_secs_f64();
+        let is_valid_timeout = open_requests > 0.0 && open_requests <= MAX_OPEN_REQUESTS;
+        field
+            .child("timeout")
+            .require(is_valid_timeout, Invalid::LoadTimeout)?;
+
+        let account = &load.service_account;
+        let account_exists =
+            account == "default" || self.manifests.find("ServiceAccount", account).is_some();
+        field
+            .child("serviceAccount")
+            .require(account_exists, Invalid::UnknownServiceAccount)
+    }
+
+    fn validate_fault(&self, field: &Field, fault: &Fault) -> Result<(), FieldError> {
+        let start = field.child("at");
+        start.require(
+            fault.at.is_some() != fault.random.is_some(),
+            Invalid::FaultStart,
+        )?;
+        if let Some(at) = fault.at {
+            start.require(at < self.duration, Invalid::AfterEnd { end: self.duration })?;
+        }
+
+        validate_fault_parameters(field, fault)?;
+        self.validate_fault_target(&field.child("target"), fault)?;
+
+        if let Some(workload) = &fault.target
+            && let Some(pods) = fault.pods
+        {
+            self.require_replicas(&field.child("pods"), workload, pods.into())?;
         }
         Ok(())
     }
 
-    pub(crate) fn validate(&self, manifests: &Manifests) -> Checked {
-        let root = At(String::new());
-        let pods: u64 = manifests.workloads().map(|it| it.replicas()).sum();
-        for (field, what, count, limit) in [
-            (
-                "nodes",
-                "nodes",
-                manifests.nodes().count() as u64,
-                MAX_NODES,
-            ),
-            (
-                "applications",
-                "pods",
-                pods + self.load.len() as u64,
-                MAX_PODS,
-            ),
-            (
-                "faults",
-                "faults",
-                self.faults
-                    .iter()
-                    .map(|it| u64::from(it.random.unwrap_or(1)))
-                    .sum(),
-                MAX_FAULTS,
-            ),
-            (
-                "expectations",
-                "expectations",
-                self.expectations.len() as u64,
-                MAX_EXPECTATIONS as u64,
-            ),
-        ] {
-            root.ensure(
-                count <= limit,
-                field,
-                &format!("{count} {what} exceed the limit of {limit}"),
-            )?;
-        }
-
-        root.ensure(
-            (Millis(1000)..=MAX_DURATION).contains(&self.duration),
-            "duration",
-            "must be from 1s to 6h",
-        )?;
-        root.ensure(
-            !self.expectations.is_empty(),
-            "expectations",
-            "at least one is required",
-        )?;
-
-        let workloads: Vec<_> = manifests.workloads().map(|it| it.id).collect();
-        let mut call_counts = BTreeMap::new();
-        for (id, application) in &self.applications {
-            let at = At(format!("applications.{id}"));
-            at.one_of("", id, "workload", &workloads)?;
-            validate_application(&at, application)?;
-            self.count_calls(manifests, &mut vec![id.clone()], &mut call_counts)?;
-        }
-
-        let mut loaded = Vec::new();
-        for (at, load) in each("load", &self.load) {
-            loaded.push(
-                manifests
-                    .target(&load.service)
-                    .map_err(|it| at.error("service", &it))?
-                    .service,
-            );
-            at.ensure(
-                (1.0..=MAX_RATE).contains(&load.rate),
-                "rate",
-                &format!("must be from 1 to {MAX_RATE} requests per second"),
-            )?;
-            let open = load.rate * load.timeout.duration().as_secs_f64();
-            at.ensure(open > 0.0 && open <= MAX_OPEN_REQUESTS, "timeout", &format!("must be positive, and allow at most {MAX_OPEN_REQUESTS} open requests at this rate"))?;
-            let has_account = load.service_account == "default"
-                || manifests
-                    .find("ServiceAccount", &load.service_account)
-                    .is_some();
-            at.ensure(
-                has_account,
-                "serviceAccount",
-                "there is no such ServiceAccount",
-            )?;
-        }
-
-        each("faults", &self.faults)
-            .try_for_each(|(at, it)| self.validate_fault(&at, it, manifests))?;
-        each("expectations", &self.expectations).try_for_each(|(at, it)| {
-            self.validate_expectation(&at, it, manifests, &loaded, &workloads)
-        })
-    }
-
-    /// Returns the number of calls that one request to the last workload of `stack` can cause.
-    fn count_calls(
-        &self,
-        manifests: &Manifests,
-        stack: &mut Vec<String>,
-        known: &mut BTreeMap<String, u64>,
-    ) -> Checked<u64> {
-        let id = stack.last().cloned().unwrap_or_default();
-        let (Some(application), None) = (self.applications.get(&id), known.get(&id)) else {
-            return Ok(known.get(&id).copied().unwrap_or(0));
-        };
-        let mut total = 0;
-        for (at, call) in each(&format!("applications.{id}.calls"), &application.calls) {
-            let target = manifests.target(call).map_err(|it| at.error("", &it))?;
-            let mut most = 0;
-            for callee in manifests.behind(&target.service) {
-                at.ensure(
-                    !stack.contains(&callee.id),
-                    "",
-                    &format!(
-                        "the calls form a cycle: {} -> {}",
-                        stack.join(" -> "),
-                        callee.id
-                    ),
-                )?;
-                at.ensure(
-                    stack.len() < MAX_CALL_DEPTH,
-                    "",
-                    &format!("calls are nested more than {MAX_CALL_DEPTH} deep"),
-                )?;
-                stack.push(callee.id);
-                most = most.max(self.count_calls(manifests, stack, known)?);
-                stack.pop();
-            }
-
-            total += 1 + most;
-            at.ensure(
-                total <= MAX_CALLS_PER_REQUEST,
-                "",
-                &format!("one request causes more than {MAX_CALLS_PER_REQUEST} calls"),
-            )?;
-        }
-        known.insert(id, total);
-        Ok(total)
-    }
-
-    fn validate_fault(&self, at: &At, fault: &Fault, manifests: &Manifests) -> Checked {
-        let kind = fault.fault_type;
-        at.ensure(
-            fault.at.is_some() != fault.random.is_some(),
-            "at",
-            "set exactly one of `at` and `random`",
-        )?;
-        at.ensure(
-            fault.at < Some(self.duration),
-            "at",
-            &format!("the scenario ends at {}", self.duration),
-        )?;
-        for (field, value, applies) in [
-            (
-                "target",
-                fault.target.as_ref().map(|_| 1),
-                !kind.affects_leader(),
-            ),
-            ("random", fault.random.map(u64::from), true),
-            ("for", fault.length.map(|it| it.0), kind.lasts()),
-            ("pods", fault.pods.map(u64::from), kind.affects_pods()),
-            (
-                "delay",
-                fault.delay.map(|it| it.0),
-                kind == FaultType::Latency,
-            ),
-            (
-                "status",
-                fault.status.map(u64::from),
-                kind == FaultType::Errors,
-            ),
-        ] {
-            at.ensure(
-                value.is_none() || applies,
-                field,
-                "does not apply to this type of fault",
-            )?;
-            at.ensure(value != Some(0), field, "must be positive")?;
-        }
-
-        at.ensure(
-            kind != FaultType::Latency || fault.delay.is_some(),
-            "delay",
-            "is required for this type of fault",
-        )?;
-        at.ensure(
-            fault.status.is_none_or(|it| (400..600).contains(&it)),
-            "status",
-            "must be from 400 to 599",
-        )?;
-
-        let what = match kind {
+    /// Requires that the fault's target exists or, if the seed chooses the target, that there is one to choose.
+    fn validate_fault_target(&self, field: &Field, fault: &Fault) -> Result<(), FieldError> {
+        let noun = match fault.fault_type {
             FaultType::ZoneLoss => "zone",
+            FaultType::NodeLoss | FaultType::NodePartition => "node",
             FaultType::Latency | FaultType::Errors => "workload behind a Service",
-            _ if kind.affects_nodes() => "node",
             _ => "workload",
         };
-        let targets = kind.targets(manifests);
-        at.one_of(
-            "target",
-            fault
-                .target
-                .as_ref()
-                .or(targets.first())
-                .map_or("", String::as_str),
-            what,
-            &targets,
-        )?;
-        at_most_replicas(
-            at,
-            "pods",
-            fault.pods.map(u64::from),
-            fault.target.as_deref(),
-            manifests,
-        )
+        let candidates = fault.fault_type.targets(self.manifests);
+        match &fault.target {
+            Some(target) => field.require_known(target, noun, &candidates),
+            None => field.require(!candidates.is_empty(), Invalid::NoCandidate { noun }),
+        }
     }
 
     fn validate_expectation(
         &self,
-        at: &At,
-        it: &Expectation,
-        manifests: &Manifests,
-        loaded: &[String],
-        workloads: &[String],
-    ) -> Checked {
+        field: &Field,
+        expectation: &Expectation,
+    ) -> Result<(), FieldError> {
         let measures = [
-            it.success_rate.is_some(),
-            it.latency_p99.is_some(),
-            it.recovery.is_some(),
-            it.ready_replicas.is_some(),
+            expectation.success_rate.is_some(),
+            expectation.latency_p99.is_some(),
+            expectation.recovery.is_some(),
+            expectation.ready_replicas.is_some(),
         ];
-        at.ensure(
-            measures.iter().filter(|it| **it).count() == 1,
-            "",
-            "set exactly one of successRate, latencyP99, recovery and readyReplicas",
-        )?;
-        at.ensure(
-            it.from.0 + 1000 <= self.duration.0,
-            "from",
-            &format!("the scenario ends at {}", self.duration),
-        )?;
-        match (&it.service, &it.workload, it.ready_replicas) {
-            (Some(service), None, None) => {
-                at.one_of("service", service, "Service under load", loaded)
+        let measure_count = measures.into_iter().filter(|&is_set| is_set).count();
+        field.require(measure_count == 1, Invalid::MeasureCount)?;
+
+        let starts_in_time = expectation.from + MIN_DURATION <= self.duration;
+        field
+            .child("from")
+            .require(starts_in_time, Invalid::AfterEnd { end: self.duration })?;
+
+        match expectation.ready_replicas {
+            Some(ready_replicas) => {
+                self.validate_workload_subject(field, expectation, ready_replicas)
             }
-            (None, Some(workload), Some(_)) => {
-                at.one_of("workload", workload, "workload", workloads)?;
-                at_most_replicas(
-                    at,
-                    "readyReplicas",
-                    it.ready_replicas,
-                    Some(workload),
-                    manifests,
-                )
+            None => self.validate_service_subject(field, expectation),
+        }
+    }
+
+    fn validate_workload_subject(
+        &self,
+        field: &Field,
+        expectation: &Expectation,
+        ready_replicas: u64,
+    ) -> Result<(), FieldError> {
+        let subject = field.child("workload");
+        match &expectation.workload {
+            Some(workload) if expectation.service.is_none() => {
+                subject.require_known(workload, "workload", &self.workloads)?;
+                self.require_replicas(&field.child("readyReplicas"), workload, ready_replicas)
             }
-            (.., Some(_)) => Err(at.error(
-                "workload",
-                "readyReplicas needs `workload`, and excludes `service`",
-            )),
-            (.., None) => Err(at.error(
-                "service",
-                "this measure needs `service`, and excludes `workload`",
-            )),
+            _ => Err(subject.error(Invalid::NeedsWorkload)),
+        }
+    }
+
+    fn validate_service_subject(
+        &self,
+        field: &Field,
+        expectation: &Expectation,
+    ) -> Result<(), FieldError> {
+        let subject = field.child("service");
+        match &expectation.service {
+            Some(service) if expectation.workload.is_none() => {
+                subject.require_known(service, "Service under load", &self.services_under_load)
+            }
+            _ => Err(subject.error(Invalid::NeedsService)),
+        }
+    }
+
+    /// Requires that a workload has at least `count` replicas. A DaemonSet passes, because its size is not known yet.
+    fn require_replicas(&self, field: &Field, id: &str, count: u64) -> Result<(), FieldError> {
+        match self.manifests.workload(id) {
+            Some(workload) if !workload.is_daemon_set() && workload.replicas() < count => {
+                Err(field.error(Invalid::TooFewReplicas {
+                    replicas: workload.replicas(),
+                    workload: workload.id,
+                }))
+            }
+            _ => Ok(()),
         }
     }
 }
 
-fn validate_application(at: &At, it: &Application) -> Checked {
-    at.ensure(it.capacity > 0, "capacity", "must be positive")?;
-    at.ensure(it.timeout.0 > 0, "timeout", "must be positive")?;
-    at.ensure(
-        it.latency_p99
-            .is_none_or(|p99| p99 >= it.latency && it.latency.0 > 0),
-        "latencyP99",
-        "must be at least `latency`, which must be positive",
-    )
-}
+/// Requires that each parameter that is set applies to the type of the fault, and is in range.
+fn validate_fault_parameters(field: &Field, fault: &Fault) -> Result<(), FieldError> {
+    let fault_type = fault.fault_type;
+    if fault.target.is_some() {
+        field
+            .child("target")
+            .require(!fault_type.affects_leader(), Invalid::NotApplicable)?;
+    }
 
-fn at_most_replicas(
-    at: &At,
-    field: &str,
-    count: Option<u64>,
-    workload: Option<&str>,
-    manifests: &Manifests,
-) -> Checked {
-    let workload = workload
-        .and_then(|it| manifests.workload(it))
-        .filter(|it| !it.is_daemon_set());
-    workload.map_or(Ok(()), |it| {
-        at.ensure(
-            count <= Some(it.replicas()),
-            field,
-            &format!("{} has only {} replicas", it.id, it.replicas()),
-        )
-    })
+    let validate_number = |name, value: Option<u64>, applies| {
+        let Some(value) = value else {
+            return Ok(());
+        };
+        let parameter = field.child(name);
+        parameter.require(applies, Invalid::NotApplicable)?;
+        parameter.require(value > 0, Invalid::NotPositive)
+    };
+    let is_latency = fault_type == FaultType::Latency;
+    let is_errors = fault_type == FaultType::Errors;
+    validate_number("random", fault.random.map(u64::from), true)?;
+    validate_number(
+        "for",
+        fault.length.map(|length| length.0),
+        fault_type.has_duration(),
+    )?;
+    validate_number("pods", fault.pods.map(u64::from), fault_type.affects_pods())?;
+    validate_number("delay", fault.delay.map(|delay| delay.0), is_latency)?;
+    validate_number("status", fault.status.map(u64::from), is_errors)?;
+
+    if is_latency {
+        field
+            .child("delay")
+            .require(fault.delay.is_some(), Invalid::Required)?;
+    }
+    if let Some(status) = fault.status {
+        field
+            .child("status")
+            .require((400..600).contains(&status), Invalid::ErrorStatus)?;
+    }
+    Ok(())
 }

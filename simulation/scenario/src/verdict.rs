@@ -1,180 +1,203 @@
 //! Evaluates expectations on a timeline.
 
-use std::fmt;
-
 use serde::Serialize;
 
-use crate::timeline::Requests;
-use crate::{Expectation, Millis, Scenario, Second, Timeline};
+use crate::expectation::Measure;
+use crate::timeline::total_requests;
+use crate::{Expectation, Millis, Percent, Requests, Scenario, Second, Timeline};
 
 /// A guard's success rate or latency must hold in every window of this many seconds.
 const GUARD_WINDOW_S: usize = 10;
-/// An outage consists of seconds with a lower success rate, and ends after `CALM_S` better seconds.
-const OUTAGE_BELOW_PERCENT: f64 = 95.0;
-const CALM_S: usize = 5;
+/// A second with a lower success rate is part of an outage.
+const OUTAGE_THRESHOLD_PERCENT: f64 = 95.0;
+/// An outage ends after this many consecutive seconds that reach the threshold.
+const RECOVERED_AFTER_S: usize = 5;
 
+/// The result of one expectation in one run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Verdict {
+    /// True if the expectation held.
     pub passed: bool,
-    /// A percentage, a time in milliseconds or a number of pods. `None` if there were no requests.
+    /// The measured percentage, time in milliseconds or number of pods. `None` if there was no data.
     pub value: Option<f64>,
+    /// The measurement as the report prints it.
     pub observed: String,
 }
 
-/// Returns the length of a Service's longest outage, and whether an outage lasts until the end.
-pub(crate) fn longest_outage(seconds: &[Second], service: &str) -> (Millis, bool) {
-    let rate = |second: &Second| second.requests.get(service)?.success_percent();
-    let bad: Vec<_> = (0..seconds.len())
-        .filter(|it| rate(&seconds[*it]).is_some_and(|it| it < OUTAGE_BELOW_PERCENT))
-        .collect();
-    let lengths = bad
-        .chunk_by(|one, next| next - one <= CALM_S)
-        .map(|it| it[it.len() - 1] - it[0] + 1);
-    (
-        Millis(1000 * lengths.max().unwrap_or(0) as u64),
-        bad.last().is_some_and(|it| it + 1 == seconds.len()),
-    )
+impl Verdict {
+    fn no_data() -> Verdict {
+        Verdict {
+            passed: false,
+            value: None,
+            observed: "no data".into(),
+        }
+    }
 }
 
-/// Rounds down, so that a failure never looks like 100%.
+/// The outages of a Service in one run.
+pub(crate) struct Outages {
+    /// The length of the longest outage, or zero if there was none.
+    pub(crate) longest: Millis,
+    /// True if the last second is part of an outage.
+    pub(crate) is_ongoing: bool,
+}
+
+impl Outages {
+    pub(crate) fn of(seconds: &[Second], service: &str) -> Outages {
+        let is_failing = |second: &Second| {
+            let requests = second.requests.get(service);
+            requests
+                .and_then(Requests::success_percent)
+                .is_some_and(|percent| percent < OUTAGE_THRESHOLD_PERCENT)
+        };
+        let failing: Vec<usize> = (0..seconds.len())
+            .filter(|&index| is_failing(&seconds[index]))
+            .collect();
+
+        let longest_s = failing
+            .chunk_by(|previous, next| next - previous <= RECOVERED_AFTER_S)
+            .map(|outage| outage[outage.len() - 1] - outage[0] + 1)
+            .max()
+            .unwrap_or(0);
+        Outages {
+            longest: Millis::from_secs(longest_s as u64),
+            is_ongoing: seconds.last().is_some_and(is_failing),
+        }
+    }
+}
+
+/// Formats a percentage with at most two decimals. Rounds down, so that a run with failures never shows 100%.
 pub(crate) fn format_percent(percent: f64) -> String {
     format!("{}%", (percent * 100.0 + 1e-9).floor() / 100.0)
 }
 
+impl Scenario {
+    /// Returns the verdict of each expectation on a finished run, in the order of the expectations.
+    pub fn verdicts(&self, timeline: &Timeline) -> Vec<Verdict> {
+        self.expectations
+            .iter()
+            .map(|expectation| expectation.verdict(&timeline.seconds))
+            .collect()
+    }
+}
+
 impl Expectation {
-    /// Returns true if a guard has failed in a run that is still going on.
+    /// Returns true if the expectation is a guard, and has failed in the latest `seconds` of an unfinished run.
     pub fn trips(&self, seconds: &[Second]) -> bool {
-        let needed_s = if self.success_rate.is_some() || self.latency_p99.is_some() {
-            GUARD_WINDOW_S
-        } else {
-            1
+        let seconds = self.applicable_seconds(seconds);
+        let window_s = match self.measure() {
+            Measure::SuccessRate { .. } | Measure::LatencyP99 { .. } => GUARD_WINDOW_S,
+            Measure::Recovery { .. } | Measure::ReadyReplicas { .. } => 1,
         };
-        let seconds = self.scope(seconds);
-        let recent = if self.recovery.is_some() {
-            seconds
-        } else {
-            &seconds[seconds.len().saturating_sub(needed_s)..]
-        };
-        self.guard && seconds.len() >= needed_s && !self.evaluate(recent, false).passed
+        if !self.guard || seconds.len() < window_s {
+            return false;
+        }
+
+        match self.measure() {
+            // An ongoing outage can still end in time.
+            Measure::Recovery { max } => Outages::of(seconds, self.subject()).longest > max,
+            _ => !self.evaluate(&seconds[seconds.len() - window_s..]).passed,
+        }
     }
 
-    fn scope<'a>(&self, seconds: &'a [Second]) -> &'a [Second] {
-        seconds
-            .get((self.from.0 / 1000) as usize..)
-            .unwrap_or_default()
+    /// Returns true if `verdict` is a worse result than `other`.
+    pub(crate) fn is_worse(&self, verdict: &Verdict, other: &Verdict) -> bool {
+        let score = |verdict: &Verdict| match self.measure() {
+            Measure::SuccessRate { .. } | Measure::ReadyReplicas { .. } => verdict.value,
+            Measure::LatencyP99 { .. } | Measure::Recovery { .. } => {
+                verdict.value.map(|time| -time)
+            }
+        };
+        (verdict.passed, score(verdict)) < (other.passed, score(other))
     }
 
-    fn evaluate(&self, seconds: &[Second], is_final: bool) -> Verdict {
-        let subject = self
-            .service
-            .as_ref()
-            .or(self.workload.as_ref())
-            .map_or("", String::as_str);
+    fn verdict(&self, seconds: &[Second]) -> Verdict {
+        self.evaluate(self.applicable_seconds(seconds))
+    }
+
+    /// Skips the seconds before `from`.
+    fn applicable_seconds<'a>(&self, seconds: &'a [Second]) -> &'a [Second] {
+        let first = self.from.duration().as_secs() as usize;
+        seconds.get(first..).unwrap_or_default()
+    }
+
+    fn evaluate(&self, seconds: &[Second]) -> Verdict {
+        let verdict = match self.measure() {
+            Measure::SuccessRate { min } => self.evaluate_success_rate(seconds, min),
+            Measure::LatencyP99 { max } => self.evaluate_latency(seconds, max),
+            Measure::Recovery { max } => self.evaluate_recovery(seconds, max),
+            Measure::ReadyReplicas { min } => self.evaluate_ready_replicas(seconds, min),
+        };
+        verdict.unwrap_or_else(Verdict::no_data)
+    }
+
+    /// Returns the requests of each window in which the expectation must hold. Only a guard has more than one.
+    fn windows(&self, seconds: &[Second]) -> impl Iterator<Item = Requests> {
         let window_s = if self.guard {
             GUARD_WINDOW_S.min(seconds.len())
         } else {
             seconds.len()
         };
-
-        let windows = || {
-            seconds
-                .windows(window_s.max(1))
-                .map(|it| Requests::sum(it, subject))
-        };
-        let measured = if let Some(least) = self.success_rate {
-            let worst = windows()
-                .filter_map(|it| it.success_percent())
-                .reduce(f64::min);
-            worst.map(|it| (it, it >= least.0, format_percent(it)))
-        } else if let Some(most) = self.latency_p99 {
-            let worst = windows().filter_map(|it| it.p99_ms()).reduce(f64::max);
-            worst.map(|it| (it, it <= most.0 as f64, Millis(it as u64).to_string()))
-        } else if let Some(most) = self.recovery {
-            let has_requests =
-                !is_final || seconds.iter().any(|it| it.requests.contains_key(subject));
-            has_requests.then(|| match longest_outage(seconds, subject) {
-                (length, true) if is_final => (length.0 as f64, false, "did not recover".into()),
-                (length, _) => (length.0 as f64, length <= most, length.to_string()),
-            })
-        } else {
-            let fewest = seconds
-                .iter()
-                .map(|it| it.ready.get(subject).copied().unwrap_or(0))
-                .min();
-            fewest.map(|it| {
-                (
-                    it as f64,
-                    Some(it) >= self.ready_replicas,
-                    format!("{it} ready"),
-                )
-            })
-        };
-        match measured {
-            Some((value, passed, observed)) => Verdict {
-                passed,
-                value: Some(value),
-                observed,
-            },
-            None => Verdict {
-                passed: false,
-                value: None,
-                observed: "no data".into(),
-            },
-        }
+        seconds
+            .windows(window_s.max(1))
+            .map(|window| total_requests(window, self.subject()))
     }
 
-    /// Returns true if `one` is a worse result than `other`.
-    pub(crate) fn is_worse(&self, one: &Verdict, other: &Verdict) -> bool {
-        let sign = if self.latency_p99.is_some() || self.recovery.is_some() {
-            -1.0
-        } else {
-            1.0
-        };
-        (one.passed, one.value.map(|it| it * sign))
-            < (other.passed, other.value.map(|it| it * sign))
+    fn evaluate_success_rate(&self, seconds: &[Second], min: Percent) -> Option<Verdict> {
+        let worst = self
+            .windows(seconds)
+            .filter_map(|requests| requests.success_percent())
+            .reduce(f64::min)?;
+        Some(Verdict {
+            passed: worst >= min.0,
+            value: Some(worst),
+            observed: format_percent(worst),
+        })
     }
-}
 
-impl Scenario {
-    pub fn verdicts(&self, timeline: &Timeline) -> Vec<Verdict> {
-        self.expectations
+    fn evaluate_latency(&self, seconds: &[Second], max: Millis) -> Option<Verdict> {
+        let worst = self
+            .windows(seconds)
+            .filter_map(|requests| requests.latency_p99())
+            .max()?;
+        Some(Verdict {
+            passed: worst <= max,
+            value: Some(worst.0 as f64),
+            observed: worst.to_string(),
+        })
+    }
+
+    fn evaluate_recovery(&self, seconds: &[Second], max: Millis) -> Option<Verdict> {
+        let service = self.subject();
+        let has_requests = seconds
             .iter()
-            .map(|it| it.evaluate(it.scope(&timeline.seconds), true))
-            .collect()
-    }
-}
-
-impl fmt::Display for Expectation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}{} ",
-            if self.guard { "guard: " } else { "" },
-            self.service
-                .as_ref()
-                .or(self.workload.as_ref())
-                .map_or("", String::as_str)
-        )?;
-        match (
-            self.success_rate,
-            self.latency_p99,
-            self.recovery,
-            self.ready_replicas.unwrap_or(0),
-        ) {
-            (Some(rate), ..) => write!(f, "succeeds for {rate} of requests"),
-            (_, Some(latency), ..) => write!(f, "has a p99 latency of at most {latency}"),
-            (.., Some(time), _) => write!(f, "recovers within {time}"),
-            (.., count) => write!(
-                f,
-                "has at least {count} ready {}",
-                if count == 1 { "replica" } else { "replicas" }
-            ),
-        }?;
-
-        if self.from.0 > 0 {
-            write!(f, " from {}", self.from)
-        } else {
-            Ok(())
+            .any(|second| second.requests.contains_key(service));
+        if !has_requests {
+            return None;
         }
+
+        let outages = Outages::of(seconds, service);
+        let observed = if outages.is_ongoing {
+            "did not recover".into()
+        } else {
+            outages.longest.to_string()
+        };
+        Some(Verdict {
+            passed: !outages.is_ongoing && outages.longest <= max,
+            value: Some(outages.longest.0 as f64),
+            observed,
+        })
+    }
+
+    fn evaluate_ready_replicas(&self, seconds: &[Second], min: u64) -> Option<Verdict> {
+        let fewest = seconds
+            .iter()
+            .map(|second| second.ready.get(self.subject()).copied().unwrap_or(0))
+            .min()?;
+        Some(Verdict {
+            passed: fewest >= min,
+            value: Some(fewest as f64),
+            observed: format!("{fewest} ready"),
+        })
     }
 }

@@ -1,0 +1,301 @@
+//! Diagnosis rules for a Service and its mesh configuration.
+
+use serde_json::Value;
+use trireme_model::meta;
+
+use super::evidence::{Disruption, Evidence};
+use super::finding::Findings;
+use crate::json::items;
+use crate::mesh::{
+    self, ACTIVE_OVERFLOWS, EJECTED_HOSTS, HOST_ERRORS, PENDING_OVERFLOWS, RETRY_OVERFLOWS,
+    TIMEOUTS,
+};
+use crate::{FaultType, Manifests, Workload};
+
+/// Retries count as a storm from this many attempts per request, within `STORM_WINDOW_S`.
+const STORM_AMPLIFICATION: f64 = 2.0;
+const STORM_WINDOW_S: usize = 5;
+/// Envoy's default for `max_ejection_percent`.
+const DEFAULT_MAX_EJECTION_PERCENT: u64 = 10;
+const STATUS_FORBIDDEN: u16 = 403;
+
+/// The fields of a DestinationRule's `connectionPool.http`, each with the statistic that counts its rejections.
+const CIRCUIT_BREAKERS: [(&str, &str); 3] = [
+    ("http1MaxPendingRequests", PENDING_OVERFLOWS),
+    ("http2MaxRequests", ACTIVE_OVERFLOWS),
+    ("maxRetries", RETRY_OVERFLOWS),
+];
+
+/// Applies all rules to the Service with this ID.
+pub(super) fn diagnose(evidence: &Evidence, service: &str, findings: &mut Findings) {
+    let rules = ServiceRules {
+        evidence,
+        service,
+        workloads: evidence.manifests.workloads_behind(service),
+    };
+    rules.check_selector(findings);
+    rules.check_authorization(findings);
+    rules.check_routes(findings);
+    rules.check_circuit_breakers(findings);
+    rules.check_outlier_detection(findings);
+}
+
+struct ServiceRules<'a> {
+    evidence: &'a Evidence<'a>,
+    service: &'a str,
+    /// The workloads behind the Service.
+    workloads: Vec<Workload<'a>>,
+}
+
+/// One setting of a DestinationRule's traffic policy.
+struct PolicySetting<'a> {
+    rule: &'a Value,
+    path: String,
+    /// `Null` if the rule does not have the setting.
+    value: &'a Value,
+}
+
+impl<'a> ServiceRules<'a> {
+    fn check_selector(&self, findings: &mut Findings) {
+        let has_replicas = self
+            .workloads
+            .iter()
+            .any(|workload| workload.replicas() > 0);
+        if !has_replicas && let Some(service) = self.service_object() {
+            findings.add(
+                service,
+                "spec.selector",
+                "The selector matches no workload that has replicas.",
+                "Correct it, or add the workload to the input.",
+            );
+        }
+    }
+
+    fn check_authorization(&self, findings: &mut Findings) {
+        let seconds = &self.evidence.timeline.seconds;
+        let denied: u64 = seconds
+            .iter()
+            .flat_map(|second| second.requests.values())
+            .filter_map(|requests| requests.statuses.get(&STATUS_FORBIDDEN))
+            .sum();
+        if denied == 0 {
+            return;
+        }
+
+        let service = self.service;
+        for policy in self.manifests().of_kind("AuthorizationPolicy") {
+            let labels = &policy["spec"]["selector"]["matchLabels"];
+            if self
+                .workloads
+                .iter()
+                .any(|workload| workload.has_labels(labels))
+            {
+                findings.add(
+                    policy,
+                    "spec.rules",
+                    &format!("This policy selects the pods of {service}, and {denied} requests were denied."),
+                    "Allow the caller, or set the load's serviceAccount to one that is allowed.",
+                );
+            }
+        }
+    }
+
+    /// Checks the retries and the timeout of each VirtualService route to the Service.
+    fn check_routes(&self, findings: &mut Findings) {
+        let service = self.service;
+        let peak_amplification = self.peak_retry_amplification();
+        let timeouts = self.evidence.mesh_total(service, &[TIMEOUTS]);
+
+        for virtual_service in self.manifests().of_kind("VirtualService") {
+            for (index, route) in items(&virtual_service["spec"]["http"]).iter().enumerate() {
+                if !self.is_destination_of(virtual_service, route) {
+                    continue;
+                }
+
+                if let Some(attempts @ 1..) = route["retries"]["attempts"].as_u64()
+                    && peak_amplification >= STORM_AMPLIFICATION
+                {
+                    // A window can contain the retries of earlier requests.
+                    let factor = peak_amplification.min(attempts as f64 + 1.0);
+                    findings.add(
+                        virtual_service,
+                        &format!("spec.http[{index}].retries.attempts"),
+                        &format!("With attempts: {attempts}, retries multiplied the load on {service} by up to {factor:.1} while it was already failing."),
+                        "Lower attempts, or cap concurrent retries with connectionPool.http.maxRetries in a DestinationRule.",
+                    );
+                }
+
+                if let Some(timeout) = route["timeout"].as_str()
+                    && timeouts > 0
+                {
+                    findings.add(
+                        virtual_service,
+                        &format!("spec.http[{index}].timeout"),
+                        &format!("{timeouts} requests to {service} reached the timeout of {timeout}."),
+                        "Raise it, or set a shorter retries.perTryTimeout so that another pod is tried in time.",
+                    );
+                }
+            }
+        }
+    }
+
+    fn peak_retry_amplification(&self) -> f64 {
+        let seconds = &self.evidence.timeline.seconds;
+        seconds
+            .windows(STORM_WINDOW_S)
+            .filter_map(|window| mesh::retry_amplification(window, self.service))
+            .fold(1.0, f64::max)
+    }
+
+    fn check_circuit_breakers(&self, findings: &mut Findings) {
+        let Some(pool) = self.policy_setting("connectionPool") else {
+            return;
+        };
+
+        let service = self.service;
+        for (field, statistic) in CIRCUIT_BREAKERS {
+            let rejected = self.evidence.mesh_total(service, &[statistic]);
+            if let Some(limit) = pool.value["http"][field].as_u64()
+                && rejected > 0
+            {
+                findings.add(
+                    pool.rule,
+                    &format!("{}.http.{field}", pool.path),
+                    &format!("The circuit breaker {field}: {limit} rejected {rejected} attempts to reach {service}."),
+                    "Raise the limit if the pods have spare capacity. Otherwise, add replicas.",
+                );
+            }
+        }
+    }
+
+    fn check_outlier_detection(&self, findings: &mut Findings) {
+        let service = self.service;
+        let hosts: u64 = self.workloads.iter().map(Workload::replicas).sum();
+        let Some(Disruption { fault, impact }) = self.worst_ejectable_disruption(hosts) else {
+            return;
+        };
+        let failing = impact.lost;
+        let symptom = format!(
+            "During the {fault}, requests still went to {failing} of the {hosts} pods of {service}."
+        );
+
+        let detection = self
+            .policy_setting("outlierDetection")
+            .filter(|setting| setting.value.is_object());
+        let Some(detection) = detection else {
+            self.suggest_outlier_detection(&symptom, findings);
+            return;
+        };
+
+        let percent = match detection.value["maxEjectionPercent"].as_u64() {
+            None | Some(0) => DEFAULT_MAX_EJECTION_PERCENT,
+            Some(percent) => percent,
+        };
+        let ejectable = percent * hosts / 100;
+        if ejectable < failing {
+            let effect = match ejectable {
+                0 => "can never eject a host".into(),
+                _ => format!("can eject only {ejectable}"),
+            };
+            findings.add(
+                detection.rule,
+                &format!("{}.maxEjectionPercent", detection.path),
+                &format!("maxEjectionPercent: {percent} with {hosts} replicas {effect}. {symptom}"),
+                &format!("Set it to at least {}.", (100 * failing).div_ceil(hosts)),
+            );
+        } else if self.evidence.mesh_total(service, &[EJECTED_HOSTS]) == 0 {
+            let errors = self.evidence.mesh_total(service, &HOST_ERRORS);
+            findings.add(
+                detection.rule,
+                &format!("{}.consecutive5xxErrors", detection.path),
+                &format!("{symptom} The proxies counted {errors} errors and ejected no host."),
+                "Lower the threshold, and set a route timeout so that slow responses count as errors.",
+            );
+        }
+    }
+
+    fn suggest_outlier_detection(&self, symptom: &str, findings: &mut Findings) {
+        if let Some(service) = self.service_object() {
+            findings.add(
+                service,
+                "spec.selector",
+                &format!("{symptom} No outlier detection removes failing endpoints."),
+                "Add a VirtualService with retries and a perTryTimeout, and a DestinationRule with outlierDetection. Clients must be in the mesh.",
+            );
+        }
+    }
+
+    /// Returns the largest disruption against which ejection helps: some of the `hosts` fail while they are still
+    /// endpoints, and others are healthy.
+    fn worst_ejectable_disruption(&self, hosts: u64) -> Option<Disruption<'a>> {
+        let keeps_endpoints = |fault_type: FaultType| {
+            fault_type.affects_nodes()
+                || matches!(fault_type, FaultType::Errors | FaultType::Latency)
+        };
+        self.workloads
+            .iter()
+            .flat_map(|workload| self.evidence.disruptions(&workload.id))
+            .filter(|disruption| keeps_endpoints(disruption.fault.fault_type))
+            .filter(|disruption| disruption.impact.lost < hosts)
+            .max_by_key(|disruption| disruption.impact.lost)
+    }
+
+    /// Returns a setting of the Service's DestinationRule, or `None` if there is no rule. The setting is taken from
+    /// the first subset that has it, or else from the first port that has it, or else from the top level.
+    fn policy_setting(&self, name: &str) -> Option<PolicySetting<'a>> {
+        let rule = self
+            .manifests()
+            .of_kind("DestinationRule")
+            .find(|rule| self.is_host(rule, &rule["spec"]["host"]))?;
+        let setting_in = |policy_path: &str, policy: &'a Value| PolicySetting {
+            rule,
+            path: format!("spec.{policy_path}.{name}"),
+            value: &policy[name],
+        };
+
+        let top_level = &rule["spec"]["trafficPolicy"];
+        let in_subsets =
+            items(&rule["spec"]["subsets"])
+                .iter()
+                .enumerate()
+                .map(|(index, subset)| {
+                    setting_in(
+                        &format!("subsets[{index}].trafficPolicy"),
+                        &subset["trafficPolicy"],
+                    )
+                });
+        let in_ports = items(&top_level["portLevelSettings"])
+            .iter()
+            .enumerate()
+            .map(|(index, port)| {
+                setting_in(&format!("trafficPolicy.portLevelSettings[{index}]"), port)
+            });
+
+        let specific = in_subsets
+            .chain(in_ports)
+            .find(|setting| setting.value.is_object());
+        Some(specific.unwrap_or_else(|| setting_in("trafficPolicy", top_level)))
+    }
+
+    /// Returns true if an HTTP route of a VirtualService sends requests to the Service.
+    fn is_destination_of(&self, virtual_service: &Value, route: &Value) -> bool {
+        items(&route["route"])
+            .iter()
+            .any(|weighted| self.is_host(virtual_service, &weighted["destination"]["host"]))
+    }
+
+    /// Returns true if `host`, which is a field of `object`, refers to the Service.
+    fn is_host(&self, object: &Value, host: &Value) -> bool {
+        let host = host.as_str().unwrap_or_default();
+        self.manifests().id_of_host(host, meta::namespace(object)) == self.service
+    }
+
+    fn service_object(&self) -> Option<&'a Value> {
+        let source = self.manifests().find("Service", self.service)?;
+        Some(&source.object)
+    }
+
+    fn manifests(&self) -> &'a Manifests {
+        self.evidence.manifests
+    }
+}

@@ -1,0 +1,88 @@
+//! Parses manifest files.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use trireme_model::kinds::Kinds;
+use trireme_model::meta;
+use trireme_model::schema::{self, FieldValidation};
+
+use crate::error::{InputError, Problem};
+use crate::json::items;
+
+/// The kinds that are simulated, in the order of their creation. Pods precede their owners, which adopt them.
+#[rustfmt::skip]
+pub const SIMULATED_KINDS: [&str; 25] = [
+    "Node", "Namespace", "PriorityClass", "RuntimeClass",
+    "ConfigMap", "ServiceAccount", "LimitRange", "PersistentVolumeClaim", "Service",
+    "PeerAuthentication", "AuthorizationPolicy", "DestinationRule", "VirtualService", "ServiceEntry", "Sidecar",
+    "HTTPRoute", "PodGroup", "PodDisruptionBudget", "Pod", "ReplicaSet", "Deployment", "StatefulSet", "DaemonSet", "Job",
+    "ResourceQuota",
+];
+/// The API versions in which an unknown kind is a typo, because no CRD can extend them.
+const CLOSED_API_VERSIONS: [&str; 2] = ["v1", "apps/v1"];
+
+/// An object, and the location from which it was read.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Source {
+    /// The file and document of the object, as errors and findings print it.
+    pub location: String,
+    /// The object.
+    pub object: Value,
+}
+
+impl Source {
+    /// Parses the documents of a file, expands lists, and rejects unknown fields in simulated kinds.
+    pub fn parse(file: &str, bytes: &[u8]) -> Result<Vec<Source>, InputError> {
+        let mut sources = Vec::new();
+        for (number, document) in schema::parse_documents(bytes) {
+            let location = format!("{file}, document {number}");
+            let located = |problem| InputError::new(&location, problem);
+
+            let (document, duplicates) =
+                document.map_err(|error| located(Problem::Malformed(error.message)))?;
+            for mut object in expand_list(document) {
+                check_object(file, &mut object, &duplicates).map_err(located)?;
+                sources.push(Source {
+                    location: location.clone(),
+                    object,
+                });
+            }
+        }
+        Ok(sources)
+    }
+}
+
+/// Returns the items of a list such as a `PodList`, or else the document itself.
+fn expand_list(document: Value) -> Vec<Value> {
+    if meta::kind(&document).ends_with("List") {
+        items(&document["items"]).to_vec()
+    } else {
+        vec![document]
+    }
+}
+
+/// Checks an object's type and, if it is simulated, its fields. `duplicates` are the parser's warnings about its keys.
+fn check_object(file: &str, object: &mut Value, duplicates: &[String]) -> Result<(), Problem> {
+    let api_version = meta::api_version(object);
+    let kind_name = meta::kind(object);
+    if kind_name.is_empty() && file.ends_with("Chart.yaml") {
+        return Err(Problem::HelmChart);
+    }
+    if api_version.is_empty() || kind_name.is_empty() {
+        return Err(Problem::MissingTypeMeta);
+    }
+
+    let kinds = Kinds::built_in();
+    match kinds.find_kind(api_version, kind_name) {
+        None if CLOSED_API_VERSIONS.contains(&api_version) => Err(Problem::UnknownKind {
+            api_version: api_version.into(),
+            kind: kind_name.into(),
+        }),
+        Some(kind) if SIMULATED_KINDS.contains(&kind_name) => {
+            schema::check_parsed(kind, object, duplicates.to_vec(), FieldValidation::Strict)
+                .map_err(|error| Problem::Malformed(error.message))?;
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}

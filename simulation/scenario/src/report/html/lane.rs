@@ -1,0 +1,70 @@
+//! Draws the events of one lane as bars along the time axis.
+
+use std::fmt::{self, Formatter, Write};
+
+use super::layout::{Columns, Escaped};
+use crate::{Event, Lane, Timeline};
+
+/// Bars that fit into no row overlap in the last one.
+const MAX_ROWS: usize = 12;
+
+pub(super) fn write_lane(
+    f: &mut Formatter<'_>,
+    columns: &Columns,
+    timeline: &Timeline,
+    lane: Lane,
+) -> fmt::Result {
+    let events: Vec<&Event> = timeline.events_in(lane).collect();
+    let mut rows = Rows::new();
+    let mut bars = String::new();
+    for (index, event) in events.iter().enumerate() {
+        let left = columns.percent(event.at);
+        let right = match lane {
+            // A leader's bar extends to the next change of the leader.
+            Lane::Leadership => events
+                .get(index + 1)
+                .map_or(100.0, |next| columns.percent(next.at)),
+            Lane::Faults | Lane::Pods => columns.percent(event.at + event.length),
+        };
+
+        let row = rows.place(left, right);
+        let width = right - left;
+        let at = event.at;
+        let text = Escaped(&event.text);
+        write!(
+            bars,
+            "<span style='left:{left:.2}%;width:{width:.2}%;--row:{row}' title='{at}: {text}'>{text}</span>"
+        )?;
+    }
+
+    let row_count = rows.right_edges.len();
+    write!(
+        f,
+        "<div class='lane {lane:?}' style='--rows:{row_count}'>{bars}</div>"
+    )
+}
+
+/// Stacks overlapping bars in rows.
+struct Rows {
+    /// The right edge of the last bar in each row.
+    right_edges: Vec<f64>,
+}
+
+impl Rows {
+    fn new() -> Rows {
+        Rows {
+            right_edges: vec![0.0],
+        }
+    }
+
+    /// Places a bar in the first row that has space for it, and returns that row.
+    fn place(&mut self, left: f64, right: f64) -> usize {
+        let free_row = self.right_edges.iter().position(|edge| *edge <= left);
+        let row = free_row.unwrap_or(self.right_edges.len().min(MAX_ROWS - 1));
+        match self.right_edges.get_mut(row) {
+            Some(edge) => *edge = right,
+            None => self.right_edges.push(right),
+        }
+        row
+    }
+}
