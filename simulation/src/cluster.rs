@@ -35,14 +35,15 @@ use trireme_model::istio::mesh_config;
 use trireme_model::{kinds, meta};
 use trireme_scenario::{FaultType, PlannedFault, Timeline};
 
-use crate::cluster::self_test::Suite;
 use crate::disk::{Disk, DiskProfile};
 use crate::logic::CLUSTER_WORKLOADS;
 use crate::logic::drive::Workload;
 use crate::machine::{self, Machines};
 use crate::record::Record;
-use crate::scenarios::Job;
-use crate::scenarios::driver::{self, Driver, POLL_INTERVAL, Platform};
+use crate::scenarios::api::{self, POLL_INTERVAL};
+use crate::scenarios::driver::{Driver, Platform};
+use crate::scenarios::job::{Job, Suite};
+use crate::scenarios::load::LOAD_LABEL;
 use crate::scenarios::recorder::Recorder;
 use crate::sim::{NetworkConfig, Sim};
 use crate::{determinism, verdict};
@@ -157,13 +158,8 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
         if sim.elapsed().as_millis().is_multiple_of(POLL_MS.into()) {
             world.follow_commits()?;
             let mut recorder = world.recorder.borrow_mut();
-            recorder.set_leader(
-                world
-                    .machines
-                    .leader()
-                    .map_or("no leader".into(), machine::name),
-            );
-            if checks_application && !recorder.pods.is_empty() {
+            recorder.record_leader(world.machines.leader().map(machine::name));
+            if checks_application && recorder.pods().next().is_some() {
                 samples.take(&world);
                 clients.get_or_insert_with(|| invariants::StoreClients::start(sim, &world.record));
             }
@@ -251,12 +247,8 @@ impl World {
     }
 
     async fn drive(&self, workload: Option<Workload>, faults: &[PlannedFault]) -> Result<()> {
-        let driver = Driver {
-            client: self.credentials.client("scenario")?,
-            job: self.job.clone(),
-            recorder: self.recorder.clone(),
-            created: RefCell::default(),
-        };
+        let client = self.credentials.client("scenario")?;
+        let driver = Driver::new(client, self.job.clone(), self.recorder.clone());
         let client = &driver.client;
 
         // The mesh CA is the last thing that a new leader creates.
@@ -285,13 +277,13 @@ impl World {
         client.update(kinds::CONFIG_MAP, &mesh_config).await?;
 
         let _pods = driver.watch_pods(None);
-        let taints = json!([{"key": driver::LOAD_LABEL, "effect": "NoSchedule"}]);
+        let taints = json!([{"key": LOAD_LABEL, "effect": "NoSchedule"}]);
         let load_node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": LOAD_NODE}, "spec": {"taints": taints}});
         client.create(kinds::NODE, "", &load_node).await?;
         let mut last_kind = "Node";
-        for source in self.job.manifests.in_order() {
+        for source in self.job.manifests.in_creation_order() {
             let mut object = source.object.clone();
-            let kind = driver::kind_of(&source.object)?;
+            let kind = api::kind_of(&source.object)?;
             if std::mem::replace(&mut last_kind, meta::kind(&source.object)) == "Namespace"
                 && last_kind != "Namespace"
             {
@@ -331,7 +323,7 @@ impl World {
 
         driver.start_load(Some(LOAD_NODE)).await?;
         // A pod without a probe is ready before its application is.
-        sleep(driver.slowest_startup()).await;
+        sleep(self.job.slowest_startup()).await;
         driver.run(self, faults).await?;
         if self.job.suite.is_some() {
             mesh_invariants::check_without_servers(self).await;
@@ -341,11 +333,7 @@ impl World {
 }
 
 impl Platform for World {
-    fn fail_machines<'a>(
-        &'a self,
-        _: &'a Driver,
-        fault: &'a PlannedFault,
-    ) -> LocalBoxFuture<'a, Result<()>> {
+    fn fail_machines<'a>(&'a self, fault: &'a PlannedFault) -> LocalBoxFuture<'a, Result<()>> {
         let hosts = match fault.fault_type.affects_leader() {
             true => Vec::from_iter(self.machines.leader().map(machine::name)),
             false => fault

@@ -115,11 +115,11 @@ enum Action {
     Simulate(trireme_simulation_flags::Simulate),
     /// Run a scenario on a live cluster.
     #[command(subcommand)]
-    Chaos(Chaos),
+    Chaos(ChaosCommand),
     /// Simulate servers, nodes and proxies together, and shrink the first failing seed.
     Cluster {
         #[arg(long, value_enum, default_value = "application")]
-        suite: cluster::self_test::Suite,
+        suite: scenarios::job::Suite,
         #[arg(long, conflicts_with = "seeds")]
         seed: Option<u64>,
         /// Range of seeds to run, as A..B (B is excluded).
@@ -205,7 +205,7 @@ enum Action {
 }
 
 #[derive(Subcommand)]
-enum Chaos {
+enum ChaosCommand {
     Run(trireme_simulation_flags::Run),
 }
 
@@ -324,7 +324,7 @@ impl Seeds {
 
 /// Exits with 0 if all expectations hold, with 1 if one fails, and with 2 if the run itself fails.
 fn exit(passed: anyhow::Result<bool>) -> ! {
-    scenarios::seeds::progress("");
+    scenarios::output::clear_progress();
     let code = passed.inspect_err(|error| eprintln!("trireme: {error:#}"));
     std::process::exit(code.map_or(2, |passed| i32::from(!passed)))
 }
@@ -332,7 +332,7 @@ fn exit(passed: anyhow::Result<bool>) -> ! {
 fn main() -> anyhow::Result<()> {
     match Arguments::parse().command {
         Action::Simulate(flags) => exit(scenarios::simulate(&flags)),
-        Action::Chaos(Chaos::Run(flags)) => exit(scenarios::run_live(&flags)),
+        Action::Chaos(ChaosCommand::Run(flags)) => exit(scenarios::run_live(&flags)),
         Action::Cluster {
             suite,
             seed,
@@ -341,7 +341,7 @@ fn main() -> anyhow::Result<()> {
             planted,
             report,
         } => {
-            let seeds = seed.map_or(seeds, |it| it..it.saturating_add(1));
+            let seeds = scenarios::seeds::select(seed, seeds);
             exit(cluster::self_test::run(
                 suite,
                 seeds,
@@ -350,7 +350,7 @@ fn main() -> anyhow::Result<()> {
                 report.as_deref(),
             ))
         }
-        Action::ScenarioChild => scenarios::seeds::child(),
+        Action::ScenarioChild => scenarios::child::main(),
         Action::Child { seed, kind } => {
             let kind = match kind {
                 ChildKind::Servers { planted, reduction } => Kind::Servers {

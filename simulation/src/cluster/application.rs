@@ -20,7 +20,7 @@ use trireme_scenario::{Application, Target};
 
 use super::mesh_invariants::{self, CALLER_HEADER};
 use super::network::{APPLICATION, Sandbox};
-use super::self_test::Suite;
+use crate::scenarios::job::Suite;
 
 /// The 99th percentile of the standard normal distribution.
 const Z_99: f64 = 2.326;
@@ -48,12 +48,7 @@ impl<F: Future + 'static> hyper::rt::Executor<F> for LocalExecutor {
 
 pub async fn serve(sandbox: Rc<Sandbox>, workload: String, terminate: CancellationToken) {
     let job = sandbox.node.world.job.clone();
-    let model = job
-        .scenario
-        .applications
-        .get(&workload)
-        .cloned()
-        .unwrap_or_default();
+    let model = job.scenario.application(&workload);
     if timeout(model.startup.duration(), terminate.cancelled())
         .await
         .is_ok()
@@ -142,16 +137,8 @@ impl Server {
 
     async fn handle(self: Rc<Self>) -> StatusCode {
         if self.slots.available_permits() == 0 {
-            *self
-                .sandbox
-                .node
-                .world
-                .recorder
-                .borrow_mut()
-                .timeline
-                .queued
-                .entry(self.workload.clone())
-                .or_default() += 1;
+            let recorder = &self.sandbox.node.world.recorder;
+            recorder.borrow_mut().record_queued_request(&self.workload);
             if self.waiting.get() >= self.model.queue {
                 return StatusCode::SERVICE_UNAVAILABLE;
             }
@@ -169,8 +156,10 @@ impl Server {
             let status = upstream
                 .get(&self.sandbox, self.model.timeout.duration())
                 .await;
-            if !(200..400).contains(&status) {
-                return status.try_into().unwrap_or(StatusCode::BAD_GATEWAY);
+            match status {
+                Some(200..400) => {}
+                Some(status) => return status.try_into().unwrap_or(StatusCode::BAD_GATEWAY),
+                None => return StatusCode::BAD_GATEWAY,
             }
         }
         StatusCode::OK
@@ -225,13 +214,9 @@ impl Upstream {
         }
     }
 
-    /// Returns the response's status, or 0 if there is none in time.
-    async fn get(&self, from: &Sandbox, limit: Duration) -> u16 {
-        timeout(limit, self.exchange(from))
-            .await
-            .ok()
-            .flatten()
-            .unwrap_or(0)
+    /// Returns the response's status, or `None` if there is none in time.
+    async fn get(&self, from: &Sandbox, limit: Duration) -> Option<u16> {
+        timeout(limit, self.exchange(from)).await.ok().flatten()
     }
 
     async fn exchange(&self, from: &Sandbox) -> Option<u16> {
@@ -286,7 +271,7 @@ pub async fn generate_load(sandbox: Rc<Sandbox>, index: usize) -> Option<Infalli
         let start = Instant::now();
         spawn_local(async move {
             let status = upstream.get(&sandbox, limit).await;
-            sandbox.node.world.recorder.borrow_mut().request(
+            sandbox.node.world.recorder.borrow_mut().record_request(
                 &upstream.target.service,
                 status,
                 start.elapsed().min(limit),

@@ -18,7 +18,7 @@ use trireme_node_lifecycle::{ContainerClass, containers};
 
 use super::network::Sandbox;
 use super::{application, sidecar};
-use crate::scenarios::driver::LOAD_LABEL;
+use crate::scenarios::load::LOAD_LABEL;
 
 /// The time of an operation of the container runtime. Images are already on the node.
 pub const RUNTIME_LATENCY: Duration = Duration::from_millis(30);

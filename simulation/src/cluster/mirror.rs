@@ -14,7 +14,7 @@ use trireme_state::{Event, EventKind, Revision};
 use crate::disk::Disk;
 use crate::logic::drive::{Invariant, Workload};
 use crate::record::Record;
-use crate::scenarios::driver;
+use crate::scenarios::api;
 
 /// Number of revisions per read, far more than a cluster commits between two reads.
 const PAGE_REVISIONS: usize = 1024;
@@ -107,9 +107,7 @@ impl Mirror {
             event.previous.as_ref()?
         };
         let mut object: Value = serde_json::from_slice(&stored.value).ok()?;
-        let kind = driver::kind_of(&object)
-            .ok()
-            .filter(|it| it != kinds::LEASE)?;
+        let kind = api::kind_of(&object).ok().filter(|it| it != kinds::LEASE)?;
         let id = (
             kind,
             ObjectKey::new(meta::namespace(&object), meta::name(&object)),

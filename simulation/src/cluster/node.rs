@@ -19,7 +19,7 @@ use trireme_model::typed::Typed;
 use super::network::{self, Services};
 use super::pod::SimulatedNode;
 use super::{World, stats};
-use crate::scenarios::{driver, recorder};
+use crate::scenarios::api;
 use crate::sim::Exit;
 
 /// In a test of Trireme itself, each agent is restarted at random intervals up to this length.
@@ -109,7 +109,7 @@ impl Node {
             let Change::Upsert(object) = change else {
                 continue;
             };
-            let is_ready = recorder::is_ready(&object);
+            let is_ready = api::is_ready(&object);
             latest.send_replace(NodeObject::read(object).ok().map(Arc::new));
             let now = meta::timestamp(trireme_client::now());
             let ready = json!({"type": "Ready", "status": "True", "reason": "KubeletReady", "lastHeartbeatTime": now, "lastTransitionTime": now});
@@ -128,7 +128,7 @@ impl Node {
                     .await
                     .is_err()
             {
-                tokio::time::sleep(driver::POLL_INTERVAL).await;
+                tokio::time::sleep(api::POLL_INTERVAL).await;
             }
         }
     }

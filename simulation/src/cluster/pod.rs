@@ -26,8 +26,8 @@ use trireme_node_lifecycle::{
 use super::container::{self, Container, RUNTIME_LATENCY};
 use super::network::Sandbox;
 use super::node::{self, Node};
-use super::self_test::Suite;
 use super::sidecar;
+use crate::scenarios::job::Suite;
 
 /// A pod's files on its node. They survive a power loss.
 #[derive(Default)]

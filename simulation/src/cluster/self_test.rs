@@ -4,21 +4,15 @@ use std::ops::Range;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use trireme_scenario::{Manifests, Scenario, Source};
 use trireme_simulation_flags::Output;
 
-use crate::scenarios::{self, Job, seeds};
+use crate::scenarios::job::{Job, Suite};
+use crate::scenarios::{child, output, seeds};
 
-#[derive(Clone, Copy, PartialEq, Serialize, Deserialize, clap::ValueEnum)]
-pub enum Suite {
-    /// An application in the mesh and clients of the store, with faults of every type.
-    Application,
-    /// One of the controller workloads per seed, with faults of the leader.
-    Controllers,
-}
-
+/// Runs the seeds of a suite, shrinks the first failure, and checks that the reported seed replays exactly. Returns true
+/// if all seeds pass.
 pub fn run(
     suite: Suite,
     range: Range<u64>,
@@ -41,7 +35,7 @@ pub fn run(
         }
         Suite::Controllers => {
             let faults = ["leader-loss", "leader-partition"]
-                .map(|it| json!({"type": it, "random": 2, "for": "3s"}));
+                .map(|fault_type| json!({"type": fault_type, "random": 2, "for": "3s"}));
             (
                 Manifests::default(),
                 serde_json::from_value(json!({"duration": "30s", "faults": faults}))?,
@@ -55,9 +49,9 @@ pub fn run(
         suite: Some(suite),
         bug,
     };
-    let mut report = seeds::run(&job, range, only)?;
+    let mut report = seeds::sweep_and_shrink(&job, range, only)?;
     let shown = &report.simulated;
-    let replay = seeds::simulate(&job, shown.seed, shown.faults.clone())?;
+    let replay = child::simulate(&job, shown.seed, shown.faults.clone())?;
     ensure!(
         replay.timeline == shown.timeline,
         "determinism: two runs of {} differ",
@@ -69,5 +63,6 @@ pub fn run(
             .push(format!("All invariants held in {} seed(s).", report.seeds));
     }
     report.title = "Simulation of a whole cluster".into();
-    scenarios::publish(&report, file, Output::Text)
+    output::publish(&report, file, Output::Text)?;
+    Ok(report.passed)
 }

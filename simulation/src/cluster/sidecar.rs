@@ -17,6 +17,7 @@ use trireme_proxy::net::{
 use trireme_proxy::{Drain, Shared, Worker, xds};
 use trireme_proxy_xds::node::NodeMetadata;
 use trireme_proxy_xds::{NodeId, NodeType};
+use trireme_scenario::{ClusterStatistic, EJECTED_HOSTS};
 
 use super::network::{APPLICATION, Sandbox};
 use super::server::{self, XDS_PORT};
@@ -138,16 +139,19 @@ pub fn sample(sandbox: &Sandbox) {
     let Some(instance) = sandbox.proxy.borrow().upgrade() else {
         return;
     };
-    let (proxy, mut recorder) = (
-        sandbox.ip.to_string(),
-        sandbox.node.world.recorder.borrow_mut(),
-    );
+    let proxy = sandbox.ip.to_string();
+    let mut recorder = sandbox.node.world.recorder.borrow_mut();
     for cluster in instance.shared.live().in_use() {
         let ejected = cluster
             .detector()
-            .map(|it| ("outlier_detection_ejections_active", it.ejected().into()));
-        for (name, value) in cluster.stats.iter().chain(ejected).filter(|it| it.1 > 0) {
-            recorder.statistic(&proxy, &cluster.config.name, name, value);
+            .map(|detector| (EJECTED_HOSTS, detector.ejected().into()));
+        for (name, value) in cluster.stats.iter().chain(ejected) {
+            let statistic = ClusterStatistic {
+                cluster: &cluster.config.name,
+                name,
+                value,
+            };
+            recorder.record_statistic(&proxy, statistic);
         }
     }
 }

@@ -16,7 +16,8 @@ use super::mirror::Mirror;
 use super::{Outage, World, node};
 use crate::logic::action::{CORES, UserAction, key, node_address};
 use crate::logic::drive::Workload;
-use crate::scenarios::driver::{self, Driver};
+use crate::scenarios::api;
+use crate::scenarios::driver::Driver;
 
 /// The machines that workloads refer to. A machine is idle until its Node exists.
 pub const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
@@ -103,7 +104,7 @@ async fn send<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<bool> {
         match error.status().map(|it| it.code) {
             Some(404) => return Ok(true),
             Some(403 | 409 | 429) => return Ok(false),
-            _ if error.is_retryable() => sleep(driver::POLL_INTERVAL).await,
+            _ if error.is_retryable() => sleep(api::POLL_INTERVAL).await,
             _ => return Err(error.into()),
         }
     }
@@ -257,7 +258,7 @@ impl User<'_> {
     }
 
     async fn create(&self, mut object: Value) -> Result<bool> {
-        let kind = driver::kind_of(&object)?;
+        let kind = api::kind_of(&object)?;
         if !kind.is_namespaced() {
             meta::clear_namespace(&mut object);
         }

@@ -4,353 +4,193 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use futures_util::future::{LocalBoxFuture, try_join_all};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until};
-use trireme_client::{Client, DeleteOptions, Informer, InformerOptions, ListOptions, PatchType};
-use trireme_model::kinds::{self, Kind, Kinds};
-use trireme_model::meta;
+use trireme_client::{Client, Informer, InformerOptions, PatchType};
+use trireme_model::{kinds, meta};
 use trireme_scenario::{FaultType, PlannedFault};
 
-use super::Job;
-pub use super::experiments::Experiment;
+use super::api::{kind_of, retry};
+use super::created::CreatedObjects;
+use super::experiments::Experiment;
+use super::job::Job;
+use super::load::LoadGenerator;
+use super::readiness;
 use super::recorder::Recorder;
 
-/// Marks a load generator. Its value is the index of the pod's entry in the scenario's `load`.
-pub const LOAD_LABEL: &str = "chaos.trireme.io/load";
-/// The start fails if no further pod becomes ready for this long, in addition to the slowest start-up.
-const START_TIMEOUT: Duration = Duration::from_secs(300);
-/// The initial delays of probes extend that timeout by at most this.
-const MAX_PROBE_DELAY: Duration = Duration::from_secs(3600);
-/// Lets endpoints reach the proxies, and connection pools fill.
-const WARM_UP: Duration = Duration::from_secs(2);
-/// The time that a pod-kill gets before its experiment is deleted.
-const ONE_SHOT_TIME: Duration = Duration::from_secs(3);
-pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// An API request is retried this often while there is no leader.
-const MAX_ATTEMPTS: u32 = 30;
+/// The time before the first measured second, in which endpoints reach the proxies and connection pools fill.
+const WARM_UP_TIME: Duration = Duration::from_secs(2);
+/// The time that a pod-kill gets to take effect before its experiment is deleted.
+const POD_KILL_TIME: Duration = Duration::from_secs(3);
 
 /// The operations that differ between the simulated cluster and a live one.
 pub trait Platform {
-    /// Carries out a fault of nodes or of the leader, and returns at its end.
-    fn fail_machines<'a>(
-        &'a self,
-        driver: &'a Driver,
-        fault: &'a PlannedFault,
-    ) -> LocalBoxFuture<'a, Result<()>>;
+    /// Injects a fault of nodes or of the leader, and returns when the fault has ended.
+    fn fail_machines<'a>(&'a self, fault: &'a PlannedFault) -> LocalBoxFuture<'a, Result<()>>;
 
-    /// Called at the end of each second. An error ends the run.
+    /// Runs at the end of the warm-up and of each second. An error ends the run.
     fn tick(&self) -> Result<()>;
 }
 
+/// Drives one run of a scenario.
 pub struct Driver {
+    /// The client of the cluster.
     pub client: Client,
+    /// The manifests and the scenario.
     pub job: Rc<Job>,
+    /// The recorder of the run's timeline.
     pub recorder: Rc<RefCell<Recorder>>,
-    /// The objects that the driver has created and not yet deleted, each with the time of its creation.
-    pub created: RefCell<Vec<(&'static Kind, Value, Instant)>>,
-}
-
-pub fn kind_of(object: &Value) -> Result<Kind> {
-    Kinds::built_in()
-        .find_kind(meta::api_version(object), meta::kind(object))
-        .cloned()
-        .context("unknown kind")
-}
-
-/// Repeats an idempotent request while it fails for a transient reason.
-pub async fn retry<T>(
-    request: impl AsyncFn() -> Result<T, trireme_client::Error>,
-) -> Result<T, trireme_client::Error> {
-    for _ in 1..MAX_ATTEMPTS {
-        match request().await {
-            Err(error) if error.is_retryable() => sleep(POLL_INTERVAL).await,
-            result => return result,
-        }
-    }
-    request().await
+    /// The load generators and experiments that the driver has created.
+    pub created: CreatedObjects,
 }
 
 impl Driver {
-    /// Keeps the recorder's pods current.
+    /// Returns a driver that has not sent any request yet.
+    pub fn new(client: Client, job: Rc<Job>, recorder: Rc<RefCell<Recorder>>) -> Driver {
+        Driver {
+            created: CreatedObjects::new(client.clone()),
+            client,
+            job,
+            recorder,
+        }
+    }
+
+    /// Passes the changes of the pods in one namespace, or in all, to the recorder until the informer is dropped.
     pub fn watch_pods(&self, namespace: Option<String>) -> Informer {
-        let (informer, mut changes) = Informer::start(
-            self.client.clone(),
-            kinds::POD,
-            InformerOptions {
-                namespace,
-                ..Default::default()
-            },
-        );
+        let options = InformerOptions {
+            namespace,
+            ..Default::default()
+        };
+        let (informer, mut changes) = Informer::start(self.client.clone(), kinds::POD, options);
+
         let recorder = self.recorder.clone();
         tokio::task::spawn_local(async move {
             while let Some(change) = changes.recv().await {
-                recorder.borrow_mut().pod_changed(change);
+                recorder.borrow_mut().apply_pod_change(change);
             }
         });
         informer
     }
 
-    /// Creates an object under a new name, which is recorded first so that the object is deleted whatever the outcome.
-    async fn create(&self, kind: &'static Kind, prefix: &str, mut object: Value) -> Result<Value> {
-        meta::set_name(
-            &mut object,
-            &format!("{prefix}-{:08x}", rand::random::<u32>()),
-        );
-        self.created
-            .borrow_mut()
-            .push((kind, object.clone(), Instant::now()));
-        match retry(async || {
-            self.client
-                .create(kind, meta::namespace(&object), &object)
-                .await
-        })
-        .await
-        {
-            Err(error) if !error.is_already_exists() => Err(error.into()),
-            _ => Ok(object),
-        }
-    }
-
-    pub async fn delete(&self, kind: &Kind, object: &Value) -> Result<()> {
-        let options = DeleteOptions::default();
-        match retry(async || {
-            self.client
-                .delete(kind, meta::namespace(object), meta::name(object), &options)
-                .await
-        })
-        .await
-        {
-            Err(error) if !error.is_not_found() => return Err(error.into()),
-            _ => self.created.borrow_mut().retain(|it| it.1 != *object),
-        }
-        Ok(())
-    }
-
-    /// Waits for the workloads, then starts a pod for each entry of the load. Returns the names of those pods.
+    /// Waits for the workloads, then starts a pod for each entry of the load, on `node` if that is set. Returns the
+    /// names of those pods once they are ready.
     pub async fn start_load(&self, node: Option<&str>) -> Result<Vec<String>> {
-        let Job {
-            manifests,
-            scenario,
-            ..
-        } = &*self.job;
-        let mut names = Vec::new();
-        self.wait_until_ready(&names).await?;
-        for (index, load) in scenario.load.iter().enumerate() {
-            let target = manifests
-                .target(&load.service)
-                .map_err(anyhow::Error::msg)?;
-            let variables = [
-                (
-                    "UPSTREAM",
-                    format!("{}:{}{}", target.host, target.port, target.path),
-                ),
-                ("LOAD_RATE", load.rate.to_string()),
-                ("LOAD_TIMEOUT_MS", load.timeout.0.to_string()),
-            ];
-            let container = json!({
-                "name": "load", "image": "trireme.local/hello:latest", "imagePullPolicy": "IfNotPresent",
-                "env": variables.map(|(name, value)| json!({"name": name, "value": value})),
-                "resources": {"requests": {"cpu": "10m", "memory": "32Mi"}, "limits": {"cpu": "1", "memory": "512Mi"}},
-                "securityContext": {
-                    "runAsNonRoot": true, "allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]},
-                },
-            });
+        let job = &self.job;
+        readiness::wait(&self.client, job, &self.recorder, &[]).await?;
 
-            let pod = json!({
-                "apiVersion": "v1", "kind": "Pod",
-                // In a region of its own, the pod is equally far from all zones.
-                "metadata": {"namespace": manifests.namespace, "labels": {LOAD_LABEL: index.to_string(), "istio-locality": "load"}},
-                "spec": {
-                    "containers": [container], "nodeName": node, "serviceAccountName": load.service_account,
-                    "securityContext": {"seccompProfile": {"type": "RuntimeDefault"}},
-                    "restartPolicy": "Never", "terminationGracePeriodSeconds": 1,
-                    // The load ends even if the driver dies.
-                    "activeDeadlineSeconds": (scenario.duration.duration() + self.start_timeout()).as_secs(),
-                },
-            });
-
+        let mut pod_names = Vec::new();
+        for (index, load) in job.scenario.load.iter().enumerate() {
+            let generator = LoadGenerator {
+                index,
+                load,
+                target: job.manifests.target(&load.service)?,
+                namespace: &job.manifests.namespace,
+                node,
+                deadline: job.scenario.duration.duration() + readiness::start_timeout(job),
+            };
             let pod = self
-                .create(kinds::POD, "scenario-load", pod)
+                .created
+                .create(kinds::POD, "scenario-load", generator.pod())
                 .await
                 .context("failed to create a load generator")?;
-            names.push(meta::name(&pod).to_owned());
+            pod_names.push(pod.name);
         }
-        self.wait_until_ready(&names).await?;
-        Ok(names)
+
+        readiness::wait(&self.client, job, &self.recorder, &pod_names).await?;
+        Ok(pod_names)
     }
 
-    pub fn slowest_startup(&self) -> Duration {
-        self.job
-            .scenario
-            .applications
-            .values()
-            .map(|it| it.startup)
-            .max()
-            .unwrap_or_default()
-            .duration()
-    }
-
-    fn start_timeout(&self) -> Duration {
-        START_TIMEOUT + self.slowest_startup()
-    }
-
-    /// Returns the names of the workloads and of the `pods` that are not ready, and the number of missing pods.
-    fn unready(&self, pods: &[String]) -> Vec<(String, u64)> {
-        let recorder = self.recorder.borrow();
-        let ready = recorder.ready();
-        // A DaemonSet may match no node.
-        let has_pods = |id| {
-            recorder
-                .pods
-                .values()
-                .any(|it| it.workload.as_ref() == Some(&id) && !it.node().is_empty())
-        };
-        let expected = self
-            .job
-            .manifests
-            .workloads()
-            .filter(|it| !it.is_daemon_set() || has_pods(it.id.clone()));
-        let workloads = expected.map(|it| {
-            (
-                meta::name(it.object).to_owned(),
-                it.replicas().saturating_sub(ready[&it.id]),
-            )
-        });
-
-        let is_ready = |name| {
-            recorder
-                .pods
-                .values()
-                .any(|it| it.is_ready && meta::name(&it.object) == name)
-        };
-        workloads
-            .chain(pods.iter().map(|it| (it.clone(), u64::from(!is_ready(it)))))
-            .filter(|it| it.1 > 0)
-            .collect()
-    }
-
-    async fn wait_until_ready(&self, pods: &[String]) -> Result<()> {
-        let probe_delay = self
-            .job
-            .manifests
-            .workloads()
-            .map(|it| it.probe_delay_seconds())
-            .max();
-        let timeout = self.start_timeout()
-            + Duration::from_secs(probe_delay.unwrap_or(0)).min(MAX_PROBE_DELAY);
-        let mut fewest = u64::MAX;
-        let mut since = Instant::now();
-        loop {
-            let unready = self.unready(pods);
-            let Some((name, count)) = unready.first() else {
-                return Ok(());
-            };
-            let missing = unready.iter().map(|it| it.1).sum();
-            if missing < fewest {
-                (fewest, since) = (missing, Instant::now());
-            } else if since.elapsed() > timeout {
-                let options = ListOptions {
-                    field_selector: "type=Warning".into(),
-                    ..Default::default()
-                };
-                let events = self
-                    .client
-                    .list(kinds::EVENT, &options)
-                    .await
-                    .unwrap_or_default()
-                    .items;
-                let event = events.iter().rfind(|it| meta::name(it).starts_with(name));
-                let cause = event
-                    .and_then(|it| it["message"].as_str())
-                    .map(String::from)
-                    .or_else(|| self.recorder.borrow().unready_reason(name))
-                    .unwrap_or("no warning was recorded".into());
-                bail!("{name} lacks {count} ready pod(s) before any fault is injected: {cause}");
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
+    /// Injects the faults and records the timeline, until the scenario's duration has passed.
     pub async fn run(&self, platform: &dyn Platform, faults: &[PlannedFault]) -> Result<()> {
-        sleep(WARM_UP).await;
+        sleep(WARM_UP_TIME).await;
         platform.tick()?;
         self.recorder.borrow_mut().start();
+
         let start = Instant::now();
-        let injecting = try_join_all(faults.iter().map(|fault| async move {
-            sleep_until(start + fault.at.duration()).await;
-            self.recorder.borrow_mut().fault(fault);
-            self.inject(platform, fault)
-                .await
-                .with_context(|| format!("failed to inject the {fault}"))
-        }));
-        let recording = async {
-            for second in 1..=self.job.scenario.duration.0.div_ceil(1000) {
-                sleep_until(start + Duration::from_secs(second)).await;
-                platform.tick()?;
-                self.recorder.borrow_mut().finish_second();
-            }
-            Ok(())
-        };
+        let injections = faults
+            .iter()
+            .map(|fault| self.inject_on_time(platform, fault, start));
+        let injecting = try_join_all(injections);
         tokio::select! {
             biased;
-            result = recording => result,
+            result = self.record_seconds(platform, start) => result,
             Err(error) = injecting => Err(error),
         }
     }
 
+    /// Creates an experiment, and deletes it after `length`.
+    pub async fn run_experiment(&self, experiment: Experiment, length: Duration) -> Result<()> {
+        let created = self
+            .created
+            .create(experiment.kind, "scenario", experiment.object)
+            .await?;
+        sleep(length).await;
+        self.created.delete(&created).await
+    }
+
+    async fn record_seconds(&self, platform: &dyn Platform, start: Instant) -> Result<()> {
+        let seconds = self.job.scenario.duration.0.div_ceil(1000);
+        for second in 1..=seconds {
+            sleep_until(start + Duration::from_secs(second)).await;
+            platform.tick()?;
+            self.recorder.borrow_mut().finish_second();
+        }
+        Ok(())
+    }
+
+    async fn inject_on_time(
+        &self,
+        platform: &dyn Platform,
+        fault: &PlannedFault,
+        start: Instant,
+    ) -> Result<()> {
+        sleep_until(start + fault.at.duration()).await;
+        self.recorder.borrow_mut().record_fault(fault);
+        self.inject(platform, fault)
+            .await
+            .with_context(|| format!("failed to inject the {fault}"))
+    }
+
     async fn inject(&self, platform: &dyn Platform, fault: &PlannedFault) -> Result<()> {
-        let manifests = &self.job.manifests;
         match fault.fault_type {
-            kind if kind.affects_nodes() || kind.affects_leader() => {
-                platform.fail_machines(self, fault).await
-            }
-            FaultType::Rollout => {
-                let object = manifests
-                    .workload(&fault.target)
-                    .context("unknown workload")?
-                    .object;
-                let annotations =
-                    json!({"kubectl.kubernetes.io/restartedAt": trireme_client::now()});
-                let kind = kind_of(object)?;
-                let patch =
-                    json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
-                retry(async || {
-                    self.client
-                        .patch(
-                            &kind,
-                            meta::namespace(object),
-                            meta::name(object),
-                            "",
-                            PatchType::Merge,
-                            &patch,
-                        )
-                        .await
-                })
-                .await?;
-                Ok(())
-            }
-            FaultType::PodKill => {
-                self.hold(Experiment::in_pods(fault, manifests)?, ONE_SHOT_TIME)
-                    .await
-            }
-            _ => {
-                self.hold(
-                    Experiment::in_pods(fault, manifests)?,
-                    fault.length.duration(),
-                )
-                .await
+            FaultType::NodeLoss
+            | FaultType::NodePartition
+            | FaultType::ZoneLoss
+            | FaultType::LeaderLoss
+            | FaultType::LeaderPartition => platform.fail_machines(fault).await,
+            FaultType::Rollout => self.restart_workload(&fault.target).await,
+            FaultType::PodKill | FaultType::PodFailure | FaultType::Latency | FaultType::Errors => {
+                let experiment = Experiment::for_workload(fault, &self.job.manifests)?;
+                let length = match fault.fault_type {
+                    FaultType::PodKill => POD_KILL_TIME,
+                    _ => fault.length.duration(),
+                };
+                self.run_experiment(experiment, length).await
             }
         }
     }
 
-    /// Runs an experiment for this long.
-    pub async fn hold(&self, experiment: Experiment, length: Duration) -> Result<()> {
-        let object = self
-            .create(experiment.kind, "scenario", experiment.object)
-            .await?;
-        sleep(length).await;
-        self.delete(experiment.kind, &object).await
+    /// Starts a rollout, as `kubectl rollout restart` does.
+    async fn restart_workload(&self, id: &str) -> Result<()> {
+        let workload = self
+            .job
+            .manifests
+            .workload(id)
+            .context("unknown workload")?;
+        let annotations = json!({"kubectl.kubernetes.io/restartedAt": trireme_client::now()});
+        let patch = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
+
+        let kind = kind_of(workload.object)?;
+        let namespace = meta::namespace(workload.object);
+        let name = meta::name(workload.object);
+        let request = async || {
+            self.client
+                .patch(&kind, namespace, name, "", PatchType::Merge, &patch)
+                .await
+        };
+        retry(request).await?;
+        Ok(())
     }
 }

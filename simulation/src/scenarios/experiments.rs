@@ -1,4 +1,4 @@
-//! The chaos experiments that carry out a scenario's faults.
+//! The chaos experiments that inject a scenario's faults into pods.
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
@@ -7,56 +7,116 @@ use trireme_model::meta;
 use trireme_scenario::{FaultType, Manifests, Millis, PlannedFault};
 
 /// The driver deletes an experiment on time. If the driver dies, the experiment expires this much later.
-const EXPIRY_MARGIN_MS: u64 = 2000;
+const EXPIRY_MARGIN: Millis = Millis::from_secs(2);
 
+/// A PodChaos, NetworkChaos or HTTPChaos object that has no name yet.
 pub struct Experiment {
+    /// The kind of the object.
     pub kind: &'static Kind,
+    /// The manifest of the object.
     pub object: Value,
 }
 
-impl Experiment {
-    pub fn new(
-        kind: &'static Kind,
-        namespace: &str,
-        length: Millis,
-        mut spec: Value,
-    ) -> Experiment {
-        spec["duration"] = json!(Millis(length.0 + EXPIRY_MARGIN_MS));
-        let object = json!({"apiVersion": kind.api_version(), "kind": kind.kind(), "metadata": {"namespace": namespace}, "spec": spec});
-        Experiment { kind, object }
+/// The effect of an experiment on the pods that it selects.
+pub enum Effect {
+    /// Deletes the pods.
+    Kill,
+    /// Stops the containers of the pods.
+    Failure,
+    /// Drops all traffic from and to the pods.
+    Partition,
+    /// Delays the requests to a port.
+    Delay { port: Option<u64>, delay: Millis },
+    /// Replaces the status of the responses from a port.
+    Status { port: Option<u64>, status: u16 },
+}
+
+impl Effect {
+    fn kind(&self) -> &'static Kind {
+        match self {
+            Effect::Kill | Effect::Failure => kinds::POD_CHAOS,
+            Effect::Partition => kinds::NETWORK_CHAOS,
+            Effect::Delay { .. } | Effect::Status { .. } => kinds::HTTP_CHAOS,
+        }
     }
 
-    /// Returns the experiment for a fault in the pods of a workload.
-    pub fn in_pods(fault: &PlannedFault, manifests: &Manifests) -> Result<Experiment> {
+    /// Returns the experiment's spec without its selector and duration.
+    fn spec(&self) -> Value {
+        match self {
+            // Without a grace period, a StatefulSet could start the replacement while the pod still runs.
+            Effect::Kill => json!({"action": "pod-kill", "gracePeriod": 1}),
+            Effect::Failure => json!({"action": "pod-failure"}),
+            Effect::Partition => json!({"action": "partition", "direction": "both"}),
+            Effect::Delay { port, delay } => {
+                json!({"target": "Request", "port": port, "delay": delay})
+            }
+            Effect::Status { port, status } => {
+                json!({"target": "Response", "port": port, "replace": {"code": status}})
+            }
+        }
+    }
+}
+
+impl Experiment {
+    /// Returns the experiment for a fault in some of a workload's running pods.
+    pub fn for_workload(fault: &PlannedFault, manifests: &Manifests) -> Result<Experiment> {
         let workload = manifests
             .workload(&fault.target)
             .context("unknown workload")?;
         let port = manifests.port_of(&workload);
-        let (kind, mut spec) = match fault.fault_type {
-            FaultType::Latency => (
-                kinds::HTTP_CHAOS,
-                json!({"target": "Request", "port": port, "delay": fault.delay}),
-            ),
-            FaultType::Errors => (
-                kinds::HTTP_CHAOS,
-                json!({"target": "Response", "port": port, "replace": {"code": fault.status}}),
-            ),
-            // Without a grace period, a StatefulSet could start the replacement while the pod still runs.
-            FaultType::PodKill => (
-                kinds::POD_CHAOS,
-                json!({"action": "pod-kill", "gracePeriod": 1}),
-            ),
-            _ => (kinds::POD_CHAOS, json!({"action": "pod-failure"})),
+        let effect = match fault.fault_type {
+            FaultType::Latency => Effect::Delay {
+                port,
+                delay: fault.delay,
+            },
+            FaultType::Errors => Effect::Status {
+                port,
+                status: fault.status,
+            },
+            FaultType::PodKill => Effect::Kill,
+            _ => Effect::Failure,
         };
 
         let selector = &workload.object["spec"]["selector"];
-        (spec["mode"], spec["value"]) = (json!("fixed"), json!(fault.pods.to_string()));
-        spec["selector"] = json!({"labelSelectors": selector["matchLabels"], "expressionSelectors": selector["matchExpressions"], "podPhaseSelectors": ["Running"]});
+        let mut spec = effect.spec();
+        spec["mode"] = json!("fixed");
+        spec["value"] = json!(fault.pods.to_string());
+        spec["selector"] = json!({
+            "labelSelectors": selector["matchLabels"],
+            "expressionSelectors": selector["matchExpressions"],
+            "podPhaseSelectors": ["Running"],
+        });
+
+        let namespace = meta::namespace(workload.object);
         Ok(Experiment::new(
-            kind,
-            meta::namespace(workload.object),
+            effect.kind(),
+            namespace,
             fault.length,
             spec,
         ))
+    }
+
+    /// Returns an experiment that affects all of the named pods.
+    pub fn for_pods(
+        effect: &Effect,
+        namespace: &str,
+        pods: &[String],
+        length: Millis,
+    ) -> Experiment {
+        let mut spec = effect.spec();
+        spec["mode"] = json!("all");
+        spec["selector"] = json!({"pods": {namespace: pods}});
+        Experiment::new(effect.kind(), namespace, length, spec)
+    }
+
+    fn new(kind: &'static Kind, namespace: &str, length: Millis, mut spec: Value) -> Experiment {
+        spec["duration"] = json!(length + EXPIRY_MARGIN);
+        let object = json!({
+            "apiVersion": kind.api_version(),
+            "kind": kind.kind(),
+            "metadata": {"namespace": namespace},
+            "spec": spec,
+        });
+        Experiment { kind, object }
     }
 }

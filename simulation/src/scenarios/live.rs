@@ -1,361 +1,218 @@
 //! Runs a scenario on a live cluster, with the user's own permissions and inside one namespace.
 
+mod load_log;
+mod sampler;
+mod supervisor;
+
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use futures_util::StreamExt;
+use anyhow::{Result, anyhow, bail, ensure};
 use futures_util::future::{LocalBoxFuture, join_all, try_join_all};
-use http_body_util::BodyExt;
-use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
-use trireme_model::{ambient, kinds, meta};
-use trireme_scenario::{Millis, PlannedFault, Report, Run};
+use trireme_model::meta;
+use trireme_scenario::{PlannedFault, Report, Run};
 
-use super::Job;
-use super::driver::{Driver, Experiment, LOAD_LABEL, Platform};
+use super::driver::{Driver, Platform};
+use super::experiments::{Effect, Experiment};
+use super::job::Job;
+use super::load::LOAD_LABEL;
+use super::output::{clear_progress, show_progress};
 use super::recorder::Recorder;
-use super::rest::{FIELD_MANAGER, Rest};
-use super::seeds::progress;
+use super::rest::{FIELD_MANAGER, RestClient};
 use crate::cluster::NODE_GRACE_PERIOD;
+use sampler::Sampler;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A run is aborted if an experiment is not in effect after this long, or if the API does not respond for this long.
-const INJECTION_TIMEOUT: Duration = Duration::from_secs(10);
-const API_TIMEOUT: Duration = Duration::from_secs(15);
-const SCRAPE_TIMEOUT: Duration = Duration::from_millis(900);
-const MAX_CONCURRENT_SCRAPES: usize = 32;
-
-struct Live {
-    rest: Rest,
-    driver: Driver,
-}
+/// The time for deleting the load generators and experiments. Those that remain expire by themselves.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
+const PROGRESS_INTERVAL_S: usize = 5;
 
 /// Checks that the namespace allows experiments, and removes the faults that would reach beyond it.
-pub fn prepare(
-    Job {
-        manifests,
-        scenario,
-        ..
-    }: &mut Job,
-) -> Result<()> {
-    let name = &manifests.namespace;
-
-    let is_enabled = manifests
-        .find("Namespace", name)
-        .is_some_and(|it| trireme_chaos::is_enabled(&it.object));
+pub fn prepare(job: &mut Job) -> Result<()> {
+    let name = &job.manifests.namespace;
+    let namespace = job.manifests.find("Namespace", name);
     ensure!(
-        is_enabled,
+        namespace.is_some_and(|source| trireme_chaos::is_enabled(&source.object)),
         "chaos experiments are not enabled in namespace {name}; an administrator can run `trireme chaos enable {name}`"
     );
-    if scenario
-        .faults
-        .extract_if(.., |it| it.fault_type.affects_leader())
-        .count()
-        > 0
-    {
-        let note = "The faults of the leader are left out of both runs, because they would affect other namespaces.";
+
+    let faults = &mut job.scenario.faults;
+    if faults.iter().any(|fault| fault.fault_type.affects_leader()) {
+        faults.retain(|fault| !fault.fault_type.affects_leader());
         ensure!(
-            !scenario.faults.is_empty(),
+            !faults.is_empty(),
             "it has only faults of the leader, which would affect other namespaces"
         );
+
+        let note = "The faults of the leader are left out of both runs, because they would affect other namespaces.";
         eprintln!("{note}");
-        manifests.notes.insert(note.into());
+        job.manifests.notes.insert(note.into());
     }
     Ok(())
 }
 
-/// Runs the faults of the report's simulated seed, and adds the result to the report.
-pub async fn run(rest: Rest, job: Job, report: &mut Report) -> Result<()> {
+/// Runs the faults of the report's simulated seed on the live cluster, and adds the result to the report. A run that
+/// ends early is reported as aborted; it is an error only if it has not recorded a single second.
+pub async fn run(rest: RestClient, job: Job, report: &mut Report) -> Result<()> {
     let job = Rc::new(job);
     let faults = report.simulated.faults.clone();
     let recorder = Rc::new(RefCell::new(Recorder::new(job.clone())));
-    let driver = Driver {
-        client: rest.access.client(FIELD_MANAGER)?,
-        job: job.clone(),
-        recorder: recorder.clone(),
-        created: RefCell::default(),
+    let client = rest.access.client(FIELD_MANAGER)?;
+    let cluster = LiveCluster {
+        rest,
+        driver: Driver::new(client, job.clone(), recorder.clone()),
     };
-    let live = Live { rest, driver };
-    let _pods = live
+
+    let _pod_informer = cluster
         .driver
         .watch_pods(Some(job.manifests.namespace.clone()));
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    progress("Waiting for the workloads and the load generators");
-
+    show_progress("Waiting for the workloads and the load generators");
     let result = tokio::select! {
-        result = live.observe(&faults) => result,
+        result = cluster.run_scenario(&faults) => result,
         _ = interrupt.recv() => Err(anyhow!("interrupted")),
         _ = terminate.recv() => Err(anyhow!("terminated")),
     };
-    progress("");
+    clear_progress();
 
     let timeline = std::mem::take(&mut recorder.borrow_mut().timeline);
-    let created = live.driver.created.borrow().clone();
-    let _ = timeout(
-        API_TIMEOUT,
-        join_all(
-            created
-                .iter()
-                .map(|(kind, object, _)| live.driver.delete(kind, object)),
-        ),
-    )
-    .await;
-    for (kind, object, _) in live.driver.created.borrow().iter() {
-        report.notes.push(format!(
-            "Failed to delete {} {}. It ends by itself.",
-            kind.kind(),
-            meta::name(object)
-        ));
-    }
-
+    cluster.clean_up(&mut report.notes).await;
     if timeline.seconds.is_empty() {
         return result;
     }
-    if faults.iter().any(|it| it.fault_type.affects_nodes()) {
-        report.notes.push("The live run cut off and stopped this namespace's pods on the lost nodes. The nodes kept running, so those pods were not replaced.".into());
-    }
 
+    if faults.iter().any(|fault| fault.fault_type.affects_nodes()) {
+        let note = "The live run cut off and stopped this namespace's pods on the lost nodes. The nodes kept running, so those pods were not replaced.";
+        report.notes.push(note.into());
+    }
     let run = Run::new(report.simulated.seed, faults, timeline);
-    report.add_live(
-        &job.manifests,
-        &job.scenario,
-        run,
-        result.err().map(|it| format!("{it:#}")),
-    );
+    let aborted = result.err().map(|error| format!("{error:#}"));
+    report.add_live(&job.manifests, &job.scenario, run, aborted);
     Ok(())
 }
 
-impl Live {
-    fn pod_path(&self, rest: &str) -> String {
-        format!("/api/v1/namespaces/{}/pods/{rest}", self.rest.namespace)
-    }
+struct LiveCluster {
+    rest: RestClient,
+    driver: Driver,
+}
 
-    async fn observe(&self, faults: &[PlannedFault]) -> Result<()> {
-        let pods = self.driver.start_load(None).await?;
-        let loads = pods.iter().zip(&self.driver.job.scenario.load);
-        // The first scrape sets the baseline of the counters.
-        self.sample().await;
-        let sampling = async {
-            loop {
-                tokio::join!(self.sample(), sleep(POLL_INTERVAL));
-            }
+impl LiveCluster {
+    async fn run_scenario(&self, faults: &[PlannedFault]) -> Result<()> {
+        let driver = &self.driver;
+        let load_pods = driver.start_load(None).await?;
+
+        let sampler = Sampler {
+            rest: &self.rest,
+            client: &driver.client,
+            recorder: &driver.recorder,
         };
+        // The first sample sets the baseline of the counters.
+        sampler.sample().await;
+
         tokio::select! {
-            result = self.driver.run(self, faults) => result,
-            Err(error) = try_join_all(loads.map(|(pod, load)| self.read_results(pod, &load.service))) => Err(error),
-            result = self.supervise() => result,
-            never = sampling => never,
+            result = driver.run(self, faults) => result,
+            Err(error) = self.record_requests(&load_pods) => Err(error),
+            result = supervisor::supervise(&driver.client, &self.rest.namespace, &driver.created) => result,
+            never = sampler.run() => match never {},
         }
     }
 
-    /// Records the requests that a load generator logs. Without them, guards cannot work, so their end is an error.
-    async fn read_results(&self, pod: &str, target: &str) -> Result<()> {
-        let service = self
-            .driver
-            .job
-            .manifests
-            .target(target)
-            .map_err(anyhow::Error::msg)?
-            .service;
-        let response = self
-            .rest
-            .open(&self.pod_path(&format!("{pod}/log?container=load&follow=true&tailLines=1")))
-            .await?;
-        ensure!(
-            response.status().is_success(),
-            "failed to read the log of pod {pod}: {}",
-            response.status()
-        );
-
-        let mut body = response.into_body();
-        let mut text = String::new();
-        while let Some(Ok(frame)) = body.frame().await {
-            text += &String::from_utf8_lossy(&frame.into_data().unwrap_or_default());
-            let complete = text.drain(..text.rfind('\n').map_or(0, |it| it + 1));
-            for line in complete.as_str().lines() {
-                let parsed = line
-                    .split_once(' ')
-                    .and_then(|(status, micros)| status.parse().ok().zip(micros.parse().ok()));
-                let (status, micros) = parsed.with_context(|| {
-                    format!("pod {pod} logged {line:?}; its node may run an older release")
-                })?;
-                self.driver.recorder.borrow_mut().request(
-                    &service,
-                    status,
-                    Duration::from_micros(micros),
-                );
-            }
-        }
-        bail!("the log of load generator {pod} has ended")
-    }
-
-    /// Records the leader and the sidecars' statistics. Both are optional, because the user may lack the permissions.
-    async fn sample(&self) {
-        let recorder = &self.driver.recorder;
-        let names: Vec<_> = recorder
-            .borrow()
-            .pods
-            .values()
-            .map(|it| &it.object)
-            .filter(|pod| {
-                let mut containers = ["initContainers", "containers"]
-                    .into_iter()
-                    .filter_map(|it| pod["spec"][it].as_array())
-                    .flatten();
-                pod["status"]["phase"] == "Running"
-                    && containers.any(|it| it["name"] == ambient::PROXY_CONTAINER)
-            })
-            .map(|it| meta::name(it).to_owned())
-            .collect();
-
-        let scrapes = futures_util::stream::iter(names).for_each_concurrent(
-            MAX_CONCURRENT_SCRAPES,
-            |pod| async move {
-                let path = self.pod_path(&format!("{pod}:15090/proxy/stats/prometheus"));
-                let Ok(Ok((_, body))) = timeout(SCRAPE_TIMEOUT, self.rest.get(&path)).await else {
-                    return;
-                };
-                for (name, cluster, value) in String::from_utf8_lossy(&body)
-                    .lines()
-                    .filter_map(cluster_statistic)
-                {
-                    recorder.borrow_mut().statistic(&pod, cluster, name, value);
-                }
-            },
-        );
-        if let ((), Ok(Ok(status))) = tokio::join!(
-            scrapes,
-            timeout(SCRAPE_TIMEOUT, self.driver.client.cluster_status())
-        ) {
-            let leader = status
-                .servers
-                .into_iter()
-                .find(|it| it.role.eq_ignore_ascii_case("leader"))
-                .and_then(|it| it.server);
-            recorder
-                .borrow_mut()
-                .set_leader(leader.map_or("no leader".into(), |it| it.name));
-        }
-    }
-
-    /// Returns an error when someone stops the experiments, or when one has no effect.
-    async fn supervise(&self) -> Result<()> {
-        let client = &self.driver.client;
-        let namespace = &self.rest.namespace;
-        let mut confirmed = Vec::new();
-        loop {
-            let object = timeout(API_TIMEOUT, client.get(kinds::NAMESPACE, "", namespace))
-                .await
-                .context("the API server does not respond")??;
-            ensure!(
-                trireme_chaos::is_enabled(&object),
-                "chaos experiments were stopped in namespace {namespace}"
-            );
-
-            let created = self.driver.created.borrow().clone();
-            for (kind, object, since) in created.iter().filter(|it| it.0 != kinds::POD) {
-                let Ok(current) = client.get(kind, namespace, meta::name(object)).await else {
-                    continue;
-                };
-                let name = format!("{} {}", kind.kind(), meta::name(object));
-                let injected = super::recorder::condition(&current, "AllInjected");
-                ensure!(
-                    meta::annotation(&current, trireme_chaos::PAUSE_ANNOTATION) != Some("true"),
-                    "{name} was paused"
-                );
-                match injected["reason"].as_str() {
-                    _ if confirmed.contains(&name) => {}
-                    _ if injected["status"] == "True" => confirmed.push(name),
-                    Some(reason) => bail!("{name} has no effect: {reason}"),
-                    None => ensure!(
-                        since.elapsed() < INJECTION_TIMEOUT,
-                        "{name} has no effect: a node does not respond"
-                    ),
-                }
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-}
-
-/// Parses a line such as `envoy_cluster_NAME{cluster_name="CLUSTER"} VALUE`.
-fn cluster_statistic(line: &str) -> Option<(&str, &str, u64)> {
-    let (name, rest) = line
-        .strip_prefix("envoy_cluster_")?
-        .split_once("{cluster_name=\"")?;
-    let (cluster, value) = rest.split_once("\"} ")?;
-    Some((name, cluster, value.parse().ok()?))
-}
-
-impl Platform for Live {
-    /// Gives the namespace's pods on the nodes the symptoms of a lost node: they fall silent, and are not ready once the
-    /// node's grace period has passed.
-    fn fail_machines<'a>(
-        &'a self,
-        driver: &'a Driver,
-        fault: &'a PlannedFault,
-    ) -> LocalBoxFuture<'a, Result<()>> {
-        let nodes = fault.nodes(&driver.job.manifests);
-        let namespace = &self.rest.namespace;
-        let pods: Vec<_> = driver
-            .recorder
-            .borrow()
-            .pods
-            .values()
-            .filter(|pod| {
-                pod.is_ready
-                    && nodes.iter().any(|it| it == pod.node())
-                    && meta::label(&pod.object, LOAD_LABEL).is_none()
-            })
-            .map(|it| meta::name(&it.object).to_owned())
-            .collect();
-        Box::pin(async move {
-            let hold = async |kind, delay, mut spec: serde_json::Value| {
-                let length = fault.length.duration().saturating_sub(delay);
-                if pods.is_empty() || length.is_zero() {
-                    return Ok(());
-                }
-                sleep(delay).await;
-                (spec["mode"], spec["selector"]) =
-                    (json!("all"), json!({"pods": {namespace: pods}}));
-                driver
-                    .hold(
-                        Experiment::new(kind, namespace, Millis(length.as_millis() as u64), spec),
-                        length,
-                    )
+    /// Records the requests of all load generators. `load_pods` has one name for each entry of the scenario's load.
+    async fn record_requests(&self, load_pods: &[String]) -> Result<()> {
+        let job = &self.driver.job;
+        let readers = load_pods
+            .iter()
+            .zip(&job.scenario.load)
+            .map(|(pod, load)| async move {
+                let target = job.manifests.target(&load.service)?;
+                load_log::record_requests(&self.rest, pod, &target.service, &self.driver.recorder)
                     .await
-            };
-            let partition = hold(
-                kinds::NETWORK_CHAOS,
-                Duration::ZERO,
-                json!({"action": "partition", "direction": "both"}),
-            );
-            let failure = hold(
-                kinds::POD_CHAOS,
-                NODE_GRACE_PERIOD,
-                json!({"action": "pod-failure"}),
-            );
-            tokio::try_join!(partition, failure).map(drop)
+            });
+        try_join_all(readers).await?;
+        Ok(())
+    }
+
+    /// Deletes the load generators and experiments, and adds a note for each one that remains.
+    async fn clean_up(&self, notes: &mut Vec<String>) {
+        let created = &self.driver.created;
+        let objects = created.remaining();
+        let deletions = join_all(objects.iter().map(|object| created.delete(object)));
+        // An object whose deletion fails or times out remains, and gets a note below.
+        let _ = timeout(CLEANUP_TIMEOUT, deletions).await;
+
+        for object in created.remaining() {
+            notes.push(format!(
+                "Failed to delete {} {}. It ends by itself.",
+                object.kind.kind(),
+                object.name
+            ));
+        }
+    }
+
+    /// Returns the names of the ready pods on the nodes, except for load generators.
+    fn application_pods_on(&self, nodes: &[String]) -> Vec<String> {
+        let recorder = self.driver.recorder.borrow();
+        recorder
+            .pods()
+            .filter(|pod| pod.is_ready && pod.is_on_any(nodes))
+            .filter(|pod| meta::label(&pod.object, LOAD_LABEL).is_none())
+            .map(|pod| pod.name().to_owned())
+            .collect()
+    }
+
+    /// Applies an effect to the pods, from `delay` after the start of a fault until its end.
+    async fn affect_pods(
+        &self,
+        pods: &[String],
+        effect: Effect,
+        fault: &PlannedFault,
+        delay: Duration,
+    ) -> Result<()> {
+        let length = fault.length.duration().saturating_sub(delay);
+        if pods.is_empty() || length.is_zero() {
+            return Ok(());
+        }
+
+        sleep(delay).await;
+        let experiment = Experiment::for_pods(&effect, &self.rest.namespace, pods, length.into());
+        self.driver.run_experiment(experiment, length).await
+    }
+}
+
+impl Platform for LiveCluster {
+    /// Gives the namespace's pods on the nodes the symptoms of a lost node: they stop responding at once, and become
+    /// unready when the node's grace period has passed.
+    fn fail_machines<'a>(&'a self, fault: &'a PlannedFault) -> LocalBoxFuture<'a, Result<()>> {
+        let pods = self.application_pods_on(&fault.nodes(&self.driver.job.manifests));
+        Box::pin(async move {
+            tokio::try_join!(
+                self.affect_pods(&pods, Effect::Partition, fault, Duration::ZERO),
+                self.affect_pods(&pods, Effect::Failure, fault, NODE_GRACE_PERIOD),
+            )?;
+            Ok(())
         })
     }
 
+    /// Shows the progress, and aborts the run if a guard has failed.
     fn tick(&self) -> Result<()> {
-        let (recorder, scenario) = (self.driver.recorder.borrow(), &self.driver.job.scenario);
+        let scenario = &self.driver.job.scenario;
+        let recorder = self.driver.recorder.borrow();
         let seconds = &recorder.timeline.seconds;
-        if seconds.len() % 5 == 1 {
-            progress(&format!(
-                "Running live: {}s of {}",
-                seconds.len(),
+        let elapsed_s = seconds.len();
+        if elapsed_s % PROGRESS_INTERVAL_S == 1 {
+            show_progress(&format!(
+                "Running live: {elapsed_s}s of {}",
                 scenario.duration
             ));
         }
-        match scenario.expectations.iter().find(|it| it.trips(seconds)) {
-            Some(guard) => bail!("\"{guard}\" failed at {}s", seconds.len()),
-            None => Ok(()),
+
+        let mut expectations = scenario.expectations.iter();
+        if let Some(guard) = expectations.find(|expectation| expectation.trips(seconds)) {
+            bail!("\"{guard}\" failed at {elapsed_s}s");
         }
+        Ok(())
     }
 }

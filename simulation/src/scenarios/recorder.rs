@@ -1,4 +1,4 @@
-//! Builds a run's timeline from pod events, request results and proxy statistics.
+//! Builds a run's timeline from pod changes, request results and proxy statistics.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -7,224 +7,249 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use trireme_client::Change;
 use trireme_model::meta;
-use trireme_scenario::{Impact, Lane, MeshSampler, Millis, PlannedFault, Second, Timeline};
+use trireme_scenario::{
+    ClusterStatistic, Impact, Lane, MeshSampler, Millis, PlannedFault, Second, Timeline,
+};
 
-use super::Job;
+use super::api::{condition, is_ready};
+use super::job::Job;
 
+/// The latest state of a pod.
 pub struct TrackedPod {
+    /// The pod as the API serves it.
     pub object: Value,
+    /// The ID of the workload that the pod belongs to, if any.
     pub workload: Option<String>,
+    /// True if the pod is ready, and is not being deleted.
     pub is_ready: bool,
 }
 
-pub struct Recorder {
-    job: Rc<Job>,
-    started: Option<Instant>,
-    /// By UID.
-    pub pods: BTreeMap<String, TrackedPod>,
-    pub timeline: Timeline,
-    current: Second,
-    mesh: MeshSampler,
-    leader: String,
-}
-
-pub fn condition<'a>(object: &'a Value, name: &str) -> &'a Value {
-    let mut all = object["status"]["conditions"]
-        .as_array()
-        .into_iter()
-        .flatten();
-    all.find(|it| it["type"] == name).unwrap_or(&Value::Null)
-}
-
-/// Returns true if a pod or a node is ready, and is not being deleted.
-pub fn is_ready(object: &Value) -> bool {
-    condition(object, "Ready")["status"] == "True" && meta::deletion_timestamp(object).is_none()
-}
-
 impl TrackedPod {
-    pub fn node(&self) -> &str {
+    /// Returns the name of the pod.
+    pub fn name(&self) -> &str {
+        meta::name(&self.object)
+    }
+
+    /// Returns true if the pod belongs to the workload with this ID.
+    pub fn belongs_to(&self, workload: &str) -> bool {
+        self.workload.as_deref() == Some(workload)
+    }
+
+    /// Returns true if the pod is bound to a node.
+    pub fn is_scheduled(&self) -> bool {
+        !self.node().is_empty()
+    }
+
+    /// Returns true if the pod is bound to one of the named nodes.
+    pub fn is_on_any(&self, nodes: &[String]) -> bool {
+        nodes.iter().any(|node| node == self.node())
+    }
+
+    fn node(&self) -> &str {
         self.object["spec"]["nodeName"].as_str().unwrap_or_default()
+    }
+
+    /// Returns the scheduler's message if it has found no node for the pod.
+    fn unschedulable_message(&self) -> Option<&str> {
+        let scheduled = condition(&self.object, "PodScheduled");
+        scheduled["message"]
+            .as_str()
+            .filter(|_| scheduled["status"] == "False")
     }
 }
 
+/// Records one run. It also tracks the pods during the start-up, before the scenario's clock runs.
+pub struct Recorder {
+    /// The finished seconds, and the events so far.
+    pub timeline: Timeline,
+    job: Rc<Job>,
+    started_at: Option<Instant>,
+    current_second: Second,
+    pods_by_uid: BTreeMap<String, TrackedPod>,
+    mesh: MeshSampler,
+    /// The text of the latest event in the leadership lane.
+    leadership: Option<String>,
+}
+
 impl Recorder {
+    /// Returns a recorder whose clock has not started.
     pub fn new(job: Rc<Job>) -> Recorder {
         Recorder {
-            job,
-            started: None,
-            pods: BTreeMap::new(),
             timeline: Timeline::default(),
-            current: Second::default(),
+            job,
+            started_at: None,
+            current_second: Second::default(),
+            pods_by_uid: BTreeMap::new(),
             mesh: MeshSampler::default(),
-            leader: String::new(),
+            leadership: None,
         }
     }
 
     /// Starts the scenario's clock, and discards what was recorded during the warm-up.
     pub fn start(&mut self) {
         self.finish_second();
-        (self.started, self.timeline) = (Some(Instant::now()), Timeline::default());
-        let leader = std::mem::take(&mut self.leader);
-        self.set_leader(leader);
+        self.started_at = Some(Instant::now());
+        self.timeline = Timeline::default();
+
+        if let Some(leadership) = self.leadership.clone() {
+            self.add_event(Lane::Leadership, leadership);
+        }
     }
 
+    /// Appends the current second to the timeline, and starts the next one.
     pub fn finish_second(&mut self) {
         let next = Second {
-            ready: self.ready(),
+            ready: self.ready_counts(),
             ..Second::default()
         };
-        self.timeline
-            .seconds
-            .push(std::mem::replace(&mut self.current, next));
+        let finished = std::mem::replace(&mut self.current_second, next);
+        self.timeline.seconds.push(finished);
+    }
+
+    /// Returns all watched pods, including those that belong to no workload.
+    pub fn pods(&self) -> impl Iterator<Item = &TrackedPod> {
+        self.pods_by_uid.values()
     }
 
     /// Returns the number of ready pods of each workload.
-    pub fn ready(&self) -> BTreeMap<String, u64> {
-        let mut ready: BTreeMap<_, _> = self
-            .job
-            .manifests
-            .workloads()
-            .map(|it| (it.id, 0))
-            .collect();
-        for id in self
-            .pods
-            .values()
-            .filter(|it| it.is_ready)
-            .filter_map(|it| it.workload.clone())
-        {
-            *ready.entry(id).or_default() += 1;
+    pub fn ready_counts(&self) -> BTreeMap<String, u64> {
+        let workloads = self.job.manifests.workloads();
+        let mut counts: BTreeMap<_, _> = workloads.map(|workload| (workload.id, 0)).collect();
+        for pod in self.pods().filter(|pod| pod.is_ready) {
+            if let Some(workload) = &pod.workload {
+                *counts.entry(workload.clone()).or_default() += 1;
+            }
         }
-        ready
+        counts
     }
 
-    /// Returns why a pod whose name starts with `prefix` is not ready.
-    pub fn unready_reason(&self, prefix: &str) -> Option<String> {
-        let pod = self
-            .pods
-            .values()
-            .find(|it| !it.is_ready && meta::name(&it.object).starts_with(prefix))?;
-        let message = |name| {
-            condition(&pod.object, name)["message"]
-                .as_str()
-                .map(String::from)
-        };
-        message("PodScheduled").or(message("Ready")).or_else(|| {
-            pod.node().is_empty().then(|| {
-                format!(
-                    "the scheduler {} is not running",
-                    pod.object["spec"]["schedulerName"]
-                )
-            })
-        })
-    }
-
-    fn ready_pods<'a>(&'a self, workload: &'a str) -> impl Iterator<Item = &'a TrackedPod> {
-        self.pods
-            .values()
-            .filter(move |it| it.is_ready && it.workload.as_deref() == Some(workload))
-    }
-
-    fn event(&mut self, lane: Lane, text: String) {
-        let at = Millis(self.started.map_or(0, |it| it.elapsed().as_millis() as u64));
-        self.timeline.add_event(lane, at, Millis(0), text);
-    }
-
-    pub fn set_leader(&mut self, leader: String) {
-        if self.leader != leader {
-            self.leader.clone_from(&leader);
-            self.event(Lane::Leadership, leader);
+    /// Records the name of the current Raft leader, or that there is none.
+    pub fn record_leader(&mut self, leader: Option<String>) {
+        let leadership = leader.unwrap_or_else(|| "no leader".into());
+        if self.leadership.as_ref() != Some(&leadership) {
+            self.leadership = Some(leadership.clone());
+            self.add_event(Lane::Leadership, leadership);
         }
     }
 
-    pub fn request(&mut self, service: &str, status: u16, latency: Duration) {
-        self.current
+    /// Records a finished request of a load generator. `status` is `None` if there was no response.
+    pub fn record_request(&mut self, service: &str, status: Option<u16>, latency: Duration) {
+        let requests = self
+            .current_second
             .requests
             .entry(service.into())
-            .or_default()
-            .record(status, latency);
+            .or_default();
+        requests.record(status, latency);
     }
 
-    pub fn statistic(&mut self, proxy: &str, cluster: &str, name: &str, value: u64) {
+    /// Records a request that had to wait for the capacity of a workload's pod.
+    pub fn record_queued_request(&mut self, workload: &str) {
+        *self.timeline.queued.entry(workload.into()).or_default() += 1;
+    }
+
+    /// Records the current value of a proxy's statistic. `proxy` is any name that identifies the proxy.
+    pub fn record_statistic(&mut self, proxy: &str, statistic: ClusterStatistic<'_>) {
         self.mesh.record(
-            &mut self.current,
+            &mut self.current_second,
             &self.job.manifests,
             proxy,
-            cluster,
-            name,
-            value,
+            statistic,
         );
     }
 
-    pub fn fault(&mut self, fault: &PlannedFault) {
+    /// Records the start of a fault, and the ready pods that it hits.
+    pub fn record_fault(&mut self, fault: &PlannedFault) {
         self.timeline
             .add_event(Lane::Faults, fault.at, fault.length, fault.to_string());
-        let nodes = fault.nodes(&self.job.manifests);
-        for (workload, ready) in self.ready() {
-            let lost = match fault.fault_type.affects_nodes() {
-                true => self
-                    .ready_pods(&workload)
-                    .filter(|pod| nodes.iter().any(|it| it == pod.node()))
-                    .count() as u64,
-                false if fault.target == workload => ready.min(fault.pods.into()),
-                false => 0,
+
+        let lost_nodes = fault.nodes(&self.job.manifests);
+        for (workload, ready) in self.ready_counts() {
+            let lost = if fault.fault_type.affects_nodes() {
+                self.ready_pods(&workload)
+                    .filter(|pod| pod.is_on_any(&lost_nodes))
+                    .count() as u64
+            } else if fault.target == workload {
+                ready.min(fault.pods.into())
+            } else {
+                0
             };
-            self.timeline.impacts.extend((lost > 0).then_some(Impact {
-                fault: fault.number,
-                workload,
-                lost,
-                ready,
-            }));
+
+            if lost > 0 {
+                self.timeline.impacts.push(Impact {
+                    fault: fault.number,
+                    workload,
+                    lost,
+                    ready,
+                });
+            }
         }
     }
 
-    pub fn pod_changed(&mut self, change: Change) {
-        let (object, exists) = match change {
-            Change::Upsert(object) => (object, true),
-            Change::Delete(object) => (object, false),
+    /// Updates the tracked pods, and records changes of their readiness and failures to schedule them.
+    pub fn apply_pod_change(&mut self, change: Change) {
+        let (object, is_deleted) = match change {
+            Change::Upsert(object) => (object, false),
+            Change::Delete(object) => (object, true),
             Change::Progress { .. } => return,
         };
-        let (workload, was_ready) = match self.pods.remove(meta::uid(&object)) {
-            Some(old) => (old.workload, old.is_ready),
-            None => (self.job.manifests.workload_of(&object), false),
-        };
+
+        let previous = self.pods_by_uid.remove(meta::uid(&object));
+        let was_ready = previous.as_ref().is_some_and(|pod| pod.is_ready);
         let pod = TrackedPod {
-            is_ready: exists && is_ready(&object),
-            workload,
+            is_ready: !is_deleted && is_ready(&object),
+            workload: match previous {
+                Some(previous) => previous.workload,
+                None => self.job.manifests.workload_of(&object),
+            },
             object,
         };
-        if let Some(id) = &pod.workload {
-            let scheduled = condition(&pod.object, "PodScheduled");
-            if let (Some(message), true) = (
-                scheduled["message"].as_str(),
-                scheduled["status"] == "False",
-            ) {
+
+        if let Some(workload) = &pod.workload {
+            if let Some(message) = pod.unschedulable_message() {
                 self.timeline
                     .unschedulable
-                    .insert(id.clone(), message.into());
+                    .insert(workload.clone(), message.into());
             }
             if pod.is_ready != was_ready {
-                let is_deleted = !exists || meta::deletion_timestamp(&pod.object).is_some();
-                let state = if pod.is_ready {
-                    "ready"
-                } else if is_deleted {
-                    "terminating"
-                } else {
-                    "not ready"
-                };
-                self.event(
-                    Lane::Pods,
-                    format!("{} on {} is {state}", meta::name(&pod.object), pod.node()),
-                );
-                let ready = self.ready_pods(id).count() as u64 + u64::from(pod.is_ready);
-                self.current
-                    .ready
-                    .entry(id.clone())
-                    .and_modify(|it| *it = ready.min(*it));
+                self.record_readiness_change(&pod, workload, is_deleted);
             }
         }
 
-        if exists {
-            self.pods.insert(meta::uid(&pod.object).into(), pod);
+        if !is_deleted {
+            self.pods_by_uid.insert(meta::uid(&pod.object).into(), pod);
         }
+    }
+
+    /// Records the new readiness of a pod, which must not be among the tracked pods during the call.
+    fn record_readiness_change(&mut self, pod: &TrackedPod, workload: &str, is_deleted: bool) {
+        let state = if pod.is_ready {
+            "ready"
+        } else if is_deleted || meta::deletion_timestamp(&pod.object).is_some() {
+            "terminating"
+        } else {
+            "not ready"
+        };
+        self.add_event(
+            Lane::Pods,
+            format!("{} on {} is {state}", pod.name(), pod.node()),
+        );
+
+        let ready = self.ready_pods(workload).count() as u64 + u64::from(pod.is_ready);
+        if let Some(lowest) = self.current_second.ready.get_mut(workload) {
+            *lowest = ready.min(*lowest);
+        }
+    }
+
+    fn ready_pods(&self, workload: &str) -> impl Iterator<Item = &TrackedPod> {
+        self.pods()
+            .filter(move |pod| pod.is_ready && pod.belongs_to(workload))
+    }
+
+    fn add_event(&mut self, lane: Lane, text: String) {
+        let elapsed = self
+            .started_at
+            .map_or(Duration::ZERO, |start| start.elapsed());
+        self.timeline
+            .add_event(lane, elapsed.into(), Millis::ZERO, text);
     }
 }

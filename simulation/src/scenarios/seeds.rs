@@ -1,213 +1,154 @@
-//! Simulates each seed in its own process, and shrinks the first one that fails.
+//! Simulates a range of seeds in parallel, and collects their results in a report.
 
-use std::io::{IsTerminal, Write};
 use std::ops::Range;
-use std::process::Stdio;
 use std::time::Instant;
 
-use anyhow::{Context, Result, anyhow, ensure};
-use trireme_scenario::{PlannedFault, Report, Run, Timeline};
+use anyhow::{Result, anyhow, ensure};
+use trireme_scenario::{PlannedFault, Report, Run};
 
-use super::Job;
-use crate::{cluster, runner};
+use super::job::Job;
+use super::output::{clear_progress, show_progress};
+use super::{child, shrink};
 
-/// A run's CPU limit, which only ends a run that hangs.
-const BASE_CPU_S: u64 = 600;
-const CPU_S_PER_SIMULATED_S: u64 = 20;
-const MAX_SHRINK_RUNS: usize = 200;
-
-/// Entry point of a seed's process. Reads the run from standard input and prints its timeline.
-pub fn child() -> Result<()> {
-    let (job, seed, faults) = serde_json::from_str(&std::io::read_to_string(std::io::stdin())?)?;
-    let result = runner::on_simulation_thread(move || cluster::run(job, seed, faults));
-    println!(
-        "{}",
-        serde_json::to_string(&result.map_err(|error| format!("{error:#}")))?
-    );
-    std::process::exit(0)
-}
-
-pub fn simulate(job: &Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Run> {
-    let mut command =
-        runner::child_command(BASE_CPU_S + CPU_S_PER_SIMULATED_S * job.scenario.duration.0 / 1000);
-    let mut child = command
-        .arg("scenario-child")
-        .stdin(Stdio::piped())
-        .spawn()
-        .context("failed to start the simulation process")?;
-    child
-        .stdin
-        .take()
-        .context("the process has no input")?
-        .write_all(&serde_json::to_vec(&(job, seed, &faults))?)?;
-    let output = child.wait_with_output()?;
-    ensure!(
-        output.status.success(),
-        "the simulation of seed {seed} crashed: {}, {}",
-        output.status,
-        String::from_utf8_lossy(&output.stderr).trim()
-    );
-    let timeline = serde_json::from_slice::<Result<Timeline, String>>(&output.stdout)?;
-    Ok(Run::new(
-        seed,
-        faults,
-        timeline.map_err(|error| anyhow!(error))?,
-    ))
-}
-
-/// Shows one line of progress. A terminal keeps only the latest.
-pub fn progress(line: &str) {
-    match std::io::stderr().is_terminal() {
-        true => eprint!("\r\x1b[K{line}"),
-        false if !line.is_empty() => eprintln!("{line}"),
-        false => {}
+/// Returns the range that contains only `seed` or, if that is not set, `default`.
+pub fn select(seed: Option<u64>, default: Range<u64>) -> Range<u64> {
+    match seed {
+        Some(seed) => seed..seed.saturating_add(1),
+        None => default,
     }
 }
 
-fn cpus() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
+/// Runs [`sweep`], and shrinks the first failing seed unless `only_faults` selects the faults.
+pub fn sweep_and_shrink(
+    job: &Job,
+    seeds: Range<u64>,
+    only_faults: Option<&[usize]>,
+) -> Result<Report> {
+    let mut report = sweep(job, seeds, only_faults)?;
+    if report.passed || only_faults.is_some() {
+        return Ok(report);
+    }
+
+    let fault_count = report.simulated.faults.len();
+    let smallest = shrink::shrink(job, std::mem::take(&mut report.simulated))?;
+
+    // The findings of the smallest run come first. If it needs no fault, the others only distract.
+    let other_findings = std::mem::take(&mut report.findings);
+    report.explain(&job.manifests, &job.scenario, &smallest);
+    if !smallest.faults.is_empty() {
+        report.add_findings(other_findings);
+    }
+
+    show_run(&mut report, smallest, fault_count);
+    Ok(report)
 }
 
-fn in_parallel(
+/// Simulates the seeds, with all faults or with those whose numbers are in `only_faults`.
+pub fn sweep(job: &Job, seeds: Range<u64>, only_faults: Option<&[usize]>) -> Result<Report> {
+    let fault_count = job.scenario.plan(&job.manifests, seeds.start).len();
+    for number in only_faults.unwrap_or_default() {
+        ensure!(
+            (1..=fault_count).contains(number),
+            "invalid --only-faults: the scenario has {fault_count} fault(s)"
+        );
+    }
+    ensure!(!seeds.is_empty(), "the range of seeds is empty");
+
+    let seed_count = seeds.end - seeds.start;
+    let started = Instant::now();
+    show_progress(&format!(
+        "Simulating {seed_count} seed(s) of {} with {fault_count} fault(s)",
+        job.scenario.duration
+    ));
+
+    let mut report = Report {
+        notes: job.manifests.notes.iter().cloned().collect(),
+        ..Report::default()
+    };
+    let parallelism = std::thread::available_parallelism().map_or(1, usize::from);
+    let mut remaining = seeds;
+    while !remaining.is_empty() {
+        let batch: Vec<u64> = remaining.by_ref().take(parallelism).collect();
+        for run in simulate_in_parallel(job, &batch, only_faults)? {
+            add_run(&mut report, job, run, fault_count);
+        }
+        show_sweep_progress(&report, seed_count, started);
+    }
+    clear_progress();
+    Ok(report)
+}
+
+fn simulate_in_parallel(
     job: &Job,
-    runs: impl Iterator<Item = (u64, Vec<PlannedFault>)>,
+    seeds: &[u64],
+    only_faults: Option<&[usize]>,
 ) -> Result<Vec<Run>> {
     std::thread::scope(|scope| {
-        let threads: Vec<_> = runs
-            .map(|(seed, faults)| scope.spawn(move || simulate(job, seed, faults)))
-            .collect();
-        threads
-            .into_iter()
-            .map(|it| {
-                it.join()
-                    .map_err(|_| anyhow!("the thread that runs a seed panicked"))?
-            })
-            .collect()
+        let mut threads = Vec::new();
+        for &seed in seeds {
+            let faults = plan_faults(job, seed, only_faults);
+            threads.push(scope.spawn(move || child::simulate(job, seed, faults)));
+        }
+
+        let mut runs = Vec::new();
+        for thread in threads {
+            let result = thread
+                .join()
+                .map_err(|_| anyhow!("the thread that runs a seed panicked"))?;
+            runs.push(result?);
+        }
+        Ok(runs)
     })
 }
 
-/// Runs the seeds, with all faults or with those whose numbers are in `only`.
-pub fn sweep(job: &Job, mut seeds: Range<u64>, only: Option<&[usize]>) -> Result<Report> {
-    let Job {
-        manifests,
-        scenario,
-        ..
-    } = job;
-    let count = scenario.plan(manifests, seeds.start).len();
-    ensure!(
-        only.into_iter()
-            .flatten()
-            .all(|it| (1..=count).contains(it)),
-        "invalid --only-faults: the scenario has {count} fault(s)"
-    );
+fn plan_faults(job: &Job, seed: u64, only_faults: Option<&[usize]>) -> Vec<PlannedFault> {
+    let mut faults = job.scenario.plan(&job.manifests, seed);
+    if let Some(numbers) = only_faults {
+        faults.retain(|fault| numbers.contains(&fault.number));
+    }
+    faults
+}
 
-    let plan = |seed| {
-        (
-            seed,
-            scenario
-                .plan(manifests, seed)
-                .into_iter()
-                .filter(|it| only.is_none_or(|only| only.contains(&it.number)))
-                .collect(),
-        )
-    };
-    let mut report = Report {
-        notes: manifests.notes.iter().cloned().collect(),
-        ..Report::default()
-    };
-    let total = seeds.end.saturating_sub(seeds.start);
-    let started = Instant::now();
-    ensure!(total > 0, "the range of seeds is empty");
-    progress(&format!(
-        "Simulating {total} seed(s) of {} with {count} fault(s)",
-        scenario.duration
+fn add_run(report: &mut Report, job: &Job, run: Run, fault_count: usize) {
+    report.add_seed(&job.scenario, run.seed, &run.timeline);
+    report.explain(&job.manifests, &job.scenario, &run);
+
+    let is_first_seed = report.seeds == 1;
+    let is_first_failure = report.failed_seeds == [run.seed];
+    if is_first_seed || is_first_failure {
+        show_run(report, run, fault_count);
+    }
+}
+
+/// Makes `run` the run that the report shows. `fault_count` is the number of faults in the complete plan.
+fn show_run(report: &mut Report, run: Run, fault_count: usize) {
+    report.replay = replay_flags(&run, fault_count);
+    report.simulated = run;
+}
+
+fn replay_flags(run: &Run, fault_count: usize) -> String {
+    let seed = run.seed;
+    if run.faults.len() == fault_count {
+        return format!("--seed {seed}");
+    }
+    if run.faults.is_empty() {
+        return format!("--seed {seed} --only-faults");
+    }
+
+    let numbers: Vec<String> = run
+        .faults
+        .iter()
+        .map(|fault| fault.number.to_string())
+        .collect();
+    format!("--seed {seed} --only-faults {}", numbers.join(","))
+}
+
+fn show_sweep_progress(report: &Report, seed_count: u64, started: Instant) {
+    let finished = report.seeds;
+    let failed = report.failed_seeds.len();
+    let seconds_per_seed = started.elapsed().as_secs_f64() / finished as f64;
+    let remaining_s = seconds_per_seed * (seed_count - finished) as f64;
+    show_progress(&format!(
+        "{finished} of {seed_count} seeds, {failed} failed, about {remaining_s:.0} s left"
     ));
-    while !seeds.is_empty() {
-        for run in in_parallel(job, seeds.by_ref().take(cpus()).map(plan))? {
-            report.add_seed(scenario, run.seed, &run.timeline);
-            report.explain(manifests, scenario, &run);
-            if report.seeds == 1 || report.failed_seeds == [run.seed] {
-                (report.replay, report.simulated) = (replay_flags(&run, count), run);
-            }
-        }
-        let left_s =
-            started.elapsed().as_secs_f64() / report.seeds as f64 * (total - report.seeds) as f64;
-        progress(&format!(
-            "{} of {total} seeds, {} failed, about {left_s:.0} s left",
-            report.seeds,
-            report.failed_seeds.len()
-        ));
-    }
-    progress("");
-    Ok(report)
-}
-
-fn replay_flags(run: &Run, all_faults: usize) -> String {
-    let numbers: Vec<_> = run.faults.iter().map(|it| it.number.to_string()).collect();
-    match numbers.len() == all_faults {
-        true => format!("--seed {}", run.seed),
-        false => format!("--seed {} --only-faults {}", run.seed, numbers.join(","))
-            .trim_end()
-            .into(),
-    }
-}
-
-/// Runs the seeds and, unless `only` is given, shrinks the first failure.
-pub fn run(job: &Job, seeds: Range<u64>, only: Option<&[usize]>) -> Result<Report> {
-    let mut report = sweep(job, seeds, only)?;
-    if !report.passed && only.is_none() {
-        let all_faults = report.simulated.faults.len();
-        let run = shrink(job, std::mem::take(&mut report.simulated))?;
-        // The findings of the smallest run come first. If it needs no fault, the others only distract.
-        let others = std::mem::take(&mut report.findings);
-        report.explain(&job.manifests, &job.scenario, &run);
-        if !run.faults.is_empty() {
-            report.add_findings(others);
-        }
-        (report.replay, report.simulated) = (replay_flags(&run, all_faults), run);
-    }
-    Ok(report)
-}
-
-/// Removes ever smaller groups of faults while the run keeps its first failure, until no single fault can be removed.
-fn shrink(job: &Job, mut best: Run) -> Result<Run> {
-    let failures = |run: &Run| {
-        let verdicts = job
-            .scenario
-            .verdicts(&run.timeline)
-            .into_iter()
-            .map(|it| !it.passed);
-        [!run.timeline.violations.is_empty()]
-            .into_iter()
-            .chain(verdicts)
-            .collect::<Vec<_>>()
-    };
-    let kept = failures(&best).iter().position(|it| *it).unwrap_or(0);
-    let mut group = best.faults.len();
-    let mut start = 0;
-    let mut tried = Vec::new();
-    while group > 0 && tried.len() < MAX_SHRINK_RUNS {
-        if start >= best.faults.len() {
-            (group, start) = (if group == 1 { 0 } else { group.div_ceil(2) }, 0);
-            continue;
-        }
-        let mut faults = best.faults.clone();
-        faults.drain(start..faults.len().min(start + group));
-        start += group;
-        if !tried.contains(&faults) {
-            progress(&format!(
-                "Shrinking seed {}: trying {} of {} fault(s)",
-                best.seed,
-                faults.len(),
-                best.faults.len()
-            ));
-            tried.push(faults.clone());
-            let run = simulate(job, best.seed, faults)?;
-            if failures(&run)[kept] {
-                (best, start) = (run, 0);
-            }
-        }
-    }
-    progress("");
-    Ok(best)
 }

@@ -1,0 +1,53 @@
+//! Retries of API requests, and access to the parts that objects of all kinds have in common.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+use tokio::time::sleep;
+use trireme_model::kinds::{Kind, Kinds};
+use trireme_model::meta;
+
+/// The interval between two attempts of a request, and between two checks of a condition.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The attempts of a request last long enough for a leader election.
+const MAX_ATTEMPTS: u32 = 30;
+
+/// Repeats an idempotent request while it fails for a transient reason.
+pub async fn retry<T>(
+    request: impl AsyncFn() -> Result<T, trireme_client::Error>,
+) -> Result<T, trireme_client::Error> {
+    let mut attempt = 1;
+    loop {
+        match request().await {
+            Err(error) if error.is_retryable() && attempt < MAX_ATTEMPTS => {
+                sleep(POLL_INTERVAL).await;
+            }
+            result => return result,
+        }
+        attempt += 1;
+    }
+}
+
+/// Returns the built-in kind of an object.
+pub fn kind_of(object: &Value) -> Result<Kind> {
+    Kinds::built_in()
+        .find_kind(meta::api_version(object), meta::kind(object))
+        .cloned()
+        .context("unknown kind")
+}
+
+/// Returns the status condition of this type, or `Null` if the object does not have it.
+pub fn condition<'a>(object: &'a Value, condition_type: &str) -> &'a Value {
+    object["status"]["conditions"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|condition| condition["type"] == condition_type)
+        .unwrap_or(&Value::Null)
+}
+
+/// Returns true if a pod or a node is ready, and is not being deleted.
+pub fn is_ready(object: &Value) -> bool {
+    condition(object, "Ready")["status"] == "True" && meta::deletion_timestamp(object).is_none()
+}

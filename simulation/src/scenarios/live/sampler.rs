@@ -1,0 +1,105 @@
+//! Samples the Raft leader and the sidecars' statistics of a live cluster.
+//!
+//! Both are optional, because the user may lack the permissions. Errors are therefore ignored.
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use serde_json::Value;
+use tokio::time::{sleep, timeout};
+use trireme_client::Client;
+use trireme_model::ambient::PROXY_CONTAINER;
+use trireme_scenario::ClusterStatistic;
+
+use crate::scenarios::recorder::Recorder;
+use crate::scenarios::rest::RestClient;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// A slow proxy must not delay the next sample.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
+const MAX_CONCURRENT_SCRAPES: usize = 32;
+/// The port on which an Istio sidecar serves its Prometheus metrics.
+const METRICS_PORT: u16 = 15090;
+
+/// Passes samples of a live cluster to a recorder.
+pub struct Sampler<'a> {
+    /// Reaches the sidecars through the API server's pod proxy.
+    pub rest: &'a RestClient,
+    /// Reads the status of the servers.
+    pub client: &'a Client,
+    /// Provides the pods, and receives the samples.
+    pub recorder: &'a RefCell<Recorder>,
+}
+
+impl Sampler<'_> {
+    /// Takes a sample in each interval, until the future is dropped.
+    pub async fn run(&self) -> Infallible {
+        loop {
+            tokio::join!(self.sample(), sleep(SAMPLE_INTERVAL));
+        }
+    }
+
+    /// Takes one sample of the leader and of all sidecars.
+    pub async fn sample(&self) {
+        let scrapes = stream::iter(self.pods_with_sidecar())
+            .for_each_concurrent(MAX_CONCURRENT_SCRAPES, |pod| self.scrape(pod));
+        let status_request = timeout(REQUEST_TIMEOUT, self.client.cluster_status());
+        let ((), status) = tokio::join!(scrapes, status_request);
+
+        if let Ok(Ok(status)) = status {
+            let leader = status
+                .servers
+                .into_iter()
+                .find(|member| member.role.eq_ignore_ascii_case("leader"))
+                .and_then(|member| member.server);
+            self.recorder
+                .borrow_mut()
+                .record_leader(leader.map(|server| server.name));
+        }
+    }
+
+    fn pods_with_sidecar(&self) -> Vec<String> {
+        let recorder = self.recorder.borrow();
+        recorder
+            .pods()
+            .filter(|pod| pod.object["status"]["phase"] == "Running" && has_sidecar(&pod.object))
+            .map(|pod| pod.name().to_owned())
+            .collect()
+    }
+
+    async fn scrape(&self, pod: String) {
+        let path = self
+            .rest
+            .pod_path(&format!("{pod}:{METRICS_PORT}"), "proxy/stats/prometheus");
+        let Ok(Ok(response)) = timeout(REQUEST_TIMEOUT, self.rest.get(&path)).await else {
+            return;
+        };
+
+        let metrics = String::from_utf8_lossy(response.body());
+        for statistic in metrics.lines().filter_map(parse_statistic) {
+            self.recorder.borrow_mut().record_statistic(&pod, statistic);
+        }
+    }
+}
+
+fn has_sidecar(pod: &Value) -> bool {
+    ["initContainers", "containers"]
+        .into_iter()
+        .filter_map(|field| pod["spec"][field].as_array())
+        .flatten()
+        .any(|container| container["name"] == PROXY_CONTAINER)
+}
+
+/// Parses a line such as `envoy_cluster_NAME{cluster_name="CLUSTER"} VALUE`.
+fn parse_statistic(line: &str) -> Option<ClusterStatistic<'_>> {
+    let line = line.strip_prefix("envoy_cluster_")?;
+    let (name, rest) = line.split_once("{cluster_name=\"")?;
+    let (cluster, value) = rest.split_once("\"} ")?;
+    Some(ClusterStatistic {
+        cluster,
+        name,
+        value: value.parse().ok()?,
+    })
+}

@@ -1,0 +1,78 @@
+//! The pod that generates one entry of a scenario's load.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use trireme_scenario::{Load, Target};
+
+/// Marks a load generator. Its value is the index of the pod's entry in the scenario's `load`.
+pub const LOAD_LABEL: &str = "chaos.trireme.io/load";
+/// The name of the container, which logs one line for each request.
+pub const CONTAINER_NAME: &str = "load";
+
+/// The settings of one load generator.
+pub struct LoadGenerator<'a> {
+    /// The index of `load` in the scenario.
+    pub index: usize,
+    /// The rate, timeout and identity of the requests.
+    pub load: &'a Load,
+    /// The resolved destination of the requests.
+    pub target: Target,
+    /// The namespace of the pod.
+    pub namespace: &'a str,
+    /// The node of the pod. By default, the scheduler chooses one.
+    pub node: Option<&'a str>,
+    /// The time after which the pod stops, so that the load ends even if the driver dies.
+    pub deadline: Duration,
+}
+
+impl LoadGenerator<'_> {
+    /// Returns the manifest of the pod, without a name.
+    pub fn pod(&self) -> Value {
+        json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {
+                "namespace": self.namespace,
+                "labels": {
+                    LOAD_LABEL: self.index.to_string(),
+                    // In a region of its own, the pod is equally far from all zones.
+                    "istio-locality": "load",
+                },
+            },
+            "spec": {
+                "containers": [self.container()],
+                "nodeName": self.node,
+                "serviceAccountName": self.load.service_account,
+                "securityContext": {"seccompProfile": {"type": "RuntimeDefault"}},
+                "restartPolicy": "Never",
+                "terminationGracePeriodSeconds": 1,
+                "activeDeadlineSeconds": self.deadline.as_secs(),
+            },
+        })
+    }
+
+    fn container(&self) -> Value {
+        let target = &self.target;
+        let upstream = format!("{}:{}{}", target.host, target.port, target.path);
+        json!({
+            "name": CONTAINER_NAME,
+            "image": "trireme.local/hello:latest",
+            "imagePullPolicy": "IfNotPresent",
+            "env": [
+                {"name": "UPSTREAM", "value": upstream},
+                {"name": "LOAD_RATE", "value": self.load.rate.to_string()},
+                {"name": "LOAD_TIMEOUT_MS", "value": self.load.timeout.0.to_string()},
+            ],
+            "resources": {
+                "requests": {"cpu": "10m", "memory": "32Mi"},
+                "limits": {"cpu": "1", "memory": "512Mi"},
+            },
+            "securityContext": {
+                "runAsNonRoot": true,
+                "allowPrivilegeEscalation": false,
+                "capabilities": {"drop": ["ALL"]},
+            },
+        })
+    }
+}

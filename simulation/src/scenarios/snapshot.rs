@@ -1,0 +1,165 @@
+//! Reads the objects of a live cluster as the manifests of a simulation.
+
+use anyhow::{Context, Result, ensure};
+use http::StatusCode;
+use serde_json::Value;
+use trireme_model::istio::mesh_config;
+use trireme_model::kinds::{Kind, Kinds};
+use trireme_model::meta;
+use trireme_scenario::{Manifests, SIMULATED_KINDS, Source};
+
+use super::api::is_ready;
+use super::load::LOAD_LABEL;
+use super::rest::RestClient;
+
+const MESH_ROOT_NAMESPACE: &str = "istio-system";
+const SYSTEM_NAMESPACES: [&str; 2] = ["kube-system", MESH_ROOT_NAMESPACE];
+/// Kinds without which a simulation is meaningless. A failure to read any other kind is tolerated.
+const REQUIRED_KINDS: [&str; 5] = ["Node", "Namespace", "Pod", "Service", "Deployment"];
+/// Kinds that are read only to note that they are not simulated.
+const NOTED_KINDS: [&str; 4] = [
+    "HorizontalPodAutoscaler",
+    "NetworkPolicy",
+    "RequestAuthentication",
+    "EnvoyFilter",
+];
+/// The kinds whose objects in the mesh's root namespace apply to the whole mesh.
+const MESH_WIDE_KINDS: [&str; 5] = [
+    "ConfigMap",
+    "PeerAuthentication",
+    "AuthorizationPolicy",
+    "DestinationRule",
+    "Sidecar",
+];
+
+/// The namespaces that a snapshot covers.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Scope {
+    /// The client's namespace, and the mesh-wide configuration.
+    OneNamespace,
+    /// All namespaces. Of the system namespaces, only the mesh-wide configuration is kept.
+    AllNamespaces,
+}
+
+/// Reads the nodes, and the objects in `scope`. Secrets are not read.
+pub async fn read(rest: &RestClient, scope: Scope) -> Result<Manifests> {
+    let kinds = Kinds::built_in();
+    let mut snapshot = Snapshot::default();
+    let kind_names = SIMULATED_KINDS.into_iter().chain(NOTED_KINDS);
+    for name in kind_names.filter(|name| *name != "Job") {
+        let kind = kinds
+            .all()
+            .iter()
+            .find(|kind| kind.kind() == name)
+            .context(name)?
+            .stored();
+        for path in request_paths(&kind, &rest.namespace, scope) {
+            snapshot.add(rest, &kind, &path).await?;
+        }
+    }
+
+    let mut manifests = Manifests::new(snapshot.sources, Some(&rest.namespace))
+        .with_context(|| format!("failed to read namespace {}", rest.namespace))?;
+    manifests.notes.extend(snapshot.notes);
+    Ok(manifests)
+}
+
+/// Returns the API paths from which the objects of a kind are read.
+fn request_paths(kind: &Kind, namespace: &str, scope: Scope) -> Vec<String> {
+    let root = if kind.group().is_empty() {
+        "api"
+    } else {
+        "apis"
+    };
+    let prefix = format!("/{root}/{}", kind.api_version());
+    let cluster_wide = format!("{prefix}/{}", kind.plural());
+    let in_namespace = |name: &str| format!("{prefix}/namespaces/{name}/{}", kind.plural());
+
+    let name: &str = kind.kind();
+    match name {
+        "ConfigMap" => vec![in_namespace(MESH_ROOT_NAMESPACE)],
+        _ if scope == Scope::AllNamespaces => vec![cluster_wide],
+        "Namespace" => vec![format!("{cluster_wide}/{namespace}")],
+        _ if !kind.is_namespaced() => vec![cluster_wide],
+        _ if MESH_WIDE_KINDS.contains(&name) => {
+            vec![in_namespace(namespace), in_namespace(MESH_ROOT_NAMESPACE)]
+        }
+        _ => vec![in_namespace(namespace)],
+    }
+}
+
+#[derive(Default)]
+struct Snapshot {
+    sources: Vec<Source>,
+    notes: Vec<String>,
+}
+
+impl Snapshot {
+    /// Adds the object or the list at `path`.
+    async fn add(&mut self, rest: &RestClient, kind: &Kind, path: &str) -> Result<()> {
+        let response = rest.get(path).await?;
+        let status = response.status();
+        let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
+
+        if !REQUIRED_KINDS.contains(&kind.kind()) {
+            if status == StatusCode::FORBIDDEN {
+                self.notes
+                    .push(format!("You may not read {path}, so it is not simulated."));
+                return Ok(());
+            }
+            if status == StatusCode::NOT_FOUND {
+                return Ok(());
+            }
+        }
+        ensure!(
+            status.is_success(),
+            "failed to read {path}: {}",
+            body["message"].as_str().unwrap_or(status.as_str())
+        );
+
+        for mut object in into_objects(body) {
+            // The items of a list have no type of their own.
+            object["apiVersion"] = kind.api_version().into();
+            object["kind"] = kind.kind().into();
+            if is_simulated(&object) {
+                let location = "the live cluster".into();
+                self.sources.push(Source { location, object });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the items of a list, or else the response itself.
+fn into_objects(mut response: Value) -> Vec<Value> {
+    match response.get_mut("items").map(Value::take) {
+        Some(Value::Array(items)) => items,
+        Some(_) => Vec::new(),
+        None => vec![response],
+    }
+}
+
+/// Returns true if a live object belongs in a snapshot.
+fn is_simulated(object: &Value) -> bool {
+    if meta::deletion_timestamp(object).is_some() {
+        return false;
+    }
+
+    let name = meta::name(object);
+    let namespace = meta::namespace(object);
+    match meta::kind(object) {
+        "ConfigMap" => name == mesh_config::CONFIG_MAP,
+        kind if SYSTEM_NAMESPACES.contains(&namespace) => MESH_WIDE_KINDS.contains(&kind),
+        "Node" => is_ready(object),
+        "PriorityClass" => !name.starts_with("system-"),
+        "Service" => namespace != "default" || name != "kubernetes",
+        // The claim of an ephemeral volume is created again for the simulated pod.
+        "PersistentVolumeClaim" => object["metadata"]["ownerReferences"][0]["kind"] != "Pod",
+        "ReplicaSet" => object["spec"]["replicas"] != 0,
+        // Running pods are included, so that they keep their nodes.
+        "Pod" => {
+            object["status"]["phase"] == "Running" && meta::label(object, LOAD_LABEL).is_none()
+        }
+        _ => true,
+    }
+}
