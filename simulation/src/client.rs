@@ -17,12 +17,10 @@ use trireme_check::history::{Action, Outcome};
 
 use crate::connection::{Connection, Failure, request};
 use crate::determinism;
+use crate::keys::{CONFIG_MAP_PREFIX, RAW_PREFIX};
 use crate::record::Record;
-use crate::server::RAW_PREFIX;
 use crate::sim::Exit;
 
-/// Storage key prefix of the ConfigMaps.
-pub const CONFIG_MAP_PREFIX: &str = "/registry/configmaps/default/";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 /// Request timeout, after which the outcome is unknown.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);

@@ -1,11 +1,13 @@
 //! A whole cluster in one simulation.
 //!
 //! The servers run Raft, the API server, the control loop with the scheduler and all controllers, the mesh CA and xDS.
-//! Each [`node`] runs the agent's dispatcher, pod workers and heartbeat over simulated containers and a simulated pod
+//! Each node runs the [`agent`]'s dispatcher, pod workers and heartbeat over simulated containers and a simulated pod
 //! [`network`]. A [`sidecar`] is the real proxy. An [`application`] is a model.
 
+mod agent;
 mod application;
 mod container;
+mod enrollment;
 mod invariants;
 mod mesh_invariants;
 mod mirror;
@@ -14,8 +16,10 @@ mod node;
 mod pod;
 pub mod self_test;
 mod server;
+mod services;
 mod sidecar;
 mod stats;
+mod topology;
 mod workload;
 
 use std::cell::RefCell;
@@ -47,19 +51,16 @@ use crate::scenarios::load::LOAD_LABEL;
 use crate::scenarios::recorder::Recorder;
 use crate::sim::{NetworkConfig, Sim};
 use crate::{determinism, verdict};
+use topology::{DRIVER_HOST, LOAD_NODE, SERVERS, WORKLOAD_NODES, node_host};
 
 /// The default of `--node-monitor-grace-seconds`.
 pub const NODE_GRACE_PERIOD: Duration = Duration::from_secs(10);
-const SERVERS: u64 = 3;
 const DISK: DiskProfile = DiskProfile {
     sync_min_us: 200,
     sync_max_us: 2000,
     reports_size: false,
 };
 const MAX_LATENCY: Duration = Duration::from_millis(1);
-/// The node of the load generators. It never fails, and takes no part in scheduling.
-const LOAD_NODE: &str = "scenario-load";
-const DRIVER_HOST: &str = "driver";
 /// Interval between samples of the leadership, the proxies and the committed objects.
 const POLL_MS: u64 = 20;
 
@@ -136,8 +137,8 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
     for name in world.nodes() {
         let world = world.clone();
         let name = name.to_owned();
-        sim.host(node::host(&name), move || {
-            node::run(world.clone(), name.clone())
+        sim.host(node_host(&name), move || {
+            agent::run(world.clone(), name.clone())
         });
     }
 
@@ -190,7 +191,7 @@ impl World {
     fn nodes(&self) -> impl Iterator<Item = &str> {
         self.job.manifests.nodes().map(meta::name).chain(
             if self.mirror.is_some() {
-                &workload::NODES[..]
+                &WORKLOAD_NODES[..]
             } else {
                 &[LOAD_NODE]
             }
@@ -221,7 +222,7 @@ impl World {
         };
         let hosts: Vec<_> = (1..=SERVERS)
             .map(machine::name)
-            .chain(self.nodes().map(node::host))
+            .chain(self.nodes().map(node_host))
             .chain([DRIVER_HOST.into()])
             .collect();
         for (host, number) in hosts.iter().zip(1..) {
@@ -339,7 +340,7 @@ impl Platform for World {
             false => fault
                 .nodes(&self.job.manifests)
                 .iter()
-                .map(|it| node::host(it))
+                .map(|it| node_host(it))
                 .collect(),
         };
         let is_partition = matches!(

@@ -2,10 +2,7 @@
 
 use serde_json::Value;
 
-use crate::client::CONFIG_MAP_PREFIX;
-
-/// Storage key prefix of the pods.
-pub const POD_PREFIX: &str = "/registry/pods/default/";
+use crate::keys::{CONFIG_MAP_PREFIX, POD_PREFIX};
 
 #[derive(Clone, Copy)]
 pub struct Collection {

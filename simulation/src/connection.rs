@@ -9,8 +9,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 
-use crate::machine::name;
-use crate::server::API_PORT;
+use crate::machine::{API_PORT, name};
 use crate::sim::TcpStream;
 
 /// Timeout for establishing a connection.

@@ -51,7 +51,7 @@ use trireme_reference_model::cluster::invariants::{
 use trireme_reference_model::store::NaiveStore;
 use trireme_state::{Command, Compare, MemoryView, Operation, Transition, Txn};
 
-use crate::runner::Outcome;
+use crate::outcome::Outcome;
 use drive::{Workload, drive};
 
 /// For each seed, the key-value state machine is tested `STORES` times, each time with `COMMANDS` random commands. The

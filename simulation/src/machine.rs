@@ -3,13 +3,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use trireme_raft::{Release, Replica};
+use trireme_raft::{Member, Release, Replica};
 
 use crate::disk::Disk;
+
+/// The port on which a server accepts Raft traffic.
+pub const PEER_PORT: u16 = 7000;
+/// The port on which a server accepts API clients.
+pub const API_PORT: u16 = 6443;
 
 /// Returns the host name of a machine.
 pub fn name(machine: u64) -> String {
     format!("server-{machine}")
+}
+
+/// Returns the membership record of a machine.
+pub fn member(machine: u64) -> Member {
+    let name = name(machine);
+    Member {
+        peer_address: format!("{name}:{PEER_PORT}"),
+        api_address: format!("{name}:{API_PORT}"),
+        name,
+    }
 }
 
 /// The server that is installed on a simulated machine: its Raft ID and its disk.

@@ -15,9 +15,9 @@ use trireme_raft::{MembershipError, Replica};
 
 use crate::connection::{Connection, request};
 use crate::determinism;
-use crate::machine::{Machines, name};
+use crate::keys::RAW_PREFIX;
+use crate::machine::{Machines, member, name};
 use crate::record::Record;
-use crate::server::{RAW_PREFIX, member};
 use crate::sim::Exit;
 
 /// URL path prefix of the endpoints through which the simulated operator reads and changes the Raft membership. Every

@@ -28,6 +28,7 @@ pub mod resilience;
 pub mod sampler;
 mod server;
 mod sidecar;
+mod topology;
 mod upstream;
 mod wire;
 mod writer;
@@ -49,9 +50,9 @@ use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 
 use crate::determinism;
 use crate::disk::Disk;
-use crate::machine::{Machines, name};
-use crate::runner::Outcome;
-use crate::server::{API_PORT, Server};
+use crate::machine::{API_PORT, Machines, name};
+use crate::outcome::Outcome;
+use crate::server::Server;
 use crate::sim;
 use crate::sim::{Exit, Sim};
 use crate::verdict;
@@ -65,6 +66,7 @@ use proxy::{Proxy, Running};
 use record::{Record, now_ms};
 use sampler::{Names, Sampler};
 use server::Accounts;
+use topology::proxy_name;
 use upstream::{Behavior, Upstream};
 use writer::{WriteQueue, Writer};
 
@@ -204,7 +206,7 @@ impl World<'_> {
     fn difference(&self, expected: &[ExpectedConfig]) -> Option<String> {
         let running = self.running.lock();
         for (number, expected) in expected.iter().enumerate() {
-            let name = proxy::name_of(number as u64 + 1);
+            let name = proxy_name(number as u64 + 1);
             let Some(instance) = running.get(&(number as u64 + 1)) else {
                 return Some(format!("{name} is not running"));
             };
@@ -315,7 +317,7 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
     }
 
     let proxies: Vec<_> = (1..=plan.proxies())
-        .map(|proxy| sim.lookup(proxy::name_of(proxy)))
+        .map(|proxy| sim.lookup(proxy_name(proxy)))
         .collect();
     let writes = WriteQueue::default();
     let objects = Objects::new(plan.clone(), writes.clone(), &addresses, &proxies);
@@ -334,12 +336,7 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
     let mut nodes = Vec::new();
     let mut clients = Vec::new();
     for (id, role) in (1..).zip(&plan.roles) {
-        let node = proxy::node_of(
-            &proxy::name_of(id),
-            "default",
-            *role,
-            proxies[id as usize - 1],
-        );
+        let node = proxy::node_of(&proxy_name(id), "default", *role, proxies[id as usize - 1]);
         let mut servers: Vec<String> = (1..=SERVERS)
             .map(|server| format!("{}:{API_PORT}", name(server)))
             .collect();
@@ -355,7 +352,7 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
             running: running.clone(),
             record: record.clone(),
         };
-        sim.host(proxy::name_of(id), move || proxy::run(proxy.clone()));
+        sim.host(proxy_name(id), move || proxy::run(proxy.clone()));
         nodes.push(node);
         clients.extend((0..plan.clients).map(|number| Client {
             proxy: id,

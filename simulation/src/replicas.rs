@@ -14,7 +14,9 @@
 
 mod capacity;
 mod client;
+mod cluster;
 mod etcd;
+mod etcd_server;
 mod fault;
 mod liveness;
 mod membership;
@@ -32,11 +34,11 @@ use trireme_check::history;
 
 use crate::disk::Damage;
 use crate::machine::name;
-use crate::runner::Outcome;
+use crate::outcome::Outcome;
 use crate::sim::{NetworkConfig, Sim};
 use crate::{determinism, verdict};
+use cluster::Cluster;
 use plan::{BUGS, Plan};
-use server::Cluster;
 use world::{Checked, World};
 
 /// The key whose value the simulator changes on one server. No client reads it, because a server returns a changed

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
+use crate::outcome::Outcome;
 use crate::plan::{Planted, Reduction};
 use crate::{determinism, logic, proxies, replicas, world};
 
@@ -43,15 +44,6 @@ pub enum Kind {
     Proxies { bug: Option<String> },
     /// Outlier detection and circuit breaking in proxies.
     Resilience { bug: Option<String> },
-}
-
-/// The result of a simulation.
-pub struct Outcome {
-    pub trace: String,
-    pub simulated_ms: u64,
-    /// Named counters, which are printed and summed across seeds.
-    pub counts: Vec<(&'static str, u64)>,
-    pub violations: Vec<String>,
 }
 
 impl Kind {

@@ -17,18 +17,14 @@ use trireme_raft::{
 use trireme_state::{Command, Compare, Operation, RangeRequest, Reply, Txn};
 
 use crate::disk::{Disk, EngineOpenError, SimulatedEngine};
-use crate::machine::{InstalledServer, Machines, name};
+use crate::keys::RAW_PREFIX;
+use crate::machine::{API_PORT, InstalledServer, Machines, PEER_PORT, member, name};
 use crate::operator;
 use crate::record::Record;
 use crate::sim::{Exit, TcpListener, TcpStream};
 use crate::upgrade::RELEASES;
 use crate::verdict;
 
-pub const PEER_PORT: u16 = 7000;
-pub const API_PORT: u16 = 6443;
-/// Prefix of the store keys that simulated clients read and write directly, without the Kubernetes API. The same string
-/// is the HTTP path prefix for these requests.
-pub const RAW_PREFIX: &str = "/simulation/";
 /// Idle timeout of a client connection. The timeout is needed because a client may vanish without closing its
 /// connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,16 +59,6 @@ impl Dial for SimulatedDial {
             }
             Ok(Box::new(stream) as Box<dyn PeerStream>)
         })
-    }
-}
-
-/// Returns the membership record of a machine.
-pub fn member(machine: u64) -> Member {
-    let name = name(machine);
-    Member {
-        peer_address: format!("{name}:{PEER_PORT}"),
-        api_address: format!("{name}:{API_PORT}"),
-        name,
     }
 }
 

@@ -7,11 +7,10 @@ use trireme_check::watch::Write;
 use trireme_check::{consensus, durability, linearizability, listing, watch};
 use trireme_state::{EventKind, KeyValue, RangeRequest};
 
-use crate::client::CONFIG_MAP_PREFIX;
-use crate::collection::{self, POD_PREFIX};
+use crate::collection;
 use crate::disk::Disk;
+use crate::keys::{CONFIG_MAP_PREFIX, POD_PREFIX, RAW_PREFIX};
 use crate::record::Record;
-use crate::server::RAW_PREFIX;
 
 /// Number of revisions that are read from a store's history in one page.
 const PAGE: usize = 1_000;

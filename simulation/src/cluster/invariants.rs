@@ -12,7 +12,8 @@ use trireme_check::statefulset::{self, Running};
 use trireme_reference_model::cluster::Task;
 
 use super::node::Node;
-use super::{SERVERS, World, server};
+use super::topology::SERVERS;
+use super::{World, server};
 use crate::client::Client;
 use crate::record::Record;
 use crate::sim::Sim;

@@ -7,7 +7,8 @@ use trireme_check::mtls::{self, Observation};
 use trireme_check::traffic::{self, Bounds, BreakerCounts, Sample, Traffic};
 
 use super::network::Sandbox;
-use super::{Outage, POLL_MS, SERVERS, World, sidecar};
+use super::topology::SERVERS;
+use super::{Outage, POLL_MS, World, enrollment};
 use crate::machine;
 use crate::proxies::sampler::{self, Names};
 
@@ -92,7 +93,7 @@ impl Samples {
 
 /// Checks that a request reached the workload of its Service over mTLS, with the caller's real identity.
 pub fn check_request<B>(receiver: &Sandbox, workload: &str, request: &http::Request<B>) {
-    if !sidecar::is_meshed(&receiver.pod()) {
+    if !enrollment::is_meshed(&receiver.pod()) {
         return;
     }
     let header = |name| request.headers().get(name).and_then(|it| it.to_str().ok());

@@ -1,4 +1,4 @@
-//! The pod network: addresses, Services, DNS and the redirection to a pod's proxy.
+//! The pod network: addresses, connections and the redirection to a pod's proxy.
 //!
 //! A connection between pods is a simulated TCP connection between their nodes, which starts with the pods' addresses.
 //! A connection inside a pod is a pipe.
@@ -10,18 +10,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, ServiceSpec};
-use rand::seq::IndexedRandom;
+use k8s_openapi::api::core::v1::Pod;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
-use trireme_agent::portable::{self, NodeTopology, select_endpoints};
-use trireme_client::Change;
-use trireme_model::kinds::{self, Kind};
-use trireme_model::meta;
 use trireme_proxy::net::{Accepted, Stream};
 
-use super::node::{self, Node};
-use super::sidecar;
+use super::enrollment;
+use super::node::Node;
+use super::topology::node_host;
 use crate::proxies::proxy::Instance;
 use crate::sim::{self, TcpListener, TcpStream};
 
@@ -66,7 +62,7 @@ impl Sandbox {
     pub fn new(node: Rc<Node>, pod: Arc<Pod>) -> Rc<Sandbox> {
         let mut all = node.world.network.0.borrow_mut();
         let ip = Ipv4Addr::from(FIRST_ADDRESS.to_bits() + all.len() as u32);
-        let is_meshed = sidecar::is_meshed(&pod);
+        let is_meshed = enrollment::is_meshed(&pod);
         let sandbox = Rc::new(Sandbox {
             node: node.clone(),
             ip,
@@ -77,10 +73,7 @@ impl Sandbox {
         });
         all.insert(
             ip,
-            (
-                sim::lookup(&node::host(&node.name)),
-                Rc::downgrade(&sandbox),
-            ),
+            (sim::lookup(&node_host(&node.name)), Rc::downgrade(&sandbox)),
         );
         sandbox
     }
@@ -163,9 +156,7 @@ impl Sandbox {
         let network = &self.node.world.network;
         let to = self
             .node
-            .services
-            .borrow()
-            .translate(&self.node, to)
+            .translate(to)
             .ok_or(ErrorKind::ConnectionRefused)?;
         let node = network
             .0
@@ -215,81 +206,5 @@ pub async fn serve(node: Rc<Node>) -> io::Result<()> {
                 SocketAddrV4::new(to.into(), port),
             )
         });
-    }
-}
-
-/// One node's view of the Services. The agent's own code selects their endpoints.
-#[derive(Default)]
-pub struct Services {
-    all: portable::Services,
-    /// The namespace and name of the Service with each cluster IP.
-    by_address: BTreeMap<Ipv4Addr, (String, String)>,
-}
-
-impl Services {
-    pub fn apply(&mut self, kind: &Kind, change: Change) {
-        if kind != kinds::SERVICE {
-            self.all.apply_slice_change(change);
-            return;
-        }
-        if let Change::Upsert(service) = &change
-            && let Some(Ok(ip)) = service["spec"]["clusterIP"].as_str().map(str::parse)
-        {
-            self.by_address.insert(
-                ip,
-                (meta::namespace(service).into(), meta::name(service).into()),
-            );
-        }
-        self.all.apply_service_change(change);
-    }
-
-    fn spec(&self, key: &(String, String)) -> Option<&ServiceSpec> {
-        self.all.services.get(key)?.spec.as_ref()
-    }
-
-    /// Resolves `NAME.NAMESPACE` to the cluster IP, or for a headless Service to a random endpoint.
-    fn resolve(&self, host: &str) -> Option<Ipv4Addr> {
-        let (name, namespace) = host.split_once('.')?;
-        let key = (namespace.to_owned(), name.to_owned());
-        let spec = self.spec(&key)?;
-        spec.cluster_ip.as_ref()?.parse().ok().or_else(|| {
-            let selected = select_endpoints(
-                &self.all,
-                &key,
-                spec.ports.as_ref()?.first()?,
-                NodeTopology::default(),
-            );
-            Some(selected.cluster_wide.choose(&mut rand::rng())?.address)
-        })
-    }
-
-    /// Replaces a Service's address with a random endpoint. Returns `None` if there is none.
-    fn translate(&self, node: &Node, to: SocketAddrV4) -> Option<SocketAddrV4> {
-        let Some(key) = self.by_address.get(to.ip()) else {
-            return Some(to);
-        };
-        let (spec, object) = (self.spec(key)?, node.object.borrow().clone()?);
-        let port = spec
-            .ports
-            .iter()
-            .flatten()
-            .find(|it| it.port == i32::from(to.port()))?;
-        let zone = object
-            .metadata
-            .labels
-            .as_ref()
-            .and_then(|it| it.get("topology.kubernetes.io/zone"));
-        let topology = NodeTopology {
-            node: &node.name,
-            zone: zone.map(String::as_str),
-        };
-        let selected = select_endpoints(&self.all, key, port, topology);
-        let mut endpoints = selected.cluster_wide;
-        if spec.internal_traffic_policy.as_deref() == Some("Local") {
-            endpoints.retain(|it| it.local);
-            endpoints.extend(selected.local_only);
-        }
-        let endpoint = endpoints.choose(&mut rand::rng())?;
-        Some(SocketAddrV4::new(endpoint.address, endpoint.port))
     }
 }

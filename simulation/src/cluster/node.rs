@@ -1,31 +1,16 @@
-//! A simulated node: the real agent's heartbeat, dispatcher and pod workers over a [`SimulatedNode`].
+//! The state of a simulated node, which its agent and its pods share.
 
 use std::cell::RefCell;
+use std::net::SocketAddrV4;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node as NodeObject;
-use serde_json::json;
-use tokio::sync::{mpsc, watch};
-use tokio::task::spawn_local;
-use tokio_util::sync::CancellationToken;
-use trireme_agent::portable::{self, Heartbeat};
-use trireme_client::{Change, Client, Informer, InformerOptions, PatchType};
-use trireme_model::kinds::{self, Kind};
-use trireme_model::meta;
-use trireme_model::typed::Typed;
+use tokio::sync::watch;
+use trireme_client::Client;
 
-use super::network::{self, Services};
-use super::pod::SimulatedNode;
-use super::{World, stats};
-use crate::scenarios::api;
-use crate::sim::Exit;
-
-/// In a test of Trireme itself, each agent is restarted at random intervals up to this length.
-const MAX_AGENT_UPTIME: Duration = Duration::from_secs(30);
-/// After the shorter downtime, the next agent can find a container that is still being created.
-const AGENT_DOWNTIMES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(500)];
+use super::World;
+use super::services::Services;
 
 pub struct Node {
     pub world: Rc<World>,
@@ -35,101 +20,12 @@ pub struct Node {
     pub object: watch::Receiver<Option<Arc<NodeObject>>>,
 }
 
-/// Returns the name of a node's host, which cannot clash with that of a server.
-pub fn host(node: &str) -> String {
-    format!("node/{node}")
-}
-
-pub async fn run(world: Rc<World>, name: String) -> Exit {
-    let client = world.credentials.client("kubelet")?;
-    let (sender, mut object) = watch::channel(None);
-    let node = Rc::new(Node {
-        world,
-        name,
-        client,
-        services: RefCell::default(),
-        object: object.clone(),
-    });
-    spawn_local(network::serve(node.clone()));
-    spawn_local(stats::serve(node.clone()));
-    spawn_local(node.clone().report_ready(sender));
-    for kind in [kinds::SERVICE, kinds::ENDPOINT_SLICE] {
-        let node = node.clone();
-        spawn_local(async move {
-            let (_informer, mut changes) = node.watch(kind, String::new());
-            while let Some(change) = changes.recv().await {
-                node.services.borrow_mut().apply(kind, change);
-            }
-        });
-    }
-    object.wait_for(Option::is_some).await?;
-    node.run_agent().await
-}
-
 impl Node {
-    /// Runs the agent's heartbeat and pods. In a test of Trireme itself, kills and restarts them again and again.
-    async fn run_agent(self: Rc<Self>) -> Exit {
-        let backend = SimulatedNode::new(self.clone());
-        loop {
-            let name = self.name.clone();
-            let client = self.client.clone();
-            let node = self.object.clone();
-            let pods = portable::run_pods(
-                name.clone(),
-                client.clone(),
-                node.clone(),
-                Box::new(backend.clone()),
-            );
-            let heartbeat = Heartbeat { client, name, node }.run(CancellationToken::new());
-            let uptime = match self.world.job.suite {
-                Some(_) => rand::random_range(Duration::ZERO..MAX_AGENT_UPTIME),
-                None => Duration::MAX,
-            };
-            let _ = tokio::time::timeout(uptime, futures_util::future::join(pods, heartbeat)).await;
-            self.world.record.note(&self.name, "restarts its agent");
-            tokio::time::sleep(AGENT_DOWNTIMES[rand::random_range(0..AGENT_DOWNTIMES.len())]).await;
-        }
-    }
-
-    fn watch(&self, kind: &Kind, field_selector: String) -> (Informer, mpsc::Receiver<Change>) {
-        Informer::start(
-            self.client.clone(),
-            kind,
-            InformerOptions {
-                field_selector,
-                ..Default::default()
-            },
-        )
-    }
-
-    async fn report_ready(self: Rc<Self>, latest: watch::Sender<Option<Arc<NodeObject>>>) {
-        let (_informer, mut changes) =
-            self.watch(kinds::NODE, format!("metadata.name={}", self.name));
-        while let Some(change) = changes.recv().await {
-            let Change::Upsert(object) = change else {
-                continue;
-            };
-            let is_ready = api::is_ready(&object);
-            latest.send_replace(NodeObject::read(object).ok().map(Arc::new));
-            let now = meta::timestamp(trireme_client::now());
-            let ready = json!({"type": "Ready", "status": "True", "reason": "KubeletReady", "lastHeartbeatTime": now, "lastTransitionTime": now});
-            let patch = json!({"status": {"conditions": [ready]}});
-            while !is_ready
-                && self
-                    .client
-                    .patch(
-                        kinds::NODE,
-                        "",
-                        &self.name,
-                        "status",
-                        PatchType::Merge,
-                        &patch,
-                    )
-                    .await
-                    .is_err()
-            {
-                tokio::time::sleep(api::POLL_INTERVAL).await;
-            }
-        }
+    /// Replaces a Service's address with one of its endpoints, as the node's nftables rules would.
+    pub fn translate(&self, to: SocketAddrV4) -> Option<SocketAddrV4> {
+        let object = self.object.borrow();
+        self.services
+            .borrow()
+            .translate(&self.name, object.as_deref(), to)
     }
 }

@@ -25,8 +25,9 @@ use trireme_node_lifecycle::{
 
 use super::container::{self, Container, RUNTIME_LATENCY};
 use super::network::Sandbox;
-use super::node::{self, Node};
-use super::sidecar;
+use super::node::Node;
+use super::topology::node_host;
+use super::{enrollment, sidecar};
 use crate::scenarios::job::Suite;
 
 /// A pod's files on its node. They survive a power loss.
@@ -103,7 +104,7 @@ impl SimulatedNode {
 impl NodeBackend for SimulatedNode {
     fn addresses(&self) -> Addresses {
         Addresses {
-            first: crate::sim::lookup(&node::host(&self.node.name)),
+            first: crate::sim::lookup(&node_host(&self.node.name)),
             second: None,
         }
     }
@@ -418,7 +419,7 @@ impl Resources {
             container::spawn_process(sidecar::run(self.sandbox.clone(), CancellationToken::new()))
         };
         self.node_proxy
-            .replace((exists && sidecar::is_ambient(&self.sandbox.pod())).then(proxy));
+            .replace((exists && enrollment::is_ambient(&self.sandbox.pod())).then(proxy));
     }
 
     fn wait_for(

@@ -24,15 +24,15 @@ use trireme_model::components::Component;
 use trireme_raft::{Replica, Timing};
 use trireme_server_xds::{MeshSource, Registry};
 
-use super::{NODE_GRACE_PERIOD, SERVERS, World, node, stats, workload};
+use super::topology::{
+    KUBELET_PORT, SERVERS, TLS_PORT, WORKLOAD_NODES, XDS_PORT, node_host, server_addresses,
+};
+use super::{NODE_GRACE_PERIOD, World};
 use crate::logic::action::node_address;
-use crate::machine::name;
-use crate::server::{self, API_PORT, Server};
+use crate::machine::{API_PORT, member, name};
+use crate::server::{self, Server};
 use crate::sim::{self, Exit, TcpListener, TcpStream};
 
-/// The API for `trireme-client`, which needs TLS, and the API for proxies, which first send their pod's address.
-const TLS_PORT: u16 = 6444;
-pub const XDS_PORT: u16 = 6445;
 pub const HISTORY: Duration = Duration::from_secs(30);
 const LOOPBACK: &str = "127.0.0.1";
 
@@ -41,14 +41,6 @@ pub struct Credentials {
     token_key_pem: String,
     client_tls: rustls::ClientConfig,
     pub acceptor: TlsAcceptor,
-}
-
-/// Returns the servers' addresses, starting with a random one.
-pub fn addresses(port: u16) -> Vec<String> {
-    let first = rand::random_range(0..SERVERS);
-    (0..SERVERS)
-        .map(|it| format!("{}:{port}", name((first + it) % SERVERS + 1)))
-        .collect()
 }
 
 /// `own_host` takes the place of the loopback address.
@@ -68,11 +60,11 @@ fn dialer(own_host: String) -> Dialer {
 fn node_dialer() -> Dialer {
     Arc::new(|address| {
         Box::pin(async move {
-            let node = workload::NODES
+            let node = WORKLOAD_NODES
                 .into_iter()
-                .find(|it| address == format!("{}:{}", node_address(it), stats::PORT));
-            let host = node::host(node.ok_or(std::io::ErrorKind::HostUnreachable)?);
-            Ok(Box::new(TcpStream::connect((host, stats::PORT)).await?) as _)
+                .find(|it| address == format!("{}:{}", node_address(it), KUBELET_PORT));
+            let host = node_host(node.ok_or(std::io::ErrorKind::HostUnreachable)?);
+            Ok(Box::new(TcpStream::connect((host, KUBELET_PORT)).await?) as _)
         })
     })
 }
@@ -83,7 +75,7 @@ impl Credentials {
             (1..=SERVERS)
                 .map(name)
                 .chain([LOOPBACK.into()])
-                .chain(workload::NODES.map(node_address))
+                .chain(WORKLOAD_NODES.map(node_address))
                 .collect::<Vec<_>>(),
         )?;
         let key = trireme_identity::private_key(&serving.signing_key.serialize_pem())?;
@@ -100,7 +92,11 @@ impl Credentials {
     }
 
     pub fn client(&self, field_manager: &str) -> Result<Client> {
-        let config = ClientConfig::new(addresses(API_PORT), self.client_tls.clone(), field_manager);
+        let config = ClientConfig::new(
+            server_addresses(API_PORT),
+            self.client_tls.clone(),
+            field_manager,
+        );
         Ok(Client::new(ClientConfig {
             dialer: dialer(String::new()),
             ..config
@@ -127,7 +123,7 @@ pub async fn run(world: Rc<World>, machine: u64) -> Exit {
 
 async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
     let replica = server::open(server).await?;
-    let member = server::member(server.machine);
+    let member = member(server.machine);
     let never = CancellationToken::new();
     let tls = world.credentials.client_tls.clone();
     let dialer = dialer(member.name.clone());
@@ -242,10 +238,7 @@ async fn serve_connection(
             Box::new(stream),
         )
     } else {
-        let identity = match world
-            .nodes()
-            .find(|it| sim::lookup(&node::host(it)) == peer)
-        {
+        let identity = match world.nodes().find(|it| sim::lookup(&node_host(it)) == peer) {
             Some(node) => Identity::new(format!("system:node:{node}"), ["system:nodes"]),
             None => Identity::new("simulation", [MASTERS]),
         };

@@ -3,10 +3,8 @@
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::rc::Rc;
-
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Pod;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -20,37 +18,13 @@ use trireme_proxy_xds::{NodeId, NodeType};
 use trireme_scenario::{ClusterStatistic, EJECTED_HOSTS};
 
 use super::network::{APPLICATION, Sandbox};
-use super::server::{self, XDS_PORT};
+use super::topology::{SERVERS, XDS_PORT, server_addresses};
 use crate::proxies::proxy::Instance;
 use crate::sim::{self, TcpStream};
 
 /// Istio's default `terminationDrainDuration`.
 const DRAIN_DURATION: Duration = Duration::from_secs(5);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-fn has_sidecar(pod: &Pod) -> bool {
-    trireme_node_lifecycle::containers(pod)
-        .iter()
-        .any(|it| it.container.name == ambient::PROXY_CONTAINER)
-}
-
-pub fn is_ambient(pod: &Pod) -> bool {
-    let label = pod
-        .metadata
-        .labels
-        .as_ref()
-        .and_then(|it| it.get(ambient::LABEL));
-    let by_namespace = pod
-        .metadata
-        .annotations
-        .as_ref()
-        .is_some_and(|it| it.contains_key(ambient::ENROLLED_AT_CREATION));
-    (by_namespace || label.is_some_and(|it| it == ambient::AMBIENT)) && !has_sidecar(pod)
-}
-
-pub fn is_meshed(pod: &Pod) -> bool {
-    has_sidecar(pod) || is_ambient(pod)
-}
 
 /// Removes the access logs from an object that has a MeshConfig. The proxies would write them to this machine's files.
 pub fn disable_access_logs(object: &mut serde_json::Value) -> anyhow::Result<()> {
@@ -110,7 +84,7 @@ pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
     let net: Rc<dyn Net> = Rc::new(PodNet(sandbox));
     trireme_proxy::spawn_background(&shared, &net);
     let options = xds::Options {
-        servers: server::addresses(XDS_PORT),
+        servers: server_addresses(XDS_PORT),
         ca_file: None,
         server_name: None,
         token: None,
@@ -200,9 +174,7 @@ impl Net for PodNet {
             if to.ip().is_loopback() || options.source.is_some_and(|it| it.ip().is_loopback()) {
                 return self.0.connect_locally(APPLICATION, to);
             }
-            if !(1..=super::SERVERS)
-                .any(|it| sim::lookup(&crate::machine::name(it)) == address.ip())
-            {
+            if !(1..=SERVERS).any(|it| sim::lookup(&crate::machine::name(it)) == address.ip()) {
                 return self.0.connect_directly(to).await;
             }
             let mut stream = TcpStream::connect(address).await?;
@@ -213,7 +185,7 @@ impl Net for PodNet {
 
     /// Only the servers have names. Hosts outside the cluster do not exist.
     fn resolve<'a>(&'a self, name: &'a str) -> Local<'a, io::Result<Resolved>> {
-        let server = (1..=super::SERVERS)
+        let server = (1..=SERVERS)
             .map(crate::machine::name)
             .find(|it| it == name);
         Box::pin(async {

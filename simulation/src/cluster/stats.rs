@@ -14,9 +14,8 @@ use trireme_model::meta;
 
 use super::network::Sandbox;
 use super::node::Node;
+use super::topology::KUBELET_PORT;
 use crate::sim::TcpListener;
-
-pub const PORT: u16 = 10250;
 
 /// The changes of the CPU usage of each pod with an `app` label: the time in microseconds, and the new millicores.
 #[derive(Default)]
@@ -64,7 +63,7 @@ fn summary(node: &Node) -> String {
 }
 
 pub async fn serve(node: Rc<Node>) -> std::io::Result<()> {
-    let listener = TcpListener::bind(PORT)?;
+    let listener = TcpListener::bind(KUBELET_PORT)?;
     loop {
         let (stream, _) = listener.accept().await?;
         let node = node.clone();

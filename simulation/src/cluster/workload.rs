@@ -13,14 +13,13 @@ use trireme_reference_model::cluster::World as Model;
 use trireme_scenario::PlannedFault;
 
 use super::mirror::Mirror;
-use super::{Outage, World, node};
+use super::topology::{WORKLOAD_NODES, node_host};
+use super::{Outage, World};
 use crate::logic::action::{CORES, UserAction, key, node_address};
 use crate::logic::drive::Workload;
 use crate::scenarios::api;
 use crate::scenarios::driver::Driver;
 
-/// The machines that workloads refer to. A machine is idle until its Node exists.
-pub const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
 /// The duration of one step of a workload's pause.
 const STEP: Duration = Duration::from_millis(50);
 const STEPS_PER_SECOND: u64 = 20;
@@ -51,7 +50,7 @@ pub async fn run(
         client: &driver.client,
         pending: Vec::new(),
     };
-    for name in NODES.iter().take(workload.nodes as usize) {
+    for name in WORKLOAD_NODES.iter().take(workload.nodes as usize) {
         user.add_node(name, workload.cores).await?;
     }
 
@@ -155,7 +154,7 @@ impl User<'_> {
                 .outages
                 .borrow()
                 .keys()
-                .any(|it| *it < usize::MAX - NODES.len())
+                .any(|it| *it < usize::MAX - WORKLOAD_NODES.len())
             {
                 continue;
             }
@@ -198,7 +197,7 @@ impl User<'_> {
             UserAction::Drain(name) => self.drain(name).await,
             UserAction::Partition(name) | UserAction::PowerOff(name) => {
                 let outage = Outage {
-                    hosts: vec![node::host(name)],
+                    hosts: vec![node_host(name)],
                     is_partition: matches!(action, UserAction::Partition(_)),
                 };
                 self.world
@@ -338,7 +337,7 @@ impl User<'_> {
 /// Numbers the outages of nodes from the top, so that they cannot clash with the scenario's faults.
 fn outage_number(node: &str) -> Result<usize> {
     Ok(usize::MAX
-        - NODES
+        - WORKLOAD_NODES
             .iter()
             .position(|it| *it == node)
             .context("unknown node")?)

@@ -15,10 +15,10 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use trireme_check::traffic::{Request, RequestOutcome};
 
-use super::objects::{MAIN, SWITCH, VERSION_HEADER, host};
+use super::objects::host;
 use super::plan::ROUTE_TIMEOUT_MS;
-use super::proxy::name_of;
 use super::record::{Record, now_ms};
+use super::topology::{MAIN, SWITCH, VERSION_HEADER, proxy_name};
 use super::wire::Reader;
 use crate::sim::{Exit, TcpStream};
 
@@ -113,7 +113,7 @@ pub async fn run(mut client: Client) -> Exit {
                     let mut recorded = client.record.lock();
                     recorded.cancelled += 1;
                     recorded.note(
-                        format_args!("client of {}", name_of(client.proxy)),
+                        format_args!("client of {}", proxy_name(client.proxy)),
                         format_args!("request {id} cancelled"),
                     );
                     continue;
@@ -149,7 +149,7 @@ async fn still_open(client: &Client, pooled: Option<Connection>) -> Option<Conne
             match tokio::time::timeout(IDLE_CHECK_TIMEOUT, connection.fill()).await {
                 Err(_) => Some(Connection::Http1(connection)),
                 Ok(Ok(true)) => {
-                    let proxy = name_of(client.proxy);
+                    let proxy = proxy_name(client.proxy);
                     client
                         .record
                         .violation(format_args!("{proxy} sent unsolicited bytes"));
@@ -166,7 +166,7 @@ async fn still_open(client: &Client, pooled: Option<Connection>) -> Option<Conne
 }
 
 async fn connect(client: &Client) -> Option<Connection> {
-    let stream = TcpStream::connect((name_of(client.proxy), client.port)).await;
+    let stream = TcpStream::connect((proxy_name(client.proxy), client.port)).await;
     let stream = stream.ok()?;
     if !client.http2 {
         return Some(Connection::Http1(Reader::new(stream)));

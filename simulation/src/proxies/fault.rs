@@ -15,9 +15,10 @@ use rand_chacha::ChaCha8Rng;
 
 use super::objects::{Invalid, Objects};
 use super::plan::{MAX_HOLD_MS, Plan, SERVERS};
-use super::proxy::{self, Running};
+use super::proxy::Running;
 use super::record::Record;
-use super::upstream::{self, Behavior, Upstream};
+use super::topology::{proxy_name, upstream_name};
+use super::upstream::{Behavior, Upstream};
 use super::writer;
 use crate::machine::{self, Machines};
 use crate::sim::Sim;
@@ -85,7 +86,7 @@ fn random_behavior(random: &mut ChaCha8Rng) -> Behavior {
 }
 
 fn link_hosts((proxy, upstream): Link) -> (String, String) {
-    (proxy::name_of(proxy), upstream::name_of(upstream))
+    (proxy_name(proxy), upstream_name(upstream))
 }
 
 impl Faults {
@@ -209,7 +210,7 @@ impl Faults {
     fn churn(&mut self, now_ms: u64, duration_ms: u64) {
         let host = self.random.random_range(0..self.upstreams.len());
         if self.objects.drain(host) {
-            let name = upstream::name_of(host);
+            let name = upstream_name(host);
             self.record.fault(format_args!("{name} drains"));
             let remove_at_ms = now_ms + self.random.random_range(0..=500);
             self.schedule(remove_at_ms, Scheduled::Remove { host });
@@ -295,7 +296,7 @@ impl Faults {
         let server = self.server();
         let host = match self.random.random_range(0..=self.plan.proxies() + 1) {
             0 => self.observers.to_owned(),
-            proxy if proxy <= self.plan.proxies() => proxy::name_of(proxy),
+            proxy if proxy <= self.plan.proxies() => proxy_name(proxy),
             _ => writer::HOST.to_owned(),
         };
         let name = machine::name(server);
@@ -331,7 +332,7 @@ impl Faults {
         if self.links.iter().any(|(of, _)| *of == proxy) || !self.proxies_down.insert(proxy) {
             return;
         }
-        let name = proxy::name_of(proxy);
+        let name = proxy_name(proxy);
         self.record
             .fault(format_args!("{name} is down until {until_ms} ms"));
         self.record.outage(proxy);
@@ -345,7 +346,7 @@ impl Faults {
         if cut || !self.upstreams_down.insert(upstream) {
             return;
         }
-        let name = upstream::name_of(upstream);
+        let name = upstream_name(upstream);
         self.record
             .fault(format_args!("{name} is down until {until_ms} ms"));
         self.record.upstream_failed(upstream, None);
@@ -396,7 +397,7 @@ impl Faults {
     fn run_scheduled(&mut self, action: Scheduled, sim: &mut Sim<'_>) {
         match action {
             Scheduled::HealUpstream { upstream } => {
-                self.record.note(upstream::name_of(upstream), "is healthy");
+                self.record.note(upstream_name(upstream), "is healthy");
                 self.upstreams[upstream].set(Behavior::Healthy);
             }
             Scheduled::ReleaseLink(link) => {
@@ -446,13 +447,13 @@ impl Faults {
             }
             Scheduled::StartProxy(proxy) => {
                 self.proxies_down.remove(&proxy);
-                sim.bounce(proxy::name_of(proxy));
+                sim.bounce(proxy_name(proxy));
             }
             Scheduled::StartUpstream(upstream) => {
-                self.record.note(upstream::name_of(upstream), "starts");
+                self.record.note(upstream_name(upstream), "starts");
                 self.upstreams_down.remove(&upstream);
                 self.record.upstream_recovered(upstream, None);
-                sim.bounce(upstream::name_of(upstream));
+                sim.bounce(upstream_name(upstream));
             }
         }
     }

@@ -17,15 +17,16 @@ use serde_json::{Value, json};
 use trireme_mesh::{CA_IN_USE_ANNOTATION, SELF_SIGNED_CA_SECRET};
 use trireme_proxy_core::planted::Bug;
 
-use super::objects::{self, NAMESPACE, PORT, SERVICE_ADDRESS, istio, object};
+use super::objects::{self, istio, object};
 use super::plan::{Plan, SERVERS};
 use super::record::{Record, now_ms};
 use super::server::Accounts;
 use super::sidecar::{self, ACCOUNTS, APPLICATION_PORT, Monitor, Pod};
+use super::topology::{NAMESPACE, PORT, SERVICE_ADDRESS};
 use super::writer::{PendingWrite, WriteQueue};
 use super::{CONVERGENCE_TIMEOUT_MS, WRITE_TIMEOUT_MS, control_plane};
 use crate::machine::{self, Machines};
-use crate::runner::Outcome;
+use crate::outcome::Outcome;
 use crate::sim::{self, Sim};
 use crate::verdict;
 

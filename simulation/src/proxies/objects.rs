@@ -12,25 +12,13 @@ use serde_json::{Value, json};
 use trireme_check::configuration::Version;
 use trireme_proxy_xds::NodeType;
 
-use super::plan::{
-    Balancing, CONNECT_TIMEOUT_MS, PER_TRY_TIMEOUT_MS, Plan, ROUTE_TIMEOUT_MS, color_of,
+use super::plan::{Balancing, CONNECT_TIMEOUT_MS, PER_TRY_TIMEOUT_MS, Plan, ROUTE_TIMEOUT_MS};
+use super::topology::{
+    BLUE, GREEN, HTTP1_PORT, HTTP2_PORT, MAIN, NAMESPACE, PORT, SERVICE_ADDRESS, SWITCH,
+    VERSION_HEADER, color_of, upstream_name,
 };
-use super::upstream::{HTTP1_PORT, HTTP2_PORT, name_of};
 use super::writer::{PendingWrite, WriteQueue};
 
-pub const NAMESPACE: &str = "shop";
-pub const MAIN: &str = "main";
-pub const SWITCH: &str = "switch";
-pub const BLUE: &str = "blue";
-pub const GREEN: &str = "green";
-/// Short names of the Envoy clusters whose state the simulation samples from the proxies.
-pub const CLUSTERS: [&str; 3] = [MAIN, BLUE, GREEN];
-/// The port of the simulation's two Services (`main` and `switch`). The gateway listens on the same port.
-pub const PORT: u16 = 80;
-/// The original destination that a sidecar's clients connect to.
-pub const SERVICE_ADDRESS: [u8; 4] = [10, 43, 0, 10];
-/// Header that records which route version handled a request.
-pub const VERSION_HEADER: &str = "x-configuration";
 /// Minimum number of upstream hosts that stay ready while the simulation drains and removes endpoints.
 const MIN_READY_HOSTS: usize = 4;
 
@@ -157,7 +145,7 @@ impl Objects {
         let mut all: Vec<PendingWrite> = vec![namespace.into()];
         for (number, address) in upstreams.iter().enumerate() {
             let labels = json!({ "app": "upstream", "color": color_of(number) });
-            all.extend(pod(&name_of(number), *address, labels));
+            all.extend(pod(&upstream_name(number), *address, labels));
         }
 
         for (number, address) in proxies.iter().enumerate() {
@@ -216,7 +204,7 @@ impl Objects {
             endpoints.push(json!({
                 "addresses": [address.to_string()],
                 "conditions": { "ready": ready, "serving": true, "terminating": !ready },
-                "targetRef": { "kind": "Pod", "name": name_of(number), "namespace": NAMESPACE },
+                "targetRef": { "kind": "Pod", "name": upstream_name(number), "namespace": NAMESPACE },
             }));
         }
         object(
@@ -317,7 +305,7 @@ impl Objects {
             number,
             route: service.to_owned(),
             began_ms: 0,
-            hosts: all.filter(is_target).map(name_of).collect(),
+            hosts: all.filter(is_target).map(upstream_name).collect(),
             invalid: false,
         };
 

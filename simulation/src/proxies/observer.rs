@@ -22,8 +22,7 @@ use twox_hash::XxHash64;
 
 use super::plan::SERVERS;
 use super::record::Record;
-use crate::machine::name;
-use crate::server::API_PORT;
+use crate::machine::{API_PORT, name};
 use crate::sim::{Exit, TcpStream};
 
 /// HTTP/2 keep-alive interval and timeout, so that an unresponsive connection is abandoned.

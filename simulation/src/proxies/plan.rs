@@ -9,7 +9,7 @@ use trireme_check::traffic::{Bounds, BreakerCounts};
 use trireme_proxy_xds::NodeType;
 use trireme_raft::Timing;
 
-use super::objects::{BLUE, CLUSTERS, GREEN};
+use super::topology::{BLUE, CLUSTERS, GREEN};
 use crate::disk::DiskProfile;
 
 pub const ROUTE_TIMEOUT_MS: u64 = 1_000;
@@ -207,13 +207,5 @@ impl Plan {
         CLUSTERS
             .map(|name| (name.to_owned(), bounds.clone()))
             .into()
-    }
-}
-
-pub fn color_of(upstream: usize) -> &'static str {
-    if upstream.is_multiple_of(2) {
-        BLUE
-    } else {
-        GREEN
     }
 }

@@ -13,18 +13,14 @@ use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 use trireme_proxy_xds::{NodeId, NodeType};
 
 use super::net::{Ports, SimulatedNet};
-use super::objects::{NAMESPACE, PORT, SERVICE_ADDRESS};
 use super::record::{Record, now_ms};
+use super::topology::{NAMESPACE, PORT, SERVICE_ADDRESS, proxy_name};
 use crate::sim::Exit;
 
 /// Start of simulated time, 2026-01-01T00:00:00Z, in Unix nanoseconds.
 pub const EPOCH_UNIX_NANOS: u64 = 1_767_225_600_000_000_000;
 /// The port at which a sidecar receives redirected outbound connections.
 pub const OUTBOUND_PORT: u16 = 15_001;
-
-pub fn name_of(proxy: u64) -> String {
-    format!("proxy-{proxy}")
-}
 
 /// Returns the port that the clients of a proxy connect to.
 pub fn port_of(role: NodeType) -> u16 {
@@ -96,7 +92,7 @@ pub async fn run(proxy: Proxy) -> Exit {
     let number = 1 + proxy.starts.fetch_add(1, Ordering::Relaxed);
     let seed = proxy.seed.wrapping_add(number);
     let began_ms = now_ms();
-    proxy.record.note(name_of(proxy.id), "starts");
+    proxy.record.note(proxy_name(proxy.id), "starts");
     let unix_nanos = EPOCH_UNIX_NANOS + began_ms * 1_000_000;
     let shared = Shared::new(Peer::default(), seed, unix_nanos);
     let ports = Ports::new(seed, SocketAddr::from((SERVICE_ADDRESS, PORT)));

@@ -10,8 +10,7 @@ use trireme_check::traffic::{Arrival, Outage, Request, RequestOutcome, Traffic, 
 use crate::determinism;
 use crate::sim::RETRANSMIT_TIMEOUT;
 
-use super::proxy;
-use super::upstream;
+use super::topology::{proxy_name, upstream_name};
 
 /// A shared handle to the trace and traffic history of a proxy simulation. All simulated hosts write through it.
 #[derive(Clone, Default)]
@@ -83,7 +82,7 @@ impl Record {
     /// Records that an upstream is down, or unreachable from one proxy.
     pub fn upstream_failed(&self, upstream: usize, proxy: Option<u64>) {
         self.lock().traffic.upstream_outages.push(UpstreamOutage {
-            host: upstream::name_of(upstream),
+            host: upstream_name(upstream),
             proxy,
             from_ms: now_ms(),
             to_ms: u64::MAX,
@@ -91,7 +90,7 @@ impl Record {
     }
 
     pub fn upstream_recovered(&self, upstream: usize, proxy: Option<u64>) {
-        let host = upstream::name_of(upstream);
+        let host = upstream_name(upstream);
         for it in &mut self.lock().traffic.upstream_outages {
             if it.host == host && it.proxy == proxy && it.to_ms == u64::MAX {
                 it.to_ms = now_ms();
@@ -163,7 +162,7 @@ impl Record {
             request.ended_ms - request.began_ms
         );
         recorded.note(
-            format_args!("client of {}", proxy::name_of(request.proxy)),
+            format_args!("client of {}", proxy_name(request.proxy)),
             line,
         );
         recorded.traffic.requests.push(request);

@@ -23,7 +23,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::record::{Record, now_ms};
 use crate::determinism;
-use crate::runner::Outcome;
+use crate::outcome::Outcome;
 use crate::sim::{NetworkConfig, Sim};
 
 /// Maximum latency of a message. The timeouts and pauses of the scenarios assume this value.

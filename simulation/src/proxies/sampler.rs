@@ -9,10 +9,11 @@ use trireme_proxy_core::circuit_breaker::Resource;
 use trireme_proxy_core::config::{Cluster, ClusterSpecifier, Priority, RouteAction, Snapshot};
 use trireme_proxy_core::upstream::{ClusterState, LiveConfig};
 
-use super::objects::{CLUSTERS, MAIN, cluster};
+use super::objects::cluster;
 use super::plan::{CONNECT_TIMEOUT_MS, ROUTE_TIMEOUT_MS};
-use super::proxy::{Instance, Running, name_of};
+use super::proxy::{Instance, Running};
 use super::record::{Record, now_ms};
+use super::topology::{CLUSTERS, MAIN, proxy_name};
 
 /// Upstream names by IP address.
 #[derive(Clone, Default)]
@@ -107,7 +108,7 @@ impl Sampler {
             let name = key.1;
             let hosts = sample.hosts.len();
             let line = format!("{name} has {hosts} hosts, ejected {:?}", ejected(&sample));
-            recorded.note(name_of(key.0), line);
+            recorded.note(proxy_name(key.0), line);
         }
         recorded.traffic.samples.push(sample.clone());
         self.last.insert(key, sample);
@@ -188,7 +189,7 @@ fn end_outage(proxy: u64, record: &Record) {
     let open = outages.find(|outage| outage.proxy == proxy && outage.to_ms == u64::MAX);
     if let Some(Outage { to_ms, .. }) = open {
         *to_ms = now_ms();
-        recorded.note(name_of(proxy), "is ready again");
+        recorded.note(proxy_name(proxy), "is ready again");
     }
 }
 

@@ -13,10 +13,10 @@ use trireme_daemon::assembly::{AssemblyInputs, assemble};
 use trireme_raft::Replica;
 use trireme_server_xds::{MeshSource, Registry};
 
-use super::objects::NAMESPACE;
+use super::topology::NAMESPACE;
 use super::writer;
-use crate::machine::name;
-use crate::server::{API_PORT, Server, api_config, bootstrap, open, supervise};
+use crate::machine::{API_PORT, name};
+use crate::server::{Server, api_config, bootstrap, open, supervise};
 use crate::sim;
 use crate::sim::{Exit, TcpListener};
 

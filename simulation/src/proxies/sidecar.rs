@@ -23,13 +23,14 @@ use trireme_proxy::{Drain, Shared, Worker, xds};
 use trireme_proxy_xds::NodeType;
 
 use super::net::{Ports, SimulatedNet};
-use super::objects::{NAMESPACE, PORT, SERVICE_ADDRESS, host};
+use super::objects::host;
 use super::plan::SERVERS;
 use super::proxy::{EPOCH_UNIX_NANOS, OUTBOUND_PORT, node_of};
 use super::record::{Record, now_ms};
+use super::topology::{NAMESPACE, PORT, SERVICE_ADDRESS};
 use super::wire::Reader;
 use crate::machine;
-use crate::server::API_PORT;
+use crate::machine::API_PORT;
 use crate::sim::{Exit, TcpStream};
 
 /// The names of the simulation's service accounts. Each has a Service of the same name. Both accounts are in one

@@ -14,20 +14,15 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::AsyncWriteExt;
 use trireme_check::traffic::Arrival;
 
-use super::objects::{MAIN, SWITCH, VERSION_HEADER};
-use super::plan::color_of;
 use super::record::{Record, now_ms};
+use super::topology::{
+    HTTP1_PORT, HTTP2_PORT, MAIN, SWITCH, VERSION_HEADER, color_of, upstream_name,
+};
 use super::wire::Reader;
 use crate::sim::{Exit, TcpListener, TcpStream};
 
-pub const HTTP1_PORT: u16 = 8080;
-pub const HTTP2_PORT: u16 = 8081;
 /// HTTP/2 keep-alive interval, which detects a proxy that vanished without closing its connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
-
-pub fn name_of(upstream: usize) -> String {
-    format!("upstream-{}", upstream + 1)
-}
 
 /// How an upstream responds to requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +71,7 @@ struct PlannedResponse {
 
 impl Upstream {
     pub fn name(&self) -> String {
-        name_of(self.number)
+        upstream_name(self.number)
     }
 
     pub fn set(&self, behavior: Behavior) {

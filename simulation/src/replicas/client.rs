@@ -9,9 +9,9 @@ use trireme_check::history::{Action, Outcome};
 use trireme_raft::Replica;
 use trireme_state::{Command, Compare, Operation, RangeRequest, Reply, Txn};
 
-use super::server::Cluster;
+use super::cluster::Cluster;
 use crate::determinism;
-use crate::server::RAW_PREFIX;
+use crate::keys::RAW_PREFIX;
 
 /// Request timeout, after which the outcome is unknown.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);

@@ -7,18 +7,15 @@ use std::time::Duration;
 use etcd_workloads::{Client, Worker, Workload};
 use tokio::task::spawn_local;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 use trireme_check::etcd::{self, Observation};
-use trireme_etcd::{Config, Server};
-use trireme_raft::Replica;
 
-use super::server::Cluster;
+use super::cluster::Cluster;
+use super::etcd_server::PORT;
 use super::world::{Checked, World};
 use crate::determinism;
 use crate::machine::name;
-use crate::sim::{TcpListener, TcpStream};
+use crate::sim::TcpStream;
 
-const PORT: u16 = 2379;
 const WORKERS: usize = 3;
 const MAX_PAUSE: Duration = Duration::from_millis(200);
 /// The servers' clocks run up to 20% fast.
@@ -36,25 +33,6 @@ struct History {
 }
 
 type Shared = Rc<std::cell::RefCell<History>>;
-
-pub async fn serve(replica: Arc<Replica>) -> std::io::Result<()> {
-    let config = Config {
-        cluster_id: 1,
-        client_url: String::new(),
-        quota_bytes: u64::MAX,
-        progress_interval: Duration::from_secs(1),
-        retention: None,
-    };
-    let server = Server::new(replica, config, CancellationToken::new());
-    let listener = TcpListener::bind(PORT)?;
-    spawn_local(server.clone().run());
-    loop {
-        spawn_local(server.clone().serve_http2(
-            Box::new(listener.accept().await?.0),
-            Some("simulation".into()),
-        ));
-    }
-}
 
 async fn work(cluster: Rc<Cluster>, workload: Workload, history: Shared) {
     let mut worker = Worker::new(

@@ -3,10 +3,10 @@
 //! Any number of servers may be unavailable, but at most a minority has a damaged store at any time. Repair requires a
 //! quorum of intact copies, and a server counts as damaged until its new ID has replaced the old one.
 
-use clap::ValueEnum;
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
+use super::plan::Fault;
 use super::world::{Checked, Remedy, World};
 use crate::disk::Damage;
 use crate::machine::name;
@@ -25,26 +25,6 @@ const DETECTABLE_DAMAGE: [Damage; 5] = [
     Damage::WalBitRot,
     Damage::LostWrites,
 ];
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Fault {
-    Crash,
-    PowerLoss,
-    PowerLossOfAll,
-    Pause,
-    Isolation,
-    OneWayPartition,
-    PacketLoss,
-    LowBandwidth,
-    DiskStall,
-    /// The disk completes no sync for the rest of the phase.
-    DiskHang,
-    FailedSync,
-    Damage,
-    DamageAndPowerLoss,
-    /// A server loses writes that only a bare quorum has, and the rest of that quorum is down when the server restarts.
-    DamageInBareQuorum,
-}
 
 impl World {
     pub fn inject_random_faults(&mut self) -> Checked {

@@ -7,7 +7,7 @@ use tokio::task::JoinHandle;
 use trireme_raft::{Replica, ReplicaStatus};
 
 use super::world::{Checked, World};
-use crate::server::member;
+use crate::machine::member;
 
 /// Time within which a healthy cluster must complete a membership change.
 pub const CHANGE_MS: u64 = 30_000;

@@ -9,7 +9,6 @@ use rand_chacha::ChaCha8Rng;
 use trireme_raft::Timing;
 use trireme_raft::fault_point::{self, FaultPoint};
 
-use super::fault::Fault;
 use crate::disk::DiskProfile;
 
 const SERVER_COUNTS: [u64; 6] = [1, 3, 3, 3, 5, 5];
@@ -131,6 +130,27 @@ impl Bug {
             | Bug::ComparisonSkipped => return None,
         })
     }
+}
+
+/// The kinds of fault that the [fault phase](super::fault) injects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Fault {
+    Crash,
+    PowerLoss,
+    PowerLossOfAll,
+    Pause,
+    Isolation,
+    OneWayPartition,
+    PacketLoss,
+    LowBandwidth,
+    DiskStall,
+    /// The disk completes no sync for the rest of the phase.
+    DiskHang,
+    FailedSync,
+    Damage,
+    DamageAndPowerLoss,
+    /// A server loses writes that only a bare quorum has, and the rest of that quorum is down when the server restarts.
+    DamageInBareQuorum,
 }
 
 #[derive(Debug)]

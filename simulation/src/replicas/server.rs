@@ -1,29 +1,28 @@
 //! A server process that runs only a Raft replica and a client. It repairs a damaged store with the steps of the real
 //! server (`server/daemon/src/repair.rs`).
 
-use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use trireme_raft::repair::{
     Unrepairable, new_server_id, rejection_service, wait_for_intact_quorum,
 };
 use trireme_raft::{
-    Failure, Member, MembershipError, OpenError, PeerService, Replica, ReplicaConfig, Storage,
+    Failure, MembershipError, OpenError, PeerService, Replica, ReplicaConfig, Storage,
     serve_connection,
 };
 
-use super::client;
-use super::plan::{Bug, Plan};
+use super::cluster::{Cluster, Report};
+use super::plan::Bug;
+use super::{client, etcd_server};
 use crate::disk::{Disk, EngineOpenError, SimulatedEngine};
-use crate::machine::{InstalledServer, Machines, name};
+use crate::machine::{InstalledServer, PEER_PORT, member, name};
 use crate::record::Record;
-use crate::server::{PEER_PORT, SimulatedDial, member, wait_for_next_revision, watch_leadership};
+use crate::server::{wait_for_next_revision, watch_leadership};
 use crate::sim::{Exit, TcpListener};
 use crate::verdict;
 
@@ -32,103 +31,9 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The files that a server keeps outside its store.
-#[derive(Default)]
-pub struct Directory {
-    /// The members that the server last knew of.
-    members: BTreeMap<u64, Member>,
-    /// True if the current store has been found to be damaged.
-    pub is_damaged: bool,
-    /// True if the server has replaced its store and is not yet a voter again.
-    pub is_refilling: bool,
-}
-
-/// A server's latest report on its own health and on its peers.
-#[derive(Clone)]
-pub struct Report {
-    pub is_healthy: bool,
-    /// The IDs of the members that do not respond, if the server is the leader.
-    pub unresponsive: Vec<u64>,
-}
-
-/// The state that the simulation's driver shares with all server processes.
-pub struct Cluster {
-    pub plan: Plan,
-    serves_etcd: bool,
-    pub machines: Machines,
-    pub record: Record,
-    directories: RefCell<BTreeMap<u64, Directory>>,
-    runtimes: RefCell<BTreeMap<u64, Handle>>,
-    reports: RefCell<BTreeMap<u64, Report>>,
-    pub clients_enabled: Cell<bool>,
-    /// Number of client IDs that have been used.
-    pub client_ids: Cell<u64>,
-    /// Number of times that a server has exited because no other server has an intact copy.
-    pub unrepairable_exits: Cell<u64>,
-}
-
-impl Cluster {
-    pub fn new(plan: Plan, serves_etcd: bool) -> Cluster {
-        Cluster {
-            serves_etcd,
-            plan,
-            machines: Machines::default(),
-            record: Record::default(),
-            directories: RefCell::default(),
-            runtimes: RefCell::default(),
-            reports: RefCell::default(),
-            clients_enabled: Cell::new(false),
-            client_ids: Cell::new(0),
-            unrepairable_exits: Cell::new(0),
-        }
-    }
-
-    pub fn directory(&self, machine: u64) -> RefMut<'_, Directory> {
-        RefMut::map(self.directories.borrow_mut(), |all| {
-            all.entry(machine).or_default()
-        })
-    }
-
-    /// Returns a dialer that takes one more round trip than TCP, as TLS 1.3 does.
-    fn dial(&self) -> Arc<SimulatedDial> {
-        let handshake = self.plan.rtt;
-        Arc::new(SimulatedDial { handshake })
-    }
-
-    pub fn report(&self, machine: u64) -> Option<Report> {
-        self.reports.borrow().get(&machine).cloned()
-    }
-
-    /// Gives a machine a server ID and an empty store.
-    pub fn install(&self, machine: u64, id: u64) {
-        let disk = Disk::new(rand::random(), self.plan.disk);
-        match self.plan.bug {
-            Some(Bug::DamageIgnored) => disk.ignore_wal_damage(),
-            Some(Bug::SyncSkipped) => disk.skip_syncs(),
-            _ => {}
-        }
-        self.machines.install(machine, id, disk);
-    }
-
-    /// Runs a request in the leader's process, as the API server would. Returns `None` if there is no leader.
-    pub fn on_leader<F>(
-        &self,
-        request: impl FnOnce(Arc<Replica>) -> F,
-    ) -> Option<JoinHandle<F::Output>>
-    where
-        F: Future<Output: Send + 'static> + Send + 'static,
-    {
-        let machine = self.machines.leader()?;
-        let replica = self.machines.leader_replica()?;
-        let runtime = self.runtimes.borrow().get(&machine)?.clone();
-        Some(runtime.spawn(request(replica)))
-    }
-}
-
 /// Runs a server process. If the server exits by itself, the driver restarts it.
 pub async fn run(cluster: Rc<Cluster>, machine: u64) -> Exit {
-    let runtime = Handle::current();
-    cluster.runtimes.borrow_mut().insert(machine, runtime);
+    cluster.set_runtime(machine, Handle::current());
     let reason = serve(&cluster, machine).await?;
     let record = &cluster.record;
     record.note(&name(machine), format_args!("exits: {reason}"));
@@ -174,7 +79,7 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
     let serving = async {
         rejoin(cluster, machine, &replica).await;
         if cluster.serves_etcd {
-            tokio::task::spawn_local(super::etcd::serve(replica.clone()));
+            tokio::task::spawn_local(etcd_server::serve(replica.clone()));
         }
         client::run(cluster, &replica).await
     };
@@ -324,7 +229,7 @@ async fn report_health(cluster: Rc<Cluster>, machine: u64, replica: Arc<Replica>
             is_healthy: replica.health().is_healthy(),
             unresponsive: replica.status().unresponsive,
         };
-        cluster.reports.borrow_mut().insert(machine, report);
+        cluster.set_report(machine, report);
         tokio::time::sleep(REPORT_INTERVAL).await;
     }
 }

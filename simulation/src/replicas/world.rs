@@ -8,7 +8,8 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use trireme_raft::ReplicaStatus;
 
-use super::server::{self, Cluster};
+use super::cluster::Cluster;
+use super::server;
 use crate::disk::Disk;
 use crate::machine::name;
 use crate::sim::Sim;

@@ -1,0 +1,134 @@
+//! The host of a simulated node: runs the real agent's heartbeat, dispatcher and pod workers over a [`SimulatedNode`].
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node as NodeObject;
+use serde_json::json;
+use tokio::sync::{mpsc, watch};
+use tokio::task::spawn_local;
+use tokio_util::sync::CancellationToken;
+use trireme_agent::portable::{self, Heartbeat};
+use trireme_client::{Change, Client, Informer, InformerOptions, PatchType};
+use trireme_model::kinds::{self, Kind};
+use trireme_model::meta;
+use trireme_model::typed::Typed;
+
+use super::node::Node;
+use super::pod::SimulatedNode;
+use super::{World, network, stats};
+use crate::scenarios::api;
+use crate::sim::Exit;
+
+/// In a test of Trireme itself, each agent is restarted at random intervals up to this length.
+const MAX_AGENT_UPTIME: Duration = Duration::from_secs(30);
+/// After the shorter downtime, the next agent can find a container that is still being created.
+const AGENT_DOWNTIMES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(500)];
+
+/// Runs a node's host until it loses power.
+pub async fn run(world: Rc<World>, name: String) -> Exit {
+    let client = world.credentials.client("kubelet")?;
+    let (sender, mut object) = watch::channel(None);
+    let node = Rc::new(Node {
+        world,
+        name,
+        client,
+        services: RefCell::default(),
+        object: object.clone(),
+    });
+    spawn_local(network::serve(node.clone()));
+    spawn_local(stats::serve(node.clone()));
+    spawn_local(report_ready(node.clone(), sender));
+    for kind in [kinds::SERVICE, kinds::ENDPOINT_SLICE] {
+        let node = node.clone();
+        spawn_local(async move {
+            let (_informer, mut changes) = start_informer(&node.client, kind, String::new());
+            while let Some(change) = changes.recv().await {
+                node.services.borrow_mut().apply(kind, change);
+            }
+        });
+    }
+    object.wait_for(Option::is_some).await?;
+    run_agent(node).await
+}
+
+/// Runs the agent's heartbeat and pods. In a test of Trireme itself, kills and restarts them again and again.
+async fn run_agent(node: Rc<Node>) -> Exit {
+    let backend = SimulatedNode::new(node.clone());
+    loop {
+        let name = node.name.clone();
+        let client = node.client.clone();
+        let object = node.object.clone();
+        let pods = portable::run_pods(
+            name.clone(),
+            client.clone(),
+            object.clone(),
+            Box::new(backend.clone()),
+        );
+        let heartbeat = Heartbeat {
+            client,
+            name,
+            node: object,
+        }
+        .run(CancellationToken::new());
+        let uptime = match node.world.job.suite {
+            Some(_) => rand::random_range(Duration::ZERO..MAX_AGENT_UPTIME),
+            None => Duration::MAX,
+        };
+        let _ = tokio::time::timeout(uptime, futures_util::future::join(pods, heartbeat)).await;
+        node.world.record.note(&node.name, "restarts its agent");
+        tokio::time::sleep(AGENT_DOWNTIMES[rand::random_range(0..AGENT_DOWNTIMES.len())]).await;
+    }
+}
+
+fn start_informer(
+    client: &Client,
+    kind: &Kind,
+    field_selector: String,
+) -> (Informer, mpsc::Receiver<Change>) {
+    Informer::start(
+        client.clone(),
+        kind,
+        InformerOptions {
+            field_selector,
+            ..Default::default()
+        },
+    )
+}
+
+/// Publishes the latest Node object to the agent, and marks the node as ready whenever it is not.
+async fn report_ready(node: Rc<Node>, latest: watch::Sender<Option<Arc<NodeObject>>>) {
+    let (_informer, mut changes) = start_informer(
+        &node.client,
+        kinds::NODE,
+        format!("metadata.name={}", node.name),
+    );
+    while let Some(change) = changes.recv().await {
+        let Change::Upsert(object) = change else {
+            continue;
+        };
+        let is_ready = api::is_ready(&object);
+        latest.send_replace(NodeObject::read(object).ok().map(Arc::new));
+        let now = meta::timestamp(trireme_client::now());
+        let ready = json!({"type": "Ready", "status": "True", "reason": "KubeletReady", "lastHeartbeatTime": now, "lastTransitionTime": now});
+        let patch = json!({"status": {"conditions": [ready]}});
+        while !is_ready
+            && node
+                .client
+                .patch(
+                    kinds::NODE,
+                    "",
+                    &node.name,
+                    "status",
+                    PatchType::Merge,
+                    &patch,
+                )
+                .await
+                .is_err()
+        {
+            tokio::time::sleep(api::POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! The fixed hosts and ports of the simulated cluster.
+
+use crate::machine;
+
+/// The number of servers. Their machines are numbered from 1.
+pub const SERVERS: u64 = 3;
+/// The nodes that controller workloads refer to. A node is idle until its Node object exists.
+pub const WORKLOAD_NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
+/// The node of the load generators. It never fails, and takes no part in scheduling.
+pub const LOAD_NODE: &str = "scenario-load";
+/// The host of the scenario's driver.
+pub const DRIVER_HOST: &str = "driver";
+
+/// The port on which a server serves the API over TLS, which `trireme-client` requires.
+pub const TLS_PORT: u16 = 6444;
+/// The port on which a server serves the API to proxies, which first send their pod's address.
+pub const XDS_PORT: u16 = 6445;
+/// The port on which a node serves `/stats/summary`.
+pub const KUBELET_PORT: u16 = 10250;
+
+/// Returns the name of a node's host, which cannot clash with that of a server.
+pub fn node_host(node: &str) -> String {
+    format!("node/{node}")
+}
+
+/// Returns the servers' addresses, starting with a random one.
+pub fn server_addresses(port: u16) -> Vec<String> {
+    let first = rand::random_range(0..SERVERS);
+    (0..SERVERS)
+        .map(|offset| format!("{}:{port}", machine::name((first + offset) % SERVERS + 1)))
+        .collect()
+}

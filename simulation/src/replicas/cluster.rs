@@ -1,0 +1,118 @@
+//! The state that the replica simulation's driver shares with its server processes.
+
+use std::cell::{Cell, RefCell, RefMut};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+use trireme_raft::{Member, Replica};
+
+use super::plan::{Bug, Plan};
+use crate::disk::Disk;
+use crate::machine::Machines;
+use crate::record::Record;
+use crate::server::SimulatedDial;
+
+/// The files that a server keeps outside its store.
+#[derive(Default)]
+pub struct Directory {
+    /// The members that the server last knew of.
+    pub members: BTreeMap<u64, Member>,
+    /// True if the current store has been found to be damaged.
+    pub is_damaged: bool,
+    /// True if the server has replaced its store and is not yet a voter again.
+    pub is_refilling: bool,
+}
+
+/// A server's latest report on its own health and on its peers.
+#[derive(Clone)]
+pub struct Report {
+    pub is_healthy: bool,
+    /// The IDs of the members that do not respond, if the server is the leader.
+    pub unresponsive: Vec<u64>,
+}
+
+/// The state that the simulation's driver shares with all server processes.
+pub struct Cluster {
+    pub plan: Plan,
+    pub serves_etcd: bool,
+    pub machines: Machines,
+    pub record: Record,
+    directories: RefCell<BTreeMap<u64, Directory>>,
+    runtimes: RefCell<BTreeMap<u64, Handle>>,
+    reports: RefCell<BTreeMap<u64, Report>>,
+    pub clients_enabled: Cell<bool>,
+    /// Number of client IDs that have been used.
+    pub client_ids: Cell<u64>,
+    /// Number of times that a server has exited because no other server has an intact copy.
+    pub unrepairable_exits: Cell<u64>,
+}
+
+impl Cluster {
+    pub fn new(plan: Plan, serves_etcd: bool) -> Cluster {
+        Cluster {
+            serves_etcd,
+            plan,
+            machines: Machines::default(),
+            record: Record::default(),
+            directories: RefCell::default(),
+            runtimes: RefCell::default(),
+            reports: RefCell::default(),
+            clients_enabled: Cell::new(false),
+            client_ids: Cell::new(0),
+            unrepairable_exits: Cell::new(0),
+        }
+    }
+
+    pub fn directory(&self, machine: u64) -> RefMut<'_, Directory> {
+        RefMut::map(self.directories.borrow_mut(), |all| {
+            all.entry(machine).or_default()
+        })
+    }
+
+    /// Returns a dialer that takes one more round trip than TCP, as TLS 1.3 does.
+    pub fn dial(&self) -> Arc<SimulatedDial> {
+        let handshake = self.plan.rtt;
+        Arc::new(SimulatedDial { handshake })
+    }
+
+    pub fn report(&self, machine: u64) -> Option<Report> {
+        self.reports.borrow().get(&machine).cloned()
+    }
+
+    /// Replaces a server's latest report.
+    pub fn set_report(&self, machine: u64, report: Report) {
+        self.reports.borrow_mut().insert(machine, report);
+    }
+
+    /// Registers the runtime of a server's process, in which [`Cluster::on_leader`] runs requests.
+    pub fn set_runtime(&self, machine: u64, runtime: Handle) {
+        self.runtimes.borrow_mut().insert(machine, runtime);
+    }
+
+    /// Gives a machine a server ID and an empty store.
+    pub fn install(&self, machine: u64, id: u64) {
+        let disk = Disk::new(rand::random(), self.plan.disk);
+        match self.plan.bug {
+            Some(Bug::DamageIgnored) => disk.ignore_wal_damage(),
+            Some(Bug::SyncSkipped) => disk.skip_syncs(),
+            _ => {}
+        }
+        self.machines.install(machine, id, disk);
+    }
+
+    /// Runs a request in the leader's process, as the API server would. Returns `None` if there is no leader.
+    pub fn on_leader<F>(
+        &self,
+        request: impl FnOnce(Arc<Replica>) -> F,
+    ) -> Option<JoinHandle<F::Output>>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        let machine = self.machines.leader()?;
+        let replica = self.machines.leader_replica()?;
+        let runtime = self.runtimes.borrow().get(&machine)?.clone();
+        Some(runtime.spawn(request(replica)))
+    }
+}
