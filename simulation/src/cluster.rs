@@ -13,6 +13,7 @@ mod mesh_invariants;
 mod mirror;
 mod network;
 mod node;
+mod outages;
 mod pod;
 pub mod self_test;
 mod server;
@@ -51,6 +52,7 @@ use crate::scenarios::load::LOAD_LABEL;
 use crate::scenarios::recorder::Recorder;
 use crate::sim::{NetworkConfig, Sim};
 use crate::{determinism, verdict};
+use outages::{Cause, Effect, Outages};
 use topology::{DRIVER_HOST, LOAD_NODE, SERVERS, WORKLOAD_NODES, node_host};
 
 /// The default of `--node-monitor-grace-seconds`.
@@ -78,15 +80,8 @@ struct World {
     cpu_usage: stats::CpuUsage,
     /// Present while a controller workload runs.
     mirror: Option<RefCell<mirror::Mirror>>,
-    /// The faults that should be in effect, by number.
-    outages: RefCell<BTreeMap<usize, Outage>>,
-}
-
-#[derive(Clone, PartialEq)]
-struct Outage {
-    hosts: Vec<String>,
-    /// The hosts keep running, but are cut off from all others.
-    is_partition: bool,
+    /// The faults that should be in effect.
+    outages: RefCell<Outages>,
 }
 
 /// Runs one seed. Call it on a new thread of a process that runs nothing else.
@@ -95,8 +90,8 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
     trireme_daemon::assembly::use_single_thread();
     planted::ALL
         .iter()
-        .filter(|it| job.bug.as_deref() == Some(it.1))
-        .for_each(|it| planted::plant(it.0));
+        .filter(|(_, name)| job.bug.as_deref() == Some(*name))
+        .for_each(|(bug, _)| planted::plant(*bug));
 
     // Dropping the hosts would only cost time.
     let sim = Box::leak(Box::new(Sim::new(NetworkConfig {
@@ -149,7 +144,7 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
         Ok(())
     });
 
-    let mut applied = BTreeMap::new();
+    let mut applied = Outages::default();
     let mut clients = None;
     let mut samples = mesh_invariants::Samples::default();
     while finished.try_recv().ok().transpose()?.is_none() {
@@ -178,12 +173,11 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
         None => verdict::check_consensus(&world.record),
     }
 
-    let (recorded, mut hash) = (world.record.lock(), twox_hash::XxHash64::default());
-    hash.write(recorded.trace.as_bytes());
-    (timeline.violations, timeline.trace_hash) = (
-        recorded.violations.clone(),
-        format!("{:016x}", hash.finish()),
-    );
+    let recorded = world.record.lock();
+    let mut hasher = twox_hash::XxHash64::default();
+    hasher.write(recorded.trace.as_bytes());
+    timeline.trace_hash = format!("{:016x}", hasher.finish());
+    timeline.violations.clone_from(&recorded.violations);
     Ok(timeline)
 }
 
@@ -210,23 +204,18 @@ impl World {
     }
 
     /// Changes the hosts and links from the `applied` outages to the current ones. Outages may overlap.
-    fn apply_outages(&self, sim: &mut Sim, applied: &mut BTreeMap<usize, Outage>) {
+    fn apply_outages(&self, sim: &mut Sim, applied: &mut Outages) {
         if *applied == *self.outages.borrow() {
             return;
         }
         let old = std::mem::replace(applied, self.outages.borrow().clone());
-        let has = |outages: &BTreeMap<_, Outage>, host, is_partition| {
-            outages
-                .values()
-                .any(|it| it.is_partition == is_partition && it.hosts.contains(host))
-        };
         let hosts: Vec<_> = (1..=SERVERS)
             .map(machine::name)
             .chain(self.nodes().map(node_host))
             .chain([DRIVER_HOST.into()])
             .collect();
         for (host, number) in hosts.iter().zip(1..) {
-            match (has(&old, host, false), has(applied, host, false)) {
+            match (old.is_powered_off(host), applied.is_powered_off(host)) {
                 (false, true) => {
                     sim.cut_power(host);
                     if let Some(disk) = self.machines.disk(number) {
@@ -238,9 +227,9 @@ impl World {
                 _ => {}
             }
             for other in hosts.iter().filter(|it| *it < host) {
-                match [&old, applied].map(|it| has(it, host, true) || has(it, other, true)) {
-                    [false, true] => sim.partition(host, other),
-                    [true, false] => sim.repair(host, other),
+                match (old.separates(host, other), applied.separates(host, other)) {
+                    (false, true) => sim.partition(host, other),
+                    (true, false) => sim.repair(host, other),
                     _ => {}
                 }
             }
@@ -343,30 +332,25 @@ impl Platform for World {
                 .map(|it| node_host(it))
                 .collect(),
         };
-        let is_partition = matches!(
-            fault.fault_type,
-            FaultType::NodePartition | FaultType::LeaderPartition
-        );
-        self.outages.borrow_mut().insert(
-            fault.number,
-            Outage {
-                hosts,
-                is_partition,
-            },
-        );
+        let effect = match fault.fault_type {
+            FaultType::NodePartition | FaultType::LeaderPartition => Effect::Partition,
+            _ => Effect::PowerLoss,
+        };
+        self.outages
+            .borrow_mut()
+            .start(Cause::Fault(fault.number), effect, hosts);
 
         Box::pin(async {
             sleep(fault.length.duration()).await;
-            self.outages.borrow_mut().remove(&fault.number);
+            self.outages.borrow_mut().end(Cause::Fault(fault.number));
             Ok(())
         })
     }
 
     fn tick(&self) -> Result<()> {
-        self.network
-            .sandboxes()
-            .iter()
-            .for_each(|it| sidecar::sample(it));
+        for sandbox in self.network.sandboxes() {
+            sidecar::sample(&sandbox);
+        }
         Ok(())
     }
 }

@@ -30,10 +30,11 @@ mod namespace;
 mod observe;
 mod services;
 mod statefulset;
+pub mod violation;
 mod volumes;
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -53,6 +54,7 @@ use trireme_state::{Command, Compare, MemoryView, Operation, Transition, Txn};
 
 use crate::outcome::Outcome;
 use drive::{Workload, drive};
+use violation::Violation;
 
 /// For each seed, the key-value state machine is tested `STORES` times, each time with `COMMANDS` random commands. The
 /// cost of comparing a store with the naive reference model is quadratic in the number of revisions.
@@ -145,7 +147,7 @@ impl Results {
         writeln!(self.trace, "{description}").ok();
     }
 
-    fn check(&mut self, property: &str, result: Result<(), String>) {
+    fn check(&mut self, property: &str, result: Result<(), impl Display>) {
         if let Err(error) = result {
             self.log(&format!("violation {property}: {error}"));
             self.violations.push(format!("{property}: {error}"));
@@ -228,15 +230,20 @@ fn search(bug: Bug, random: &mut ChaCha8Rng, results: &mut Results) {
 }
 
 /// Checks that every controller is exercised by at least one workload.
-fn check_controller_coverage(random: &mut ChaCha8Rng) -> Result<(), String> {
+fn check_controller_coverage(random: &mut ChaCha8Rng) -> Result<(), Violation> {
     let workloads = WORKLOADS.iter().map(|workload| workload(random));
     let driven: BTreeSet<&str> = workloads.flat_map(|it| it.controllers).copied().collect();
     let all = controllers(&Configuration::default());
     let missing = all.iter().map(|it| it.name());
-    let missing: Vec<&str> = missing.filter(|it| !driven.contains(it)).collect();
+    let missing: Vec<String> = missing
+        .filter(|name| !driven.contains(name))
+        .map(String::from)
+        .collect();
     match missing.is_empty() {
         true => Ok(()),
-        false => Err(format!("no workload exercises {missing:?}")),
+        false => Err(Violation::UncoveredControllers {
+            controllers: missing,
+        }),
     }
 }
 
@@ -346,20 +353,15 @@ fn store(random: &mut ChaCha8Rng, results: &mut Results) {
             mutations = transition.finish();
             Ok::<(), trireme_state::StateError>(())
         })();
-        results.check(
-            "commands apply without errors",
-            applied.map_err(|it| it.to_string()),
-        );
+        results.check("commands apply without errors", applied);
         batched.write(mutations);
         results.commands += batch;
     }
 
-    let compared = naive
-        .compare(&view, b"a", b"z")
-        .map_err(|error| error.to_string());
+    let compared = naive.compare(&view, b"a", b"z");
     results.check("the store matches the model", compared);
     let same = view == batched;
-    let same = same.then_some(()).ok_or("the stores differ".to_owned());
+    let same = same.then_some(()).ok_or(Violation::StoresDiffer);
     results.check("batching does not change the result", same);
     results.log(&format!("store at {}", naive.revision()));
 }
@@ -423,13 +425,13 @@ impl Rollout {
         world.crash_after = crash_after;
         let before = world.writes;
         let mut invariants = Ok(());
-        let check = |world: &World, invariants: &mut Result<(), String>| {
+        let check = |world: &World, invariants: &mut Result<(), Violation>| {
             let bounds = self.apps.iter();
             let result = bounds
                 .map(|(app, bounds)| within_bounds(world, app, *bounds))
                 .chain([bound_once(world), not_overcommitted(world)])
                 .collect::<Result<(), _>>()
-                .map_err(|error| error.to_string());
+                .map_err(Violation::reported);
             if invariants.is_ok() {
                 *invariants = result;
             }
@@ -465,9 +467,11 @@ impl Rollout {
         let converged = if new == expected && ready == expected {
             Ok(())
         } else {
-            Err(format!(
-                "{new} of {expected} pods are updated and {ready} are ready"
-            ))
+            Err(Violation::IncompleteRollout {
+                updated: new,
+                ready,
+                expected,
+            })
         };
         results.check(&format!("convergence with {at}"), converged);
         world.assert_fixpoint();
@@ -488,11 +492,11 @@ fn scheduling(random: &mut ChaCha8Rng, results: &mut Results) {
     }
 
     let mut invariants = Ok(());
-    let check = |world: &World, invariants: &mut Result<(), String>| {
+    let check = |world: &World, invariants: &mut Result<(), Violation>| {
         if invariants.is_ok() {
             *invariants = bound_once(world)
                 .and_then(|()| not_overcommitted(world))
-                .map_err(|error| error.to_string());
+                .map_err(Violation::reported);
         }
     };
     for number in 0..random.random_range(1..40) {

@@ -131,7 +131,7 @@ enum Action {
         #[arg(long, requires = "seed", value_delimiter = ',', num_args = 0..=1)]
         only_faults: Option<Vec<usize>>,
         /// Plant a known bug.
-        #[arg(long, value_parser = trireme_controllers::planted::ALL.iter().map(|it| it.1).collect::<Vec<_>>())]
+        #[arg(long, value_parser = trireme_controllers::planted::ALL.iter().map(|&(_, name)| name).collect::<Vec<_>>())]
         planted: Option<String>,
         /// Write an HTML report to this file.
         #[arg(long)]
@@ -243,8 +243,17 @@ enum ChildKind {
     },
 }
 
-fn range(text: &str) -> Result<Range<u64>, String> {
-    let malformed = || format!("invalid seed range {text:?}: expected A..B");
+/// An invalid value of a flag.
+#[derive(Debug, thiserror::Error)]
+enum FlagError {
+    #[error("invalid seed range {text:?}: expected A..B")]
+    SeedRange { text: String },
+    #[error("expected one of {}", .known.join(", "))]
+    UnknownBug { known: Vec<&'static str> },
+}
+
+fn range(text: &str) -> Result<Range<u64>, FlagError> {
+    let malformed = || FlagError::SeedRange { text: text.into() };
     let (start, end) = text.split_once("..").ok_or_else(malformed)?;
     let number = |text: &str| text.parse::<u64>().map_err(|_| malformed());
     Ok(number(start)?..number(end)?)
@@ -253,28 +262,31 @@ fn range(text: &str) -> Result<Range<u64>, String> {
 /// The `--planted` value that selects every bug of a simulation.
 const ALL: &str = "all";
 
-fn planted_in_replicas(text: &str) -> Result<String, String> {
+fn planted_in_replicas(text: &str) -> Result<String, FlagError> {
     planted_name(text, replicas::planted_names())
 }
 
-fn planted_in_proxies(text: &str) -> Result<String, String> {
+fn planted_in_proxies(text: &str) -> Result<String, FlagError> {
     planted_name(text, proxies::planted_names())
 }
 
-fn planted_in_resilience(text: &str) -> Result<String, String> {
+fn planted_in_resilience(text: &str) -> Result<String, FlagError> {
     planted_name(text, proxies::resilience::planted_names())
 }
 
-fn planted_in_controllers(text: &str) -> Result<String, String> {
+fn planted_in_controllers(text: &str) -> Result<String, FlagError> {
     planted_name(text, logic::planted_names())
 }
 
-fn planted_name(text: &str, names: impl Iterator<Item = &'static str>) -> Result<String, String> {
+fn planted_name(
+    text: &str,
+    names: impl Iterator<Item = &'static str>,
+) -> Result<String, FlagError> {
     let known: Vec<&str> = names.chain([ALL]).collect();
     if known.contains(&text) {
         return Ok(text.to_owned());
     }
-    Err(format!("expected one of {}", known.join(", ")))
+    Err(FlagError::UnknownBug { known })
 }
 
 impl Seeds {
@@ -294,7 +306,9 @@ impl Seeds {
             minutes: self.minutes,
             kind,
         };
-        if let (Some(seed), Some(file)) = (self.seed, &self.report) {
+        if let Some(seed) = self.seed
+            && let Some(file) = &self.report
+        {
             let report =
                 trace_report::convert(options.kind.command(), seed, runner::seed(seed, &options)?);
             std::fs::write(file, report.html())?;

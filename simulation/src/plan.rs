@@ -36,18 +36,26 @@ impl Planted {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FaultNumbers(pub BTreeSet<u64>);
 
-impl FromStr for FaultNumbers {
-    type Err = String;
+/// A command-line argument that is not a list of fault numbers.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "invalid fault numbers {text:?}: expected a list such as 3,7, or {}",
+    NO_FAULTS
+)]
+pub struct InvalidFaultNumbers {
+    text: String,
+}
 
-    fn from_str(text: &str) -> Result<FaultNumbers, String> {
+impl FromStr for FaultNumbers {
+    type Err = InvalidFaultNumbers;
+
+    fn from_str(text: &str) -> Result<FaultNumbers, InvalidFaultNumbers> {
         if text == NO_FAULTS {
             return Ok(FaultNumbers::default());
         }
         let numbers = text.split(',').map(str::parse);
         let numbers: Result<BTreeSet<u64>, _> = numbers.collect();
-        let numbers = numbers.map_err(|_| {
-            format!("invalid fault numbers {text:?}: expected a list such as 3,7, or {NO_FAULTS}")
-        })?;
+        let numbers = numbers.map_err(|_| InvalidFaultNumbers { text: text.into() })?;
         Ok(FaultNumbers(numbers))
     }
 }

@@ -70,7 +70,8 @@ pub fn run(seed: u64, bug: Option<&str>, serves_etcd: bool) -> anyhow::Result<Ou
     anyhow::ensure!(planted.is_some() == bug.is_some(), "unknown planted bug");
     let mut plan = Plan::choose(&mut random, planted.map(|(_, bug)| bug));
     if serves_etcd {
-        (plan.rtt, plan.timing.finalize_ms) = (plan.rtt.min(etcd::MAX_RTT), 1);
+        plan.rtt = plan.rtt.min(etcd::MAX_RTT);
+        plan.timing.finalize_ms = 1;
     }
     plan.enable_fault_points();
     let mut sim = Sim::new(NetworkConfig {

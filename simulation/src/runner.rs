@@ -3,10 +3,11 @@
 use std::collections::VecDeque;
 use std::io::Write as _;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use serde::Deserialize;
 
 use crate::outcome::Outcome;
 use crate::plan::{Planted, Reduction};
@@ -219,21 +220,51 @@ fn limit_cpu(seconds: u64) -> std::io::Result<()> {
     }
 }
 
+/// The output of a simulation process.
+struct ChildOutput {
+    trace: String,
+    summary: Result<Summary, Crash>,
+}
+
+/// The last line of a simulation process that has run to its end.
+#[derive(Deserialize)]
+struct Summary {
+    simulated_ms: u64,
+    counts: Vec<(String, u64)>,
+    violations: Vec<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the simulation crashed: {status}, {stderr}")]
+struct Crash {
+    status: ExitStatus,
+    stderr: String,
+}
+
 /// Waits for a child process, and returns its trace and its summary.
-fn finish(child: Child) -> anyhow::Result<(String, Result<serde_json::Value, String>)> {
+fn finish(child: Child) -> anyhow::Result<ChildOutput> {
     let output = child.wait_with_output()?;
-    let mut text = String::from_utf8(output.stdout).context("the trace is not valid UTF-8")?;
+    let mut trace = String::from_utf8(output.stdout).context("the trace is not valid UTF-8")?;
     if !output.status.success() {
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        let error = format!("{}, {}", output.status, stderr.trim());
-        return Ok((text, Err(error)));
+        let crash = Crash {
+            status: output.status,
+            stderr: String::from_utf8_lossy(&output.stderr).trim().into(),
+        };
+        return Ok(ChildOutput {
+            trace,
+            summary: Err(crash),
+        });
     }
-    let at = text
+
+    let summary_start = trace
         .rfind(SUMMARY)
         .context("the simulation printed no summary")?;
-    let summary = serde_json::from_str(&text[at + SUMMARY.len()..])?;
-    text.truncate(at);
-    Ok((text, Ok(summary)))
+    let summary = serde_json::from_str(&trace[summary_start + SUMMARY.len()..])?;
+    trace.truncate(summary_start);
+    Ok(ChildOutput {
+        trace,
+        summary: Ok(summary),
+    })
 }
 
 fn first_difference(one: &str, other: &str) -> String {
@@ -253,7 +284,7 @@ pub fn seed(seed: u64, options: &Options) -> anyhow::Result<Report> {
     // Both child processes write their output to pipes. Read the output of the second child on another thread, so that
     // neither child blocks on a full pipe.
     let second = second.map(|child| std::thread::spawn(move || finish(child)));
-    let (trace, summary) = finish(first)?;
+    let ChildOutput { trace, summary } = finish(first)?;
     if options.trace {
         std::io::stdout().lock().write_all(trace.as_bytes())?;
     }
@@ -267,17 +298,15 @@ pub fn seed(seed: u64, options: &Options) -> anyhow::Result<Report> {
         .collect();
     match summary {
         Ok(summary) => {
-            report.simulated_ms = summary["simulated_ms"].as_u64().unwrap_or_default();
-            report.counts = serde_json::from_value(summary["counts"].clone())?;
-            report.violations = serde_json::from_value(summary["violations"].clone())?;
+            report.simulated_ms = summary.simulated_ms;
+            report.counts = summary.counts;
+            report.violations = summary.violations;
         }
-        Err(error) => report
-            .violations
-            .push(format!("the simulation crashed: {error}")),
+        Err(crash) => report.violations.push(crash.to_string()),
     }
 
     if let Some(second) = second {
-        let (other, _) = second
+        let ChildOutput { trace: other, .. } = second
             .join()
             .map_err(|_| anyhow::anyhow!("the thread that reads the second trace panicked"))??;
         if other != trace {

@@ -27,6 +27,16 @@ const IDLE_POLL_NS: u64 = 50_000_000;
 
 /// The exit result of a host's program.
 pub type Exit = Result<(), Box<dyn std::error::Error>>;
+
+/// The error or panic with which a host's program has ended.
+#[derive(Debug, thiserror::Error)]
+#[error("{host}: {message}")]
+pub struct HostFailure {
+    host: String,
+    /// The message of the program's error, which cannot leave the simulation's thread itself.
+    message: String,
+}
+
 type Program = Pin<Box<dyn Future<Output = Exit>>>;
 
 struct Process {
@@ -154,7 +164,7 @@ impl<'a> Sim<'a> {
     }
 
     /// Runs all events of the next millisecond. Returns an error if a host's program failed.
-    pub fn step(&mut self) -> Result<(), String> {
+    pub fn step(&mut self) -> Result<(), HostFailure> {
         let end_ns = self.now_ns + STEP_NS;
         loop {
             let (at_ns, machine) = with(|network| network.next());
@@ -172,7 +182,7 @@ impl<'a> Sim<'a> {
     }
 
     /// Runs a host until it is idle.
-    fn run(&mut self, machine: usize) -> Result<(), String> {
+    fn run(&mut self, machine: usize) -> Result<(), HostFailure> {
         let host = self.hosts.get_mut(&machine);
         let Some((host, process)) = host.and_then(|host| {
             let process = host.process.take_if(|process| !process.is_paused)?;
@@ -191,7 +201,10 @@ impl<'a> Sim<'a> {
             return Ok(());
         }
         let ended = process.runtime.block_on(process.main);
-        let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", host.name);
+        let failed = |error: &dyn std::fmt::Display| HostFailure {
+            host: host.name.clone(),
+            message: error.to_string(),
+        };
         match ended {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => Err(failed(&error)),

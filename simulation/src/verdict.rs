@@ -10,7 +10,7 @@ use trireme_state::{EventKind, KeyValue, RangeRequest};
 use crate::collection;
 use crate::disk::Disk;
 use crate::keys::{CONFIG_MAP_PREFIX, POD_PREFIX, RAW_PREFIX};
-use crate::record::Record;
+use crate::record::{Record, Recorded};
 
 /// Number of revisions that are read from a store's history in one page.
 const PAGE: usize = 1_000;
@@ -150,8 +150,17 @@ pub fn newest_config_map(record: &Record) -> u64 {
         .unwrap_or_default()
 }
 
+/// A difference between the store's history and the recorded writes.
+#[derive(Debug, thiserror::Error)]
+enum HistoryMismatch {
+    #[error("{0:?} is not stored")]
+    Missing(Write),
+    #[error("{0:?} is stored but was never written")]
+    Unexpected(Write),
+}
+
 /// Checks that the store's uncompacted history equals the recorded writes.
-fn same_history(written: &[Write], stored: &Stored) -> Result<(), String> {
+fn same_history(written: &[Write], stored: &Stored) -> Result<(), HistoryMismatch> {
     let readable = |writes: &[Write]| -> BTreeSet<Write> {
         let after = writes
             .iter()
@@ -162,8 +171,8 @@ fn same_history(written: &[Write], stored: &Stored) -> Result<(), String> {
     let retained = readable(&stored.writes);
     match written.symmetric_difference(&retained).next() {
         None => Ok(()),
-        Some(write) if written.contains(write) => Err(format!("{write:?} is not stored")),
-        Some(write) => Err(format!("{write:?} is stored but was never written")),
+        Some(write) if written.contains(write) => Err(HistoryMismatch::Missing(write.clone())),
+        Some(write) => Err(HistoryMismatch::Unexpected(write.clone())),
     }
 }
 
@@ -192,44 +201,40 @@ pub fn check_consensus(record: &Record) {
 /// they find.
 pub fn check(record: &Record, stored: &Stored) {
     check_consensus(record);
-    let mut found: Vec<String> = Vec::new();
-    {
-        let recorded = record.lock();
-        let mut check_property = |property: &str, result: Result<(), String>| {
-            if let Err(error) = result {
-                found.push(format!("{property}: {error}"));
-            }
-        };
-        let durable = durability::check(&recorded.acknowledged, &recorded.written);
-        check_property(
-            "no acknowledged write is lost",
-            durable.map_err(|it| it.to_string()),
-        );
-        let state_check = durability::check_state(&recorded.written, &stored.state);
-        check_property(
-            "the state is the result of the writes",
-            state_check.map_err(|it| it.to_string()),
-        );
-        let history = same_history(&recorded.written, stored);
-        check_property("uncompacted history is retained", history);
-        let linear = linearizability::check(&recorded.history, &BTreeMap::new());
-        check_property("linearizability", linear.map_err(|it| it.to_string()));
-        for watcher in &recorded.watchers {
-            let watched = watch::check(watcher, &recorded.written, stored.compacted);
-            check_property(
-                "watches have no gaps or duplicates",
-                watched.map_err(|it| it.to_string()),
-            );
-        }
-        for list in &recorded.listings {
-            let listed = listing::check(list, &recorded.written, stored.compacted);
-            check_property(
-                "lists are consistent at one revision",
-                listed.map_err(|it| it.to_string()),
-            );
-        }
-    }
-    for violation in found {
+    // The lock must be released before a violation can be recorded.
+    let violations = find_violations(&record.lock(), stored);
+    for violation in violations {
         record.violation(violation);
     }
+}
+
+/// Returns a description of each property of the clients' histories that does not hold.
+fn find_violations(recorded: &Recorded, stored: &Stored) -> Vec<String> {
+    let written = &recorded.written;
+    let mut violations = Vec::new();
+
+    if let Err(error) = durability::check(&recorded.acknowledged, written) {
+        violations.push(format!("no acknowledged write is lost: {error}"));
+    }
+    if let Err(error) = durability::check_state(written, &stored.state) {
+        violations.push(format!("the state is the result of the writes: {error}"));
+    }
+    if let Err(error) = same_history(written, stored) {
+        violations.push(format!("uncompacted history is retained: {error}"));
+    }
+    if let Err(error) = linearizability::check(&recorded.history, &BTreeMap::new()) {
+        violations.push(format!("linearizability: {error}"));
+    }
+
+    for watcher in &recorded.watchers {
+        if let Err(error) = watch::check(watcher, written, stored.compacted) {
+            violations.push(format!("watches have no gaps or duplicates: {error}"));
+        }
+    }
+    for list in &recorded.listings {
+        if let Err(error) = listing::check(list, written, stored.compacted) {
+            violations.push(format!("lists are consistent at one revision: {error}"));
+        }
+    }
+    violations
 }

@@ -152,17 +152,14 @@ impl StoreClients {
         }: &World,
     ) -> Result<()> {
         self.stop.store(true, Ordering::Relaxed);
-        (0..SETTLE_MS)
-            .try_for_each(|_| sim.step())
-            .map_err(anyhow::Error::msg)?;
+        (0..SETTLE_MS).try_for_each(|_| sim.step())?;
         self.last_revision
             .store(verdict::newest_config_map(record), Ordering::Relaxed);
 
         let steps = 0..SETTLE_MS + 4 * server::HISTORY.as_millis() as u64;
         steps
             .take_while(|_| record.lock().watchers.is_empty())
-            .try_for_each(|_| sim.step())
-            .map_err(anyhow::Error::msg)?;
+            .try_for_each(|_| sim.step())?;
 
         let (writes, watchers) = {
             let recorded = record.lock();

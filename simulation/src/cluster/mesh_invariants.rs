@@ -7,8 +7,9 @@ use trireme_check::mtls::{self, Observation};
 use trireme_check::traffic::{self, Bounds, BreakerCounts, Sample, Traffic};
 
 use super::network::Sandbox;
+use super::outages::{Cause, Effect};
 use super::topology::SERVERS;
-use super::{Outage, POLL_MS, World, enrollment};
+use super::{POLL_MS, World, enrollment};
 use crate::machine;
 use crate::proxies::sampler::{self, Names};
 
@@ -80,7 +81,11 @@ impl Samples {
                 .record
                 .violation("no proxy has used outlier detection");
         }
-        let bounds = self.0.keys().map(|it| (it.1.clone(), BOUNDS)).collect();
+        let bounds = self
+            .0
+            .keys()
+            .map(|(_, cluster)| (cluster.clone(), BOUNDS))
+            .collect();
         let traffic = Traffic {
             samples: self.0.into_values().flatten().collect(),
             ..Traffic::default()
@@ -114,11 +119,11 @@ pub fn check_request<B>(receiver: &Sandbox, workload: &str, request: &http::Requ
 
 /// Checks invariant I7: all requests succeed while no server is reachable.
 pub async fn check_without_servers(world: &World) {
-    let outage = Outage {
-        hosts: (1..=SERVERS).map(machine::name).collect(),
-        is_partition: true,
-    };
-    world.outages.borrow_mut().insert(0, outage);
+    let servers = (1..=SERVERS).map(machine::name).collect();
+    world
+        .outages
+        .borrow_mut()
+        .start(Cause::ServerCheck, Effect::Partition, servers);
     tokio::time::sleep(SERVER_OUTAGE).await;
     let mut recorder = world.recorder.borrow_mut();
     recorder.finish_second();

@@ -13,6 +13,7 @@ use trireme_state::{Event, EventKind, Revision};
 
 use crate::disk::Disk;
 use crate::logic::drive::{Invariant, Workload};
+use crate::logic::violation::Violation;
 use crate::record::Record;
 use crate::scenarios::api;
 
@@ -138,7 +139,7 @@ impl Mirror {
         };
         self.model.now = trireme_client::now();
         let scheduling = bound_once(&self.model).and_then(|()| not_overcommitted(&self.model));
-        if let Err(error) = invariant(&self.model).and(scheduling.map_err(|it| it.to_string())) {
+        if let Err(error) = invariant(&self.model).and(scheduling.map_err(Violation::reported)) {
             record.violation(format_args!(
                 "{} at revision {}: {error}",
                 self.name, self.revision

@@ -142,11 +142,10 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
             service: heartbeats.clone(),
             shutdown: never.clone(),
         }));
-    (api.node_tls, api.node_dialer) = (Arc::new(tls.clone()), node_dialer());
-    (api.add_ons, api.disabled) = (
-        true,
-        vec![Component::IngressGateway, Component::EgressGateway],
-    );
+    api.node_tls = Arc::new(tls.clone());
+    api.node_dialer = node_dialer();
+    api.add_ons = true;
+    api.disabled = vec![Component::IngressGateway, Component::EgressGateway];
 
     let identity = trireme_daemon::Identity {
         id: server.machine,

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use trireme_client::{Client, DeleteOptions, Error, PatchType};
@@ -12,11 +12,13 @@ use trireme_model::{meta, volumes};
 use trireme_reference_model::cluster::World as Model;
 use trireme_scenario::PlannedFault;
 
+use super::World;
 use super::mirror::Mirror;
+use super::outages::{Cause, Effect};
 use super::topology::{WORKLOAD_NODES, node_host};
-use super::{Outage, World};
 use crate::logic::action::{CORES, UserAction, key, node_address};
 use crate::logic::drive::Workload;
+use crate::logic::violation::Violation;
 use crate::scenarios::api;
 use crate::scenarios::driver::Driver;
 
@@ -87,7 +89,9 @@ pub async fn run(
             .iter()
             .find(|it| !model.all(it).is_empty())
         {
-            Some(kind) => Err(format!("a {} remains after the cleanup", kind.kind())),
+            Some(kind) => Err(Violation::RemainingObject {
+                kind: kind.kind().into(),
+            }),
             None => Ok(()),
         }
     })
@@ -128,7 +132,7 @@ impl User<'_> {
     async fn expect(
         &mut self,
         workload: &Workload,
-        condition: impl Fn(&Model) -> Result<(), String>,
+        condition: impl Fn(&Model) -> Result<(), Violation>,
     ) -> Result<()> {
         for _ in 0..EXTRA_S {
             if self.read(&condition).is_ok() {
@@ -149,13 +153,7 @@ impl User<'_> {
         let mut left = seconds.unsigned_abs() * STEPS_PER_SECOND + steps;
         while left > 0 {
             sleep(STEP).await;
-            if self
-                .world
-                .outages
-                .borrow()
-                .keys()
-                .any(|it| *it < usize::MAX - WORKLOAD_NODES.len())
-            {
+            if self.world.outages.borrow().has_injected_fault() {
                 continue;
             }
             left -= 1;
@@ -195,23 +193,16 @@ impl User<'_> {
             UserAction::Delete(kind, name) => self.delete(kind, name).await,
             UserAction::RemoveNode(name) => self.delete(kinds::NODE, name).await,
             UserAction::Drain(name) => self.drain(name).await,
-            UserAction::Partition(name) | UserAction::PowerOff(name) => {
-                let outage = Outage {
-                    hosts: vec![node_host(name)],
-                    is_partition: matches!(action, UserAction::Partition(_)),
-                };
-                self.world
-                    .outages
-                    .borrow_mut()
-                    .insert(outage_number(name)?, outage);
-                self.mirror.borrow_mut().model.alive.remove(*name);
+            UserAction::Partition(name) => {
+                self.fail_node(name, Effect::Partition);
+                Ok(true)
+            }
+            UserAction::PowerOff(name) => {
+                self.fail_node(name, Effect::PowerLoss);
                 Ok(true)
             }
             UserAction::Reconnect(name) => {
-                self.world
-                    .outages
-                    .borrow_mut()
-                    .remove(&outage_number(name)?);
+                self.world.outages.borrow_mut().end(Cause::Workload(name));
                 self.add_node(name, CORES).await
             }
             UserAction::RecycleVolumes => {
@@ -243,6 +234,15 @@ impl User<'_> {
                 .await
             }
         }
+    }
+
+    fn fail_node(&self, name: &'static str, effect: Effect) {
+        let hosts = vec![node_host(name)];
+        self.world
+            .outages
+            .borrow_mut()
+            .start(Cause::Workload(name), effect, hosts);
+        self.mirror.borrow_mut().model.alive.remove(name);
     }
 
     async fn add_node(&self, name: &str, cores: &str) -> Result<bool> {
@@ -332,13 +332,4 @@ impl User<'_> {
         }
         Ok(is_empty)
     }
-}
-
-/// Numbers the outages of nodes from the top, so that they cannot clash with the scenario's faults.
-fn outage_number(node: &str) -> Result<usize> {
-    Ok(usize::MAX
-        - WORKLOAD_NODES
-            .iter()
-            .position(|it| *it == node)
-            .context("unknown node")?)
 }

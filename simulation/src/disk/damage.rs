@@ -98,7 +98,8 @@ impl Inner {
     /// check stays unchanged.
     pub(super) fn recover(&mut self) -> io::Result<()> {
         let condition = &mut self.condition;
-        (condition.found, condition.sync_failed) = (None, false);
+        condition.found = None;
+        condition.sync_failed = false;
         condition.verify_tables()?;
         let wal = condition.wal.take();
         let Some(wal) = wal.filter(|wal| wal.synced < self.synced) else {

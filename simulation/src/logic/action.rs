@@ -60,18 +60,35 @@ pub fn key(kind: &Kind, name: &str) -> ObjectKey {
     }
 }
 
+/// The reason why a [`UserAction`] can never succeed.
+#[derive(Debug, thiserror::Error)]
+pub enum ActionError {
+    #[error("unknown kind {api_version} {kind}")]
+    UnknownKind { api_version: String, kind: String },
+    #[error("{action:?}: {}", .errors.join("; "))]
+    Invalid {
+        action: UserAction,
+        errors: Vec<String>,
+    },
+    #[error("failed to cordon {node}: {rejection:?}")]
+    Cordon { node: String, rejection: Rejection },
+}
+
 impl UserAction {
     /// Performs the action. Returns false if it was rejected in the current state and should be retried.
     ///
     /// # Errors
     /// Fails if the action can never succeed.
-    pub fn perform(&self, world: &mut World) -> Result<bool, String> {
+    pub fn perform(&self, world: &mut World) -> Result<bool, ActionError> {
         let done = match self {
             UserAction::Create(object) => {
                 let version = meta::api_version(object);
                 let name = meta::kind(object);
                 let kind = Kinds::built_in().find_kind(version, name).cloned();
-                let kind = kind.ok_or_else(|| format!("unknown kind {version} {name}"))?;
+                let kind = kind.ok_or_else(|| ActionError::UnknownKind {
+                    api_version: version.into(),
+                    kind: name.into(),
+                })?;
                 world.create(&kind, object.clone())
             }
             UserAction::Patch(kind, name, patch) => world.change(kind, &key(kind, name), patch),
@@ -116,16 +133,22 @@ impl UserAction {
         };
         match done {
             Ok(()) | Err(Rejection::NotFound) => Ok(true),
-            Err(Rejection::Invalid(errors)) => Err(format!("{self:?}: {}", errors.join("; "))),
+            Err(Rejection::Invalid(errors)) => Err(ActionError::Invalid {
+                action: self.clone(),
+                errors,
+            }),
             Err(_) => Ok(false),
         }
     }
 }
 
-fn drain(world: &mut World, node: &str) -> Result<bool, String> {
+fn drain(world: &mut World, node: &str) -> Result<bool, ActionError> {
     let cordon = json!({"spec": {"unschedulable": true}});
     let cordoned = world.change(kinds::NODE, &ObjectKey::cluster(node), &cordon);
-    cordoned.map_err(|rejection| format!("failed to cordon {node}: {rejection:?}"))?;
+    cordoned.map_err(|rejection| ActionError::Cordon {
+        node: node.into(),
+        rejection,
+    })?;
     let pods = world.active_pods().into_iter();
     let pods = pods.filter(|pod| pod["spec"]["nodeName"] == node);
     let pods = pods.map(|pod| (meta::namespace(pod).to_owned(), meta::name(pod).to_owned()));

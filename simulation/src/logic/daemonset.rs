@@ -10,6 +10,7 @@ use trireme_reference_model::cluster::World;
 use super::action::{CORES, UserAction};
 use super::drive::{Pause, Workload, invariant};
 use super::observe;
+use super::violation::Violation;
 
 const SET: &str = "agent";
 
@@ -24,7 +25,7 @@ fn change(number: u64) -> UserAction {
 }
 
 /// Checks that every node has exactly one ready pod with image version `number`, and that there are no other pods.
-fn check_all_nodes_updated(world: &World, number: u64) -> Result<String, String> {
+fn check_all_nodes_updated(world: &World, number: u64) -> Result<String, Violation> {
     let nodes = observe::pods_per_node(world, SET);
     let is_covered = nodes.values().all(|it| it.pods == 1 && it.ready == 1);
     let pods = observe::pods(world, SET);
@@ -33,7 +34,10 @@ fn check_all_nodes_updated(world: &World, number: u64) -> Result<String, String>
     let new = pods.iter().filter(is_new).count();
     match is_covered && new == pods.len() && new == nodes.len() {
         true => Ok(format!("{new} nodes have {image}")),
-        false => Err(format!("{nodes:?}: {}", observe::state(world, SET))),
+        false => Err(Violation::IncompleteDaemonSetRollout {
+            nodes,
+            pods: observe::state(world, SET),
+        }),
     }
 }
 
@@ -60,7 +64,7 @@ fn workload(name: &'static str, bounds: Bounds) -> Workload {
         late_writes: false,
         invariant: invariant(move |world| {
             let found = one_pod_per_node(&observe::pods_per_node(world, SET), surge);
-            found.map_err(|it| it.to_string())
+            found.map_err(Violation::reported)
         }),
         final_state: Box::new(|_| Ok(String::new())),
         cleanup: vec![UserAction::Delete(kinds::DAEMON_SET, SET)],
@@ -100,7 +104,7 @@ pub fn rolling_update(random: &mut ChaCha8Rng) -> Workload {
             return Ok(());
         }
         let found = within_rollout_bounds(&observe::pods_per_node(world, SET), bounds);
-        found.map_err(|it| it.to_string())
+        found.map_err(Violation::reported)
     });
     workload.final_state = Box::new(move |world| check_all_nodes_updated(world, newest));
     workload

@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 use trireme_check::autoscaling;
 use trireme_check::budget::{within_disruption_budget, within_quota};
 use trireme_model::kinds;
-use trireme_reference_model::cluster::World;
 use trireme_reference_model::cluster::invariants::{Bounds, within_bounds};
 
 use super::action::{CORES, UserAction};
-use super::drive::{Pause, Workload, invariant};
+use super::drive::{FinalStateCheck, Pause, Workload, invariant};
 use super::observe;
+use super::violation::Violation;
 
 fn deployment(app: &str, replicas: i64, cpu: &str) -> Value {
     json!({
@@ -62,15 +62,18 @@ fn workload(name: &'static str, objects: Vec<Value>) -> Workload {
     }
 }
 
-fn all_ready(app: &'static str, expected: i64) -> Box<dyn Fn(&World) -> Result<String, String>> {
+fn all_ready(app: &'static str, expected: i64) -> FinalStateCheck {
     Box::new(move |world| {
         let pods = observe::pods(world, app).len() as i64;
         let ready = observe::ready(world, app);
         match pods == expected && ready == expected {
             true => Ok(format!("{ready} pods of {app} are ready")),
-            false => Err(format!(
-                "{ready} of {pods} pods of {app} are ready, expected {expected}"
-            )),
+            false => Err(Violation::WrongPodCount {
+                app,
+                pods,
+                ready,
+                expected,
+            }),
         }
     })
 }
@@ -106,7 +109,7 @@ pub fn node_drain(random: &mut ChaCha8Rng) -> Workload {
         }
         let found =
             within_disruption_budget(observe::ready(world, "web"), replicas - max_unavailable);
-        found.map_err(|it| it.to_string())
+        found.map_err(Violation::reported)
     });
     workload.final_state = all_ready("web", replicas);
     workload
@@ -144,14 +147,13 @@ pub fn preemption(random: &mut ChaCha8Rng) -> Workload {
         if world.get(kinds::DEPLOYMENT, "default", "guarded").is_none() {
             return Ok(());
         }
-        within_disruption_budget(observe::ready(world, "guarded"), 2).map_err(|it| it.to_string())
+        within_disruption_budget(observe::ready(world, "guarded"), 2).map_err(Violation::reported)
     });
     workload.final_state = Box::new(|world| {
         let ready = ["important", "guarded", "web"].map(|app| observe::ready(world, app));
-        let found = format!("ready: {ready:?}");
-        match ready == [2, 2, 0] {
-            true => Ok(found),
-            false => Err(found),
+        match ready {
+            [2, 2, 0] => Ok(format!("ready: {ready:?}")),
+            _ => Err(Violation::WrongPodsPreempted { ready }),
         }
     });
     workload.cleanup.extend([
@@ -207,7 +209,7 @@ pub fn resource_quota(random: &mut ChaCha8Rng) -> Workload {
             [("pods".to_owned(), pods), ("requests.cpu".to_owned(), cpu)].into()
         };
         let hard = amounts(hard("pods"), hard("requests.cpu"));
-        within_quota(&amounts(pods, 100 * pods), &hard).map_err(|it| it.to_string())
+        within_quota(&amounts(pods, 100 * pods), &hard).map_err(Violation::reported)
     });
     workload.final_state = all_ready("web", 5);
     workload
@@ -254,14 +256,15 @@ pub fn autoscaling_workload(random: &mut ChaCha8Rng) -> Workload {
         };
         let now = observe::number(web, "/spec/replicas");
         let found =
-            autoscaling::step(before, now, min_replicas, max_replicas).map_err(|it| it.to_string());
+            autoscaling::step(before, now, min_replicas, max_replicas).map_err(Violation::reported);
         before = now;
         highest = highest.max(now);
         // Scaling down may start only after the Deployment has reached `maxReplicas`.
         match now < highest && highest < max_replicas {
-            true => Err(format!(
-                "scaled down after reaching only {highest} of {max_replicas} replicas"
-            )),
+            true => Err(Violation::EarlyScaleDown {
+                highest,
+                max_replicas,
+            }),
             false => found,
         }
     });
@@ -302,7 +305,7 @@ pub fn rolling_update(random: &mut ChaCha8Rng) -> Workload {
                         unavailable,
                     },
                 )
-                .map_err(|it| it.to_string()),
+                .map_err(Violation::reported),
                 None => Ok(()),
             },
         );

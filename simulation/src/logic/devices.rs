@@ -12,6 +12,7 @@ use trireme_reference_model::cluster::World;
 use super::action::{CORES, UserAction};
 use super::drive::{Pause, Workload, invariant};
 use super::observe;
+use super::violation::Violation;
 
 const APP: &str = "train";
 /// The capacity of the shareable test device `link`, which all ResourceClaims on a node draw from. It is lower than the
@@ -77,7 +78,7 @@ fn allocations(world: &World) -> Vec<Allocation> {
     all_allocations
 }
 
-fn check_invariants(world: &World) -> Result<(), String> {
+fn check_invariants(world: &World) -> Result<(), Violation> {
     let all_allocations = allocations(world);
     let mut pods = world
         .all(kinds::POD)
@@ -89,22 +90,24 @@ fn check_invariants(world: &World) -> Result<(), String> {
     });
     on_same_node
         .and(not_overallocated(&all_allocations))
-        .map_err(|it| it.to_string())
+        .map_err(Violation::reported)
 }
 
-fn check_final_state(world: &World) -> Result<String, String> {
+fn check_final_state(world: &World) -> Result<String, Violation> {
     let all_allocations = allocations(world);
-    let found = (
-        observe::ready(world, APP),
-        observe::ready(world, "pair"),
-        all_allocations.len(),
-    );
-    match found == (3, 2, 8) && all_allocations.iter().all(|it| it.node != "n1") {
-        true => Ok("all healthy lanes are in use".to_owned()),
-        false => Err(format!(
-            "unexpected counts of pods, paired pods and allocations {found:?}: {all_allocations:?}"
-        )),
+    let pods = observe::ready(world, APP);
+    let paired_pods = observe::ready(world, "pair");
+    let avoids_tainted_node = all_allocations
+        .iter()
+        .all(|allocation| allocation.node != "n1");
+    if pods == 3 && paired_pods == 2 && all_allocations.len() == 8 && avoids_tainted_node {
+        return Ok("all healthy lanes are in use".to_owned());
     }
+    Err(Violation::WrongDeviceAllocations {
+        pods,
+        paired_pods,
+        allocations: all_allocations,
+    })
 }
 
 pub fn device_claims(random: &mut ChaCha8Rng) -> Workload {

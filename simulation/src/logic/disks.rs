@@ -11,6 +11,7 @@ use trireme_reference_model::cluster::World;
 use super::action::{CORES, UserAction};
 use super::drive::{Pause, Workload, invariant};
 use super::observe;
+use super::violation::Violation;
 
 const APP: &str = "disk";
 
@@ -72,16 +73,14 @@ pub fn volume_attachment(random: &mut ChaCha8Rng) -> Workload {
         invariant: invariant(|world| {
             let users = world.running().filter(|it| !it.disks.is_empty());
             let users = users.map(|it| (it.pod.name.as_str(), it.node.as_str()));
-            attached_once(&nodes(world), users).map_err(|it| it.to_string())
+            attached_once(&nodes(world), users).map_err(Violation::reported)
         }),
         final_state: Box::new(|world| {
             let nodes = nodes(world);
             let ready = observe::ready(world, APP);
             match nodes == ["n1"] && ready == 1 {
                 true => Ok("the volume is attached for the last pod".to_owned()),
-                false => Err(format!(
-                    "{ready} pods are ready, and the volume is attached to {nodes:?}"
-                )),
+                false => Err(Violation::WrongAttachment { ready, nodes }),
             }
         }),
         cleanup: vec![

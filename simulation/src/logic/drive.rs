@@ -11,7 +11,8 @@ use trireme_reference_model::cluster::invariants::{bound_once, not_overcommitted
 use trireme_reference_model::cluster::{Machines, Task, World};
 
 use super::Results;
-use super::action::{UserAction, add_node};
+use super::action::{ActionError, UserAction, add_node};
+use super::violation::Violation;
 
 /// Number of times that each test scenario is rerun with a leader crash, each time after a different write. This number
 /// determines how long a seed takes. Each seed chooses different writes, so many seeds together cover all of them.
@@ -28,12 +29,15 @@ const CLEANUP_S: i64 = 60;
 const NAMESPACES: [&str; 4] = ["default", "kube-node-lease", "kube-public", "kube-system"];
 
 /// A check of a test scenario's invariant, which may keep state between calls. It is called after every change to the
-/// simulated cluster, and returns a description of any violation.
-pub type Invariant = Box<dyn FnMut(&World) -> Result<(), String>>;
+/// simulated cluster, and returns any violation.
+pub type Invariant = Box<dyn FnMut(&World) -> Result<(), Violation>>;
+
+/// A check that returns a description of the final state, or an error if that state is not the expected one.
+pub type FinalStateCheck = Box<dyn Fn(&World) -> Result<String, Violation>>;
 
 /// Returns a factory that gives each run a fresh copy of the invariant check and its state.
 pub fn invariant(
-    check: impl FnMut(&World) -> Result<(), String> + Clone + 'static,
+    check: impl FnMut(&World) -> Result<(), Violation> + Clone + 'static,
 ) -> Box<dyn Fn() -> Invariant> {
     Box::new(move || -> Invariant { Box::new(check.clone()) })
 }
@@ -77,8 +81,7 @@ pub struct Workload {
     /// the two leaders can then briefly make more pods unavailable than either leader intended.
     pub late_writes: bool,
     pub invariant: Box<dyn Fn() -> Invariant>,
-    /// Returns a description of the final state, or an error if it is not the expected one.
-    pub final_state: Box<dyn Fn(&World) -> Result<String, String>>,
+    pub final_state: FinalStateCheck,
     /// `cleanup` holds the user actions that delete the scenario's objects at the end of a run. Afterwards, no object
     /// of the kinds in `cleaned_kinds` may remain.
     pub cleanup: Vec<UserAction>,
@@ -96,7 +99,7 @@ struct WatchFaults {
 }
 
 struct Run {
-    final_state: Result<String, String>,
+    final_state: Result<String, Violation>,
     writes: u64,
 }
 
@@ -104,7 +107,7 @@ struct Run {
 struct Monitor {
     invariant: Invariant,
     last_change: Option<u64>,
-    result: Result<(), String>,
+    result: Result<(), Violation>,
 }
 
 impl Monitor {
@@ -116,7 +119,7 @@ impl Monitor {
         self.result = (self.invariant)(world).and_then(|()| {
             bound_once(world)
                 .and_then(|()| not_overcommitted(world))
-                .map_err(|error| error.to_string())
+                .map_err(Violation::reported)
         });
     }
 }
@@ -125,7 +128,7 @@ impl Monitor {
 #[derive(Default)]
 struct Users {
     pending: Vec<UserAction>,
-    error: Option<String>,
+    error: Option<ActionError>,
 }
 
 impl Users {
@@ -199,9 +202,7 @@ fn run(
     }
     users.wait(workload.convergence_s, &mut world, &mut monitor);
     let end = (workload.final_state)(&world);
-    let quiescent = world
-        .check_quiescent(QUIET_S)
-        .map_err(|error| error.to_string());
+    let quiescent = world.check_quiescent(QUIET_S);
     for action in &workload.cleanup {
         users.attempt(action.clone(), &mut world);
     }
@@ -215,21 +216,21 @@ fn run(
     let action_error = users.error.map_or(Ok(()), Err);
     results.check(&format!("{name}: user actions are valid"), action_error);
     results.check(&format!("{name} with {at}"), monitor.result);
-    let reached = end.clone().map(drop);
+    let reached = end.as_ref().map(drop);
     results.check(&format!("{name}: final state with {at}"), reached);
     let remaining = |kind: &&&Kind| !world.all(kind).is_empty();
-    let remaining: Vec<&str> = workload
+    let remaining: Vec<String> = workload
         .cleaned_kinds
         .iter()
         .filter(remaining)
-        .map(|it| it.kind())
+        .map(|kind| kind.kind().to_owned())
         .collect();
     let cleaned = match remaining.is_empty() && users.pending.is_empty() {
         true => Ok(()),
-        false => Err(format!(
-            "objects of kinds {remaining:?} remain, and actions {:?} are pending",
-            users.pending
-        )),
+        false => Err(Violation::IncompleteCleanup {
+            kinds: remaining,
+            pending: users.pending,
+        }),
     };
     results.check(&format!("{name}: cleanup completes with {at}"), cleaned);
     results.check(
@@ -237,11 +238,16 @@ fn run(
         quiescent,
     );
     if crash_after.is_none() {
-        let idle = |name: &&&str| !world.writes_by_controller.contains_key(**name);
-        let idle: Vec<&&str> = workload.controllers.iter().filter(idle).collect();
+        let is_idle = |name: &&str| !world.writes_by_controller.contains_key(*name);
+        let idle: Vec<&str> = workload
+            .controllers
+            .iter()
+            .copied()
+            .filter(is_idle)
+            .collect();
         let driven = match idle.is_empty() {
             true => Ok(()),
-            false => Err(format!("controllers {idle:?} wrote nothing")),
+            false => Err(Violation::IdleControllers { controllers: idle }),
         };
         results.check(&format!("{name}: its controllers are exercised"), driven);
     }
@@ -278,10 +284,15 @@ pub(super) fn drive(workload: &Workload, random: &mut ChaCha8Rng, results: &mut 
     let mut write = random.random_range(1..=stride);
     while write <= baseline.writes && !results.should_stop() {
         let crashed = run(workload, &faults, Some(write), results);
-        if let (Ok(one), Ok(other)) = (&baseline.final_state, &crashed.final_state) {
-            let same = match one == other {
+        if let Ok(without_crash) = &baseline.final_state
+            && let Ok(with_crash) = crashed.final_state
+        {
+            let same = match with_crash == *without_crash {
                 true => Ok(()),
-                false => Err(format!("got {other}, expected {one}")),
+                false => Err(Violation::CrashChangedFinalState {
+                    with_crash,
+                    without_crash: without_crash.clone(),
+                }),
             };
             let property = format!(
                 "{}: same final state with a crash after write {write}",

@@ -10,6 +10,7 @@ use trireme_reference_model::cluster::World;
 use super::action::UserAction;
 use super::drive::{Pause, Workload, invariant};
 use super::observe;
+use super::violation::Violation;
 
 const GROUP: &str = "train";
 const PODS: [&str; 3] = ["one", "two", "three"];
@@ -37,15 +38,16 @@ fn bound_pod_count(world: &World) -> i64 {
         .count() as i64
 }
 
-fn check_final_state(world: &World) -> Result<String, String> {
+fn check_final_state(world: &World) -> Result<String, Violation> {
     let group = world.get(kinds::POD_GROUP, "default", GROUP);
     let condition = group.map(|it| &it["status"]["conditions"][0]["status"]);
     let ready = observe::ready(world, GROUP);
     match ready == MIN_COUNT && condition.is_some_and(|it| it == "True") {
         true => Ok(format!("{ready} pods are scheduled together")),
-        false => Err(format!(
-            "{ready} pods are ready, and the PodGroup condition is {condition:?}"
-        )),
+        false => Err(Violation::GangNotScheduled {
+            ready,
+            condition: condition.cloned(),
+        }),
     }
 }
 
@@ -87,7 +89,7 @@ pub fn gang_scheduling(random: &mut ChaCha8Rng) -> Workload {
                 .iter()
                 .any(|it| it["metadata"]["name"] == "large");
             match (no_crash || lacks_room) && group_exists {
-                true => all_or_none(bound_pod_count(world), MIN_COUNT).map_err(|it| it.to_string()),
+                true => all_or_none(bound_pod_count(world), MIN_COUNT).map_err(Violation::reported),
                 false => Ok(()),
             }
         }),

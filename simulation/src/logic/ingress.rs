@@ -14,6 +14,7 @@ use trireme_reference_model::cluster::{Machines, World};
 use super::Results;
 use super::action::{CORES, UserAction, add_node};
 use super::drive::{Pause, Workload, invariant};
+use super::violation::Violation;
 
 /// Maximum number of reconciles that may be needed, once the controller sees up-to-date objects, to make all Ingress
 /// statuses correct.
@@ -35,12 +36,12 @@ fn ingress(name: &str, class: Option<&str>) -> UserAction {
 }
 
 /// Builds the mesh control plane's state (`Mesh`) from the objects that are currently in the simulated cluster.
-fn mesh(world: &World) -> Result<Mesh, String> {
+fn mesh(world: &World) -> Result<Mesh, Violation> {
     let mut mesh = Mesh::new();
     for kind in Mesh::watched() {
         for object in world.all(kind) {
             let change = Change::Upsert(object.clone());
-            mesh.update(kind, change).map_err(|it| it.to_string())?;
+            mesh.update(kind, change).map_err(Violation::reported)?;
         }
     }
     Ok(mesh)
@@ -52,7 +53,7 @@ fn addresses(object: &Value) -> Vec<&str> {
     points.filter_map(|it| it["ip"].as_str()).collect()
 }
 
-fn check_statuses(world: &World) -> Result<(), String> {
+fn check_statuses(world: &World) -> Result<(), Violation> {
     let gateway = world.get(kinds::SERVICE, "istio-system", "istio-ingressgateway");
     let gateway_addresses = gateway.map(addresses).unwrap_or_default();
     for ingress in world.all(kinds::INGRESS) {
@@ -63,14 +64,15 @@ fn check_statuses(world: &World) -> Result<(), String> {
             &gateway_addresses
         };
         if addresses(ingress) != expected {
-            let actual = addresses(ingress);
-            return Err(format!(
-                "Ingress {name} has addresses {actual:?}, expected {expected:?}"
-            ));
+            return Err(Violation::WrongIngressAddresses {
+                name: name.into(),
+                actual: addresses(ingress).into_iter().map(String::from).collect(),
+                expected: expected.iter().copied().map(String::from).collect(),
+            });
         }
     }
     match gateway_addresses.is_empty() {
-        true => Err("the gateway has no address".to_owned()),
+        true => Err(Violation::GatewayWithoutAddress),
         false => Ok(()),
     }
 }
@@ -121,7 +123,7 @@ pub fn statuses(random: &mut ChaCha8Rng) -> Workload {
     }
 }
 
-fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
+fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), Violation> {
     for namespace in ["default", "istio-system", "kube-node-lease"] {
         world.add_namespace(namespace);
     }
@@ -152,10 +154,9 @@ fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
     let more = plan(&mesh(world)?, world.now);
     match more.is_empty() {
         true => Ok(()),
-        false => Err(format!(
-            "the Ingress status did not converge; pending writes: {:?}",
-            more.intents
-        )),
+        false => Err(Violation::IngressNotConverged {
+            writes: format!("{:?}", more.intents),
+        }),
     }
 }
 

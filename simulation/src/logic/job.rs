@@ -13,8 +13,9 @@ use trireme_model::{kinds, meta};
 use trireme_reference_model::cluster::{Task, World};
 
 use super::action::{CORES, UserAction};
-use super::drive::{Pause, Workload, invariant};
+use super::drive::{FinalStateCheck, Pause, Workload, invariant};
 use super::observe;
+use super::violation::{Violation, expect_state};
 
 const JOB: &str = "sum";
 /// A backoff limit that is never reached.
@@ -61,9 +62,9 @@ fn workload(name: &'static str, job: Value, task: Task) -> Workload {
 
 /// Describes the outcome of the Job. Returns an error unless the Job has finished and its status counts every pod that
 /// succeeded.
-fn outcome(world: &World) -> Result<String, String> {
+fn outcome(world: &World) -> Result<String, Violation> {
     let job = world.get(kinds::JOB, "default", JOB);
-    let job = job.ok_or_else(|| "the Job does not exist".to_owned())?;
+    let job = job.ok_or(Violation::MissingJob)?;
     let progress = observe::progress(world, JOB).unwrap_or_default();
     let Progress {
         succeeded,
@@ -73,13 +74,14 @@ fn outcome(world: &World) -> Result<String, String> {
         ..
     } = progress;
     if !observe::is_finished(job) {
-        let status = &job["status"];
-        return Err(format!("the Job has not finished: {status}"));
+        let status = job["status"].clone();
+        return Err(Violation::UnfinishedJob { status });
     }
     if succeeded != done {
-        return Err(format!(
-            "{done} pods succeeded, but the Job counts {succeeded}"
-        ));
+        return Err(Violation::MiscountedPods {
+            succeeded: done,
+            counted: succeeded,
+        });
     }
     Ok(match verdict {
         Some(Verdict::Complete) => format!("complete, {succeeded} succeeded, {failed} failed"),
@@ -89,14 +91,8 @@ fn outcome(world: &World) -> Result<String, String> {
     })
 }
 
-fn expect_outcome(expected: String) -> Box<dyn Fn(&World) -> Result<String, String>> {
-    Box::new(move |world| {
-        let found = outcome(world)?;
-        match found == expected {
-            true => Ok(found),
-            false => Err(format!("{found}; expected {expected}")),
-        }
-    })
+fn expect_outcome(expected: String) -> FinalStateCheck {
+    Box::new(move |world| expect_state(outcome(world)?, &expected))
 }
 
 /// Returns a workload whose pods fail a few times before succeeding, either within the backoff limit or beyond it.
@@ -129,7 +125,7 @@ pub fn completions_and_backoff(random: &mut ChaCha8Rng) -> Workload {
         let found =
             within_limits(&progress, &limits).and_then(|()| is_final(before, progress.verdict));
         before = progress.verdict;
-        found.map_err(|it| it.to_string())
+        found.map_err(Violation::reported)
     });
 
     // Compute the expected total number of failed pods. In an Indexed Job, each completion index fails `failures`
@@ -175,7 +171,7 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
         let unique = unique_indexes(running.filter_map(|it| it.index()));
         let progress = observe::progress(world, JOB).unwrap_or_default();
         let found = unique.and_then(|()| counted_once(&progress));
-        found.map_err(|it| it.to_string())
+        found.map_err(Violation::reported)
     });
     workload.final_state = expect_outcome(format!("complete, {completions} succeeded, 0 failed"));
     workload
@@ -212,15 +208,17 @@ pub fn suspend_and_resume(random: &mut ChaCha8Rng) -> Workload {
     };
     workload.invariant = invariant(move |world| {
         let progress = observe::progress(world, JOB).unwrap_or_default();
-        within_limits(&progress, &limits).map_err(|it| it.to_string())
+        within_limits(&progress, &limits).map_err(Violation::reported)
     });
     workload.final_state = Box::new(move |world| {
         let job = world.get(kinds::JOB, "default", JOB);
-        let job = job.ok_or_else(|| "the Job does not exist".to_owned())?;
+        let job = job.ok_or(Violation::MissingJob)?;
         let succeeded = observe::number(job, "/status/succeeded");
         match observe::is_finished(job) && succeeded == completions {
             true => Ok(format!("{succeeded} succeeded")),
-            false => Err(format!("the Job is not complete: {}", job["status"])),
+            false => Err(Violation::IncompleteJob {
+                status: job["status"].clone(),
+            }),
         }
     });
     workload
@@ -292,17 +290,18 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
                 "Allow" => Ok(()),
                 _ => no_concurrent_jobs(open),
             });
-            found.map_err(|it| it.to_string())
+            found.map_err(Violation::reported)
         }),
         final_state: Box::new(move |world| {
             let jobs = world.all(kinds::JOB);
             let finished = jobs.iter().filter(|it| observe::is_finished(it)).count();
             match finished == history_limit && jobs.len() == history_limit {
                 true => Ok(format!("{history_limit} Jobs are kept")),
-                false => Err(format!(
-                    "{finished} of {} Jobs have finished; expected {history_limit}",
-                    jobs.len()
-                )),
+                false => Err(Violation::WrongJobHistory {
+                    finished,
+                    jobs: jobs.len(),
+                    expected: history_limit,
+                }),
             }
         }),
         cleanup: vec![UserAction::Delete(kinds::CRON_JOB, "tidy")],

@@ -11,6 +11,7 @@ use trireme_reference_model::cluster::World;
 
 use super::action::{CORES, UserAction};
 use super::drive::{Pause, Workload, invariant};
+use super::violation::Violation;
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
@@ -132,7 +133,7 @@ fn endpoints(world: &World, service: &str) -> usize {
     ready.count()
 }
 
-fn check_final_state(world: &World) -> Result<String, String> {
+fn check_final_state(world: &World) -> Result<String, Violation> {
     let count = |object: Option<&Value>, list: &str| {
         let list = object.and_then(|it| it.pointer(list)?.as_array());
         list.map_or(0, Vec::len)
@@ -184,7 +185,7 @@ fn check_final_state(world: &World) -> Result<String, String> {
         .collect();
     match mismatches.is_empty() {
         true => Ok("all objects are as expected".to_owned()),
-        false => Err(mismatches.join(", ")),
+        false => Err(Violation::WrongObjectCounts { mismatches }),
     }
 }
 
@@ -326,7 +327,7 @@ pub fn expiring_from(random: &mut ChaCha8Rng, start: Timestamp) -> Workload {
             let is_due = world.now >= after(90);
             match is_due || world.get(kinds::EVENT, "default", "old").is_some() {
                 true => Ok(()),
-                false => Err(format!("the Event was deleted too early, at {}", world.now)),
+                false => Err(Violation::EventDeletedEarly { at: world.now }),
             }
         }),
         final_state: Box::new(|world| {
@@ -337,7 +338,7 @@ pub fn expiring_from(random: &mut ChaCha8Rng, start: Timestamp) -> Workload {
             ];
             match old.map(|kind| world.all(kind).len()) {
                 [0, 0, 0] => Ok("all objects have expired".to_owned()),
-                remaining => Err(format!("{remaining:?} objects remain")),
+                counts => Err(Violation::UnexpiredObjects { counts }),
             }
         }),
         cleanup: Vec::new(),

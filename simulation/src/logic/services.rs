@@ -11,6 +11,7 @@ use trireme_reference_model::cluster::invariants::addresses_are_unique;
 
 use super::action::{CORES, UserAction};
 use super::drive::{Pause, Workload, invariant};
+use super::violation::Violation;
 
 /// The names of the LoadBalancer Services. The first two Services are deleted during the run, so that their IPs are
 /// reassigned to other Services.
@@ -23,7 +24,7 @@ fn service(name: &str, spec: Value) -> Value {
     })
 }
 
-fn check_final_state(world: &World, addresses: usize) -> Result<String, String> {
+fn check_final_state(world: &World, addresses: usize) -> Result<String, Violation> {
     let services = world.all(kinds::SERVICE).into_iter();
     let served = services
         .filter(|it| !metallb::allocated_ips(it).is_empty())
@@ -31,26 +32,25 @@ fn check_final_state(world: &World, addresses: usize) -> Result<String, String> 
     let no_backends = world.get(kinds::SERVICE, "default", "astray");
     let conditions = no_backends.map(|it| &it["status"]["conditions"]);
     if served != addresses {
-        return Err(format!(
-            "{served} Services have a load balancer IP, expected {addresses}"
-        ));
+        return Err(Violation::WrongLoadBalancerCount {
+            served,
+            expected: addresses,
+        });
     }
     let ip_addresses = world.all(kinds::IP_ADDRESS).into_iter();
-    let owners: Vec<&Value> = ip_addresses
+    let owners: Vec<Value> = ip_addresses
         .filter(|it| matches!(meta::name(it), "10.44.0.7" | "10.44.0.8"))
-        .map(|it| &it["spec"]["parentRef"]["name"])
+        .map(|address| address["spec"]["parentRef"]["name"].clone())
         .collect();
     let cidr_count = world.all(kinds::SERVICE_CIDR).len();
     if owners != ["astray", "successor"] || cidr_count != 1 {
-        return Err(format!(
-            "the IPAddress objects belong to {owners:?}, and there are {cidr_count} ServiceCIDRs"
-        ));
+        return Err(Violation::WrongClusterIps { owners, cidr_count });
     }
     match conditions {
         Some(Value::Null) => Ok(format!("{served} load balancer IPs are assigned")),
-        _ => Err(format!(
-            "a Service with a pod still has conditions {conditions:?}"
-        )),
+        _ => Err(Violation::StaleServiceConditions {
+            conditions: conditions.cloned(),
+        }),
     }
 }
 
@@ -109,9 +109,7 @@ pub fn load_balancers(random: &mut ChaCha8Rng) -> Workload {
             .collect(),
         convergence_s: 60,
         late_writes: true,
-        invariant: invariant(|world| {
-            addresses_are_unique(world).map_err(|error| error.to_string())
-        }),
+        invariant: invariant(|world| addresses_are_unique(world).map_err(Violation::reported)),
         final_state: Box::new(move |world| check_final_state(world, addresses)),
         cleanup: deleted
             .into_iter()

@@ -10,6 +10,7 @@ use trireme_model::kinds;
 use super::action::{CORES, UserAction};
 use super::drive::{Pause, Workload, invariant};
 use super::observe;
+use super::violation::{Violation, expect_state};
 
 const SET: &str = "db";
 
@@ -46,13 +47,6 @@ fn pods(images: impl Iterator<Item = (i64, u64)>) -> String {
     pods.collect::<Vec<_>>().join(", ")
 }
 
-fn expect_state(found: String, expected: &str) -> Result<String, String> {
-    match found == expected {
-        true => Ok(found),
-        false => Err(format!("{found}; expected {expected}")),
-    }
-}
-
 fn workload(name: &'static str, set: Value) -> Workload {
     Workload {
         name,
@@ -65,7 +59,7 @@ fn workload(name: &'static str, set: Value) -> Workload {
         convergence_s: 30,
         late_writes: false,
         invariant: invariant(|world| {
-            at_most_one(&observe::running(world, "db-")).map_err(|it| it.to_string())
+            at_most_one(&observe::running(world, "db-")).map_err(Violation::reported)
         }),
         final_state: Box::new(|_| Ok(String::new())),
         cleanup: vec![UserAction::Delete(kinds::STATEFUL_SET, SET)],
@@ -112,7 +106,7 @@ pub fn ordered_updates(random: &mut ChaCha8Rng) -> Workload {
         if world.get(kinds::STATEFUL_SET, "default", SET).is_some() {
             found = found.and_then(|()| in_order(0, &observe::members(world, SET)));
         }
-        found.map_err(|it| it.to_string())
+        found.map_err(Violation::reported)
     });
 
     let expected = pods((0..replicas).map(|index| (index, newest)));
@@ -150,7 +144,7 @@ pub fn partitioned_rollout(random: &mut ChaCha8Rng) -> Workload {
         let is_new = observe::number(set, "/metadata/generation") > 1;
         let unchanged_count = if is_new { partition } else { replicas };
         unchanged_below_partition(start + unchanged_count, before, &now)
-            .map_err(|it| it.to_string())
+            .map_err(Violation::reported)
     });
 
     let unchanged_count = partitions[1];
@@ -252,8 +246,8 @@ pub fn with_claims(random: &mut ChaCha8Rng) -> Workload {
             let claims = pod.claims.keys();
             claims.map(move |claim| (claim.as_str(), pod.pod.name.as_str()))
         });
-        let found = mounted_claims_exist(mounted, &claims).map_err(|it| it.to_string());
-        let once = at_most_one(&observe::running(world, "db-")).map_err(|it| it.to_string());
+        let found = mounted_claims_exist(mounted, &claims).map_err(Violation::reported);
+        let once = at_most_one(&observe::running(world, "db-")).map_err(Violation::reported);
         found.and(once)
     });
 

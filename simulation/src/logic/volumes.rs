@@ -11,6 +11,7 @@ use trireme_reference_model::cluster::{World, is_ready};
 use super::action::{CORES, UserAction};
 use super::drive::{Pause, Workload, invariant};
 use super::observe;
+use super::violation::Violation;
 
 const CLASS: &str = "by-hand";
 const DISKS: [&str; 3] = ["disk-1", "disk-2", "disk-3"];
@@ -69,7 +70,7 @@ fn bindings(world: &World, owners: &mut Owners) -> Vec<Binding> {
     bindings.collect()
 }
 
-fn check_final_state(world: &World) -> Result<String, String> {
+fn check_final_state(world: &World) -> Result<String, Violation> {
     let phases = |kind: &kinds::Kind| {
         let objects = world.all(kind).into_iter();
         let phases = objects.map(|it| {
@@ -91,7 +92,7 @@ fn check_final_state(world: &World) -> Result<String, String> {
     );
     match found == "claims Bound Bound, volumes Available Bound Bound, 2 pods ready" {
         true => Ok(found),
-        false => Err(found),
+        false => Err(Violation::WrongVolumePhases { phases: found }),
     }
 }
 
@@ -144,7 +145,7 @@ pub fn static_provisioning(random: &mut ChaCha8Rng) -> Workload {
                 before.remove(meta::name(volume));
             }
             let found = found.and_then(|()| retained(before, &now));
-            found.map_err(|it| it.to_string())
+            found.map_err(Violation::reported)
         }),
         final_state: Box::new(check_final_state),
         cleanup: [

@@ -98,7 +98,10 @@ async fn distribute(
             () = closed.cancelled() => return,
             accepted = listener.accept() => accepted,
         };
-        let (Ok((stream, peer)), Some(port)) = (accepted, port.upgrade()) else {
+        let Ok((stream, peer)) = accepted else {
+            return;
+        };
+        let Some(port) = port.upgrade() else {
             return;
         };
         let mut queues = port.queues.borrow_mut();

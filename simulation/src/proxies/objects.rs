@@ -75,7 +75,9 @@ pub fn object(kind: &str, api_version: &str, name: &str, rest: Value) -> Value {
         "apiVersion": api_version, "kind": kind,
         "metadata": { "name": name, "namespace": NAMESPACE },
     });
-    if let (Some(object), Value::Object(rest)) = (object.as_object_mut(), rest) {
+    if let Some(object) = object.as_object_mut()
+        && let Value::Object(rest) = rest
+    {
         for (name, value) in rest {
             match (object.get_mut(&name), value) {
                 (Some(Value::Object(existing)), Value::Object(more)) => existing.extend(more),
@@ -228,7 +230,9 @@ impl Objects {
         } = &self.plan;
         let hash = |table: Value| {
             let mut hash = json!({ "httpHeaderName": "x-request-number" });
-            if let (Some(hash), Value::Object(table)) = (hash.as_object_mut(), table) {
+            if let Some(hash) = hash.as_object_mut()
+                && let Value::Object(table) = table
+            {
                 hash.extend(table);
             }
             json!({ "consistentHash": hash })

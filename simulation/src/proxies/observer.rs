@@ -2,6 +2,7 @@
 //! must end up with the expected configuration, regardless of the faults along the way.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -77,24 +78,38 @@ struct Subscriptions {
 /// The resource types to which an observer subscribes by name. The names come from references in other resources.
 const BY_NAME: [Kind; 3] = [Kind::Endpoint, Kind::Route, Kind::Secret];
 
+/// The reason why an observer's stream has ended. Its message is part of the trace.
+#[derive(Debug, thiserror::Error)]
+enum Disconnect {
+    #[error("timed out connecting")]
+    ConnectTimeout,
+    #[error(transparent)]
+    Connect(#[from] tonic::transport::Error),
+    #[error(transparent)]
+    Status(#[from] tonic::Status),
+    #[error("the stream was closed")]
+    StreamEnded,
+    #[error("closed")]
+    RequestsClosed,
+    #[error("a resource without a name")]
+    UnnamedResource,
+}
+
 pub async fn run(observer: Observer) -> Exit {
     let mut server = 0;
     let mut subscriptions = Subscriptions::default();
     loop {
         server = server % SERVERS + 1;
-        let error = match stream_resources(&observer, server, &mut subscriptions).await {
-            Ok(()) => "the stream was closed".to_owned(),
-            Err(error) => error,
-        };
+        let Err(reason) = stream_resources(&observer, server, &mut subscriptions).await;
         observer.record.note(
             observer.name(),
-            format_args!("disconnects from {}: {error}", name(server)),
+            format_args!("disconnects from {}: {reason}", name(server)),
         );
         tokio::time::sleep(RECONNECT_BACKOFF).await;
     }
 }
 
-async fn dial(server: u64) -> Result<Channel, String> {
+async fn dial(server: u64) -> Result<Channel, Disconnect> {
     let endpoint = Endpoint::from_static("http://control")
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
@@ -105,15 +120,15 @@ async fn dial(server: u64) -> Result<Channel, String> {
             .map(TokioIo::new)
     }));
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, dialing).await;
-    let connected = connected.map_err(|_| "timed out connecting".to_owned())?;
-    connected.map_err(|error| error.to_string())
+    let connected = connected.map_err(|_| Disconnect::ConnectTimeout)?;
+    Ok(connected?)
 }
 
 async fn stream_resources(
     observer: &Observer,
     server: u64,
     subscriptions: &mut Subscriptions,
-) -> Result<(), String> {
+) -> Result<Infallible, Disconnect> {
     let mut client = AggregatedDiscoveryServiceClient::new(dial(server).await?);
     subscriptions.nonces.clear();
     match observer.protocol {
@@ -124,21 +139,24 @@ async fn stream_resources(
             for kind in [Kind::Cluster, Kind::Listener] {
                 let first =
                     subscriptions.delta(observer, kind, &BTreeSet::new(), &BTreeSet::new(), true);
-                send.send(first).await.map_err(|_| "closed".to_owned())?;
+                send.send(first)
+                    .await
+                    .map_err(|_| Disconnect::RequestsClosed)?;
             }
             let requests = ReceiverStream::new(requests);
             let mut responses = client
                 .delta_aggregated_resources(requests)
-                .await
-                .map_err(|status| status.to_string())?
+                .await?
                 .into_inner();
             loop {
                 for request in subscriptions.update_delta_subscriptions(observer) {
-                    send.send(request).await.map_err(|_| "closed".to_owned())?;
+                    send.send(request)
+                        .await
+                        .map_err(|_| Disconnect::RequestsClosed)?;
                 }
                 let response = responses.message().await;
-                let Some(response) = response.map_err(|status| status.to_string())? else {
-                    return Ok(());
+                let Some(response) = response? else {
+                    return Err(Disconnect::StreamEnded);
                 };
                 let Some(kind) = Kind::from_type_url(&response.type_url) else {
                     continue;
@@ -160,14 +178,18 @@ async fn stream_resources(
                     .apply_delta(&kind_name, changed, removed);
                 subscriptions.nonces.insert(kind, response.nonce.clone());
                 for request in subscriptions.update_delta_subscriptions(observer) {
-                    send.send(request).await.map_err(|_| "closed".to_owned())?;
+                    send.send(request)
+                        .await
+                        .map_err(|_| Disconnect::RequestsClosed)?;
                 }
                 let no_names = BTreeSet::new();
                 let ack = DeltaDiscoveryRequest {
                     response_nonce: response.nonce,
                     ..subscriptions.delta(observer, kind, &no_names, &no_names, false)
                 };
-                send.send(ack).await.map_err(|_| "closed".to_owned())?;
+                send.send(ack)
+                    .await
+                    .map_err(|_| Disconnect::RequestsClosed)?;
             }
         }
         Protocol::StateOfTheWorld => {
@@ -177,25 +199,26 @@ async fn stream_resources(
             observer.resources.lock().reset();
             for kind in [Kind::Cluster, Kind::Listener] {
                 let first = subscriptions.state_of_the_world(observer, kind);
-                send.send(first).await.map_err(|_| "closed".to_owned())?;
+                send.send(first)
+                    .await
+                    .map_err(|_| Disconnect::RequestsClosed)?;
             }
             let requests = ReceiverStream::new(requests);
             let mut responses = client
                 .stream_aggregated_resources(requests)
-                .await
-                .map_err(|status| status.to_string())?
+                .await?
                 .into_inner();
             loop {
                 let response = responses.message().await;
-                let Some(response) = response.map_err(|status| status.to_string())? else {
-                    return Ok(());
+                let Some(response) = response? else {
+                    return Err(Disconnect::StreamEnded);
                 };
                 let Some(kind) = Kind::from_type_url(&response.type_url) else {
                     continue;
                 };
                 let mut resources = Vec::new();
                 for any in &response.resources {
-                    let name = name_in(kind, any).ok_or("a resource without a name")?;
+                    let name = name_in(kind, any).ok_or(Disconnect::UnnamedResource)?;
                     resources.extend(subscriptions.read(kind, &name, any));
                 }
                 let complete = kind.is_complete();
@@ -218,10 +241,14 @@ async fn stream_resources(
                 subscriptions.nonces.insert(kind, response.nonce);
                 for other in subscriptions.update_subscriptions(observer) {
                     let request = subscriptions.state_of_the_world(observer, other);
-                    send.send(request).await.map_err(|_| "closed".to_owned())?;
+                    send.send(request)
+                        .await
+                        .map_err(|_| Disconnect::RequestsClosed)?;
                 }
                 let ack = subscriptions.state_of_the_world(observer, kind);
-                send.send(ack).await.map_err(|_| "closed".to_owned())?;
+                send.send(ack)
+                    .await
+                    .map_err(|_| Disconnect::RequestsClosed)?;
             }
         }
     }

@@ -109,7 +109,7 @@ impl Scenarios<'_> {
     /// Runs the simulation until all scenarios have finished, and returns the sums of their counts.
     fn finish(mut self) -> anyhow::Result<Counts> {
         while self.results.borrow().values().any(Option::is_none) && now_ms() < RUN_TIMEOUT_MS {
-            self.sim.step().map_err(anyhow::Error::msg)?;
+            self.sim.step()?;
         }
         let mut sums = BTreeMap::new();
         for (name, counts) in self.results.take() {

@@ -236,7 +236,10 @@ pub fn sample(
         .flat_map(|endpoints| &endpoints.localities);
     let assigned = assigned.flat_map(|locality| &locality.endpoints);
     let mut addresses: Vec<SocketAddr> = assigned.filter_map(|one| one.address.socket()).collect();
-    if let (Some(_), None, Some(state)) = (configured, endpoints, state) {
+    if configured.is_some()
+        && endpoints.is_none()
+        && let Some(state) = state
+    {
         addresses.extend(state.members.iter().map(|host| host.address));
     }
 

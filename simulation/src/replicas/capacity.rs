@@ -80,8 +80,10 @@ impl World {
         // Without a new snapshot, the values would be replicated as log entries.
         let _ = self.request(|leader| async move { leader.snapshot_now().await })?;
         // A new member needs no snapshot until the start of the log has been purged.
-        let status = self.leader_status().filter(|it| it.purged_index > 0);
-        let (Some(_), Some(leader)) = (status, self.cluster.machines.leader()) else {
+        let is_purged = self
+            .leader_status()
+            .is_some_and(|status| status.purged_index > 0);
+        let Some(leader) = self.cluster.machines.leader().filter(|_| is_purged) else {
             return Ok(());
         };
         let follower = *self

@@ -85,7 +85,9 @@ impl World {
             Fault::Damage | Fault::DamageAndPowerLoss => {
                 let damage = DETECTABLE_DAMAGE.choose(&mut self.random).copied();
                 let machine = self.damage_target(machine);
-                if let (Some(machine), Some(damage)) = (machine, damage) {
+                if let Some(machine) = machine
+                    && let Some(damage) = damage
+                {
                     self.damage(machine, damage)?;
                     if fault == Fault::DamageAndPowerLoss {
                         self.run_for(duration_ms / 4)?;
