@@ -32,12 +32,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use futures_util::future::LocalBoxFuture;
 use rand::SeedableRng;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::sleep;
-use trireme_client::ApplyOptions;
+use trireme_client::{ApplyOptions, Client};
 use trireme_controllers::planted;
 use trireme_model::istio::mesh_config;
-use trireme_model::{kinds, meta};
+use trireme_model::kinds::{self, Kind};
+use trireme_model::meta;
 use trireme_scenario::{FaultType, PlannedFault, Timeline};
 
 use crate::disk::{Disk, DiskProfile};
@@ -88,10 +89,11 @@ struct World {
 pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
     determinism::begin(seed);
     trireme_daemon::assembly::use_single_thread();
-    planted::ALL
-        .iter()
-        .filter(|(_, name)| job.bug.as_deref() == Some(*name))
-        .for_each(|(bug, _)| planted::plant(*bug));
+    for (bug, name) in planted::ALL.iter() {
+        if job.bug.as_deref() == Some(*name) {
+            planted::plant(*bug);
+        }
+    }
 
     // Dropping the hosts would only cost time.
     let sim = Box::leak(Box::new(Sim::new(NetworkConfig {
@@ -115,7 +117,9 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
         running: Default::default(),
         checkpoints: RefCell::default(),
         cpu_usage: Default::default(),
-        mirror: workload.as_ref().map(|it| mirror::Mirror::new(it).into()),
+        mirror: workload
+            .as_ref()
+            .map(|workload| mirror::Mirror::new(workload).into()),
         outages: RefCell::default(),
     });
     world.record.lock().ignores_writes = !checks_application;
@@ -199,7 +203,7 @@ impl World {
             return Ok(());
         };
         (1..=SERVERS)
-            .filter_map(|it| self.machines.disk(it))
+            .filter_map(|machine| self.machines.disk(machine))
             .try_for_each(|disk| mirror.borrow_mut().follow(&disk, &self.record))
     }
 
@@ -226,7 +230,7 @@ impl World {
                 (true, false) => sim.bounce(host),
                 _ => {}
             }
-            for other in hosts.iter().filter(|it| *it < host) {
+            for other in hosts.iter().filter(|other| *other < host) {
                 match (old.separates(host, other), applied.separates(host, other)) {
                     (false, true) => sim.partition(host, other),
                     (true, false) => sim.repair(host, other),
@@ -270,46 +274,7 @@ impl World {
         let taints = json!([{"key": LOAD_LABEL, "effect": "NoSchedule"}]);
         let load_node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": LOAD_NODE}, "spec": {"taints": taints}});
         client.create(kinds::NODE, "", &load_node).await?;
-        let mut last_kind = "Node";
-        for source in self.job.manifests.in_creation_order() {
-            let mut object = source.object.clone();
-            let kind = api::kind_of(&source.object)?;
-            if std::mem::replace(&mut last_kind, meta::kind(&source.object)) == "Namespace"
-                && last_kind != "Namespace"
-            {
-                // Let the nodes become ready, and the namespaces get their ServiceAccounts.
-                sleep(Duration::from_secs(1)).await;
-            }
-
-            if kind == *kinds::NAMESPACE {
-                meta::set_annotation(
-                    &mut object,
-                    trireme_chaos::ENABLE_ANNOTATION,
-                    trireme_chaos::ENABLED,
-                );
-            }
-
-            sidecar::disable_access_logs(&mut object).with_context(|| source.location.clone())?;
-            let written = match client
-                .create(&kind, meta::namespace(&object), &object)
-                .await
-            {
-                Err(error) if error.is_already_exists() => {
-                    client
-                        .apply(
-                            &kind,
-                            &object,
-                            &ApplyOptions {
-                                force: true,
-                                ..Default::default()
-                            },
-                        )
-                        .await
-                }
-                other => other,
-            };
-            written.with_context(|| source.location.clone())?;
-        }
+        self.create_manifests(client).await?;
 
         driver.start_load(Some(LOAD_NODE)).await?;
         // A pod without a probe is ready before its application is.
@@ -320,6 +285,51 @@ impl World {
         }
         Ok(())
     }
+
+    /// Creates the application's objects. Its namespaces allow chaos experiments, which inject the faults into pods.
+    async fn create_manifests(&self, client: &Client) -> Result<()> {
+        let mut follows_namespace = false;
+        for source in self.job.manifests.in_creation_order() {
+            let mut object = source.object.clone();
+            let kind = api::kind_of(&object)?;
+
+            let is_namespace = kind == *kinds::NAMESPACE;
+            if is_namespace {
+                meta::set_annotation(
+                    &mut object,
+                    trireme_chaos::ENABLE_ANNOTATION,
+                    trireme_chaos::ENABLED,
+                );
+            } else if follows_namespace {
+                // Let the nodes become ready, and the namespaces get their ServiceAccounts.
+                sleep(Duration::from_secs(1)).await;
+            }
+            follows_namespace = is_namespace;
+
+            sidecar::disable_access_logs(&mut object).with_context(|| source.location.clone())?;
+            create_or_apply(client, &kind, &object)
+                .await
+                .with_context(|| source.location.clone())?;
+        }
+        Ok(())
+    }
+}
+
+async fn create_or_apply(
+    client: &Client,
+    kind: &Kind,
+    object: &Value,
+) -> Result<Value, trireme_client::Error> {
+    match client.create(kind, meta::namespace(object), object).await {
+        Err(error) if error.is_already_exists() => {
+            let options = ApplyOptions {
+                force: true,
+                ..Default::default()
+            };
+            client.apply(kind, object, &options).await
+        }
+        result => result,
+    }
 }
 
 impl Platform for World {
@@ -329,7 +339,7 @@ impl Platform for World {
             false => fault
                 .nodes(&self.job.manifests)
                 .iter()
-                .map(|it| node_host(it))
+                .map(|node| node_host(node))
                 .collect(),
         };
         let effect = match fault.fault_type {

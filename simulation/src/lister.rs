@@ -45,7 +45,9 @@ enum ListResponse {
 
 fn page(collection: &Collection, body: &Value) -> Option<ListResponse> {
     let metadata = &body["metadata"];
-    let token = metadata["continue"].as_str().filter(|it| !it.is_empty());
+    let token = metadata["continue"]
+        .as_str()
+        .filter(|token| !token.is_empty());
     let token = token.map(str::to_owned);
     if body["code"] == 410 {
         return Some(ListResponse::Expired(token));

@@ -167,7 +167,7 @@ impl Results {
             .finalize()
             .iter()
             .take(8)
-            .map(|it| format!("{it:02x}"))
+            .map(|byte| format!("{byte:02x}"))
             .collect();
         self.log(&format!(
             "{description}: {} decisions, {} writes, {} rejected, state {hash}",
@@ -232,9 +232,12 @@ fn search(bug: Bug, random: &mut ChaCha8Rng, results: &mut Results) {
 /// Checks that every controller is exercised by at least one workload.
 fn check_controller_coverage(random: &mut ChaCha8Rng) -> Result<(), Violation> {
     let workloads = WORKLOADS.iter().map(|workload| workload(random));
-    let driven: BTreeSet<&str> = workloads.flat_map(|it| it.controllers).copied().collect();
+    let driven: BTreeSet<&str> = workloads
+        .flat_map(|workload| workload.controllers)
+        .copied()
+        .collect();
     let all = controllers(&Configuration::default());
-    let missing = all.iter().map(|it| it.name());
+    let missing = all.iter().map(|controller| controller.name());
     let missing: Vec<String> = missing
         .filter(|name| !driven.contains(name))
         .map(String::from)
@@ -438,8 +441,8 @@ impl Rollout {
         };
         for version in 1..=self.versions {
             for (app, _) in &self.apps {
-                world.edit(kinds::DEPLOYMENT, app, |it| {
-                    it["spec"]["template"]["spec"]["containers"][0]["image"] =
+                world.edit(kinds::DEPLOYMENT, app, |deployment| {
+                    deployment["spec"]["template"]["spec"]["containers"][0]["image"] =
                         json!(format!("web:v{version}"));
                 });
             }

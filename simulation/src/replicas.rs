@@ -209,7 +209,8 @@ impl World {
             let position =
                 |machine: u64, index: u64| Some((index, machines.disk(machine)?.state_hash()));
             let expected = leader.zip(machines.leader());
-            let expected = expected.and_then(|(it, machine)| position(machine, it.last_log_index));
+            let expected =
+                expected.and_then(|(status, machine)| position(machine, status.last_log_index));
             let running = machines.running();
             running.len() as u64 == world.cluster.plan.servers
                 && running.iter().all(|(machine, replica)| {

@@ -63,7 +63,12 @@ impl Kind {
     }
 
     fn arguments(&self) -> Vec<String> {
-        let fixed = |arguments: &[&str]| arguments.iter().map(|it| (*it).to_owned()).collect();
+        let fixed = |arguments: &[&str]| {
+            arguments
+                .iter()
+                .map(|argument| (*argument).to_owned())
+                .collect()
+        };
         match self {
             Kind::Servers {
                 find_planted: planted,

@@ -18,7 +18,9 @@ const TIME_STEPS: u64 = 8;
 /// Returns the property name of a violation: the text before the details, without digits.
 fn property(violation: &str) -> String {
     let text = violation.split(": ").next().unwrap_or_default();
-    text.chars().filter(|it| !it.is_ascii_digit()).collect()
+    text.chars()
+        .filter(|character| !character.is_ascii_digit())
+        .collect()
 }
 
 struct Shrinker {
@@ -54,7 +56,11 @@ impl Shrinker {
         };
 
         let report = runner::seed(self.seed, &options)?;
-        let violated: BTreeSet<String> = report.violations.iter().map(|it| property(it)).collect();
+        let violated: BTreeSet<String> = report
+            .violations
+            .iter()
+            .map(|violation| property(violation))
+            .collect();
         if self.properties.is_empty() {
             self.properties.clone_from(&violated);
         }
@@ -94,7 +100,7 @@ impl Shrinker {
                 let omitted: Vec<u64> = remaining.drain(at..end).collect();
                 let description = format!("without faults {omitted:?}, {} left", remaining.len());
                 let remaining = FaultNumbers(remaining.into_iter().collect());
-                let reduction = self.with(|it| it.only_faults = Some(remaining));
+                let reduction = self.with(|reduction| reduction.only_faults = Some(remaining));
                 if !self.attempt(&description, reduction)? {
                     at = end;
                 }
@@ -129,30 +135,30 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
 
     for step in 1..TIME_STEPS {
         let fault_ms = plan.fault_ms * step / TIME_STEPS;
-        let shorter = shrinker.with(|it| it.fault_ms = Some(fault_ms));
+        let shorter = shrinker.with(|reduction| reduction.fault_ms = Some(fault_ms));
         if shrinker.attempt(&format!("faults for {fault_ms} ms"), shorter)? {
             break;
         }
     }
 
     if plan.change_ms > 0 {
-        let steady = shrinker.with(|it| it.steady = true);
+        let steady = shrinker.with(|reduction| reduction.steady = true);
         shrinker.attempt("no membership changes", steady)?;
     }
     if plan.upgrade_ms > 0 {
-        let one_release = shrinker.with(|it| it.one_release = true);
+        let one_release = shrinker.with(|reduction| reduction.one_release = true);
         shrinker.attempt("one release", one_release)?;
     }
 
     shrinker.fewer_faults()?;
     for clients in 1..plan.clients {
-        let fewer = shrinker.with(|it| it.clients = Some(clients));
+        let fewer = shrinker.with(|reduction| reduction.clients = Some(clients));
         if shrinker.attempt(&format!("{clients} clients"), fewer)? {
             break;
         }
     }
 
-    let no_watchers = shrinker.with(|it| it.watchers = Some(0));
+    let no_watchers = shrinker.with(|reduction| reduction.watchers = Some(0));
     shrinker.attempt("no watchers", no_watchers)?;
     // With fewer clients, fewer faults may be enough to reproduce the failure, so try to remove faults again.
     shrinker.fewer_faults()?;

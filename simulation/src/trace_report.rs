@@ -14,7 +14,7 @@ pub fn convert(command: &str, seed: u64, result: runner::Report) -> Report {
     for (time, text) in result
         .trace
         .lines()
-        .filter_map(|it| it.trim_start().split_once(' '))
+        .filter_map(|line| line.trim_start().split_once(' '))
     {
         let lane = match text {
             _ if text.starts_with("fault ") || text.starts_with("violation ") => Lane::Faults,

@@ -46,12 +46,12 @@ impl Upgrades {
         let candidates: Vec<Release> = match self.random.random_bool(0.6) {
             true => RELEASES
                 .into_iter()
-                .filter(|it| it.max_cluster_version() > now.max_cluster_version())
+                .filter(|release| release.max_cluster_version() > now.max_cluster_version())
                 .take(1)
                 .collect(),
             false => RELEASES
                 .into_iter()
-                .filter(|it| it.max_cluster_version() >= finalized && *it != now)
+                .filter(|release| release.max_cluster_version() >= finalized && *release != now)
                 .collect(),
         };
         if !candidates.is_empty() {

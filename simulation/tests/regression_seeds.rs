@@ -130,9 +130,9 @@ fn a_failing_simulation_is_shrunk() {
     let arguments: Vec<&str> = command.split_whitespace().skip(2).collect();
     let only_faults = arguments
         .iter()
-        .find_map(|it| it.strip_prefix("--only-faults="));
+        .find_map(|argument| argument.strip_prefix("--only-faults="));
     assert!(
-        only_faults.is_some_and(|it| it.split(',').count() < 10),
+        only_faults.is_some_and(|numbers| numbers.split(',').count() < 10),
         "{text}"
     );
     let again = world(&arguments);

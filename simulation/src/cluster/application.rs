@@ -60,8 +60,8 @@ pub async fn serve(sandbox: Rc<Sandbox>, workload: String, terminate: Cancellati
         calls: model
             .calls
             .iter()
-            .filter_map(|it| job.manifests.target(it).ok())
-            .map(|it| Upstream::new(it, &sandbox))
+            .filter_map(|call| job.manifests.target(call).ok())
+            .map(|target| Upstream::new(target, &sandbox))
             .collect(),
         slots: Semaphore::new(model.capacity as usize),
         waiting: Cell::new(0),
@@ -93,7 +93,7 @@ pub async fn serve(sandbox: Rc<Sandbox>, workload: String, terminate: Cancellati
 
 impl Server {
     async fn serve_connection(self: Rc<Self>, accepted: Accepted, closing: CancellationToken) {
-        let port = accepted.original.map_or(0, |it| it.port());
+        let port = accepted.original.map_or(0, |address| address.port());
         let service = hyper::service::service_fn(move |request: http::Request<_>| {
             if self.sandbox.node.world.job.suite == Some(Suite::Application) {
                 mesh_invariants::check_request(&self.sandbox, &self.workload, &request);
@@ -130,7 +130,7 @@ impl Server {
             .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = Response::new(Empty::new());
         *response.status_mut() = fault
-            .and_then(|it| it.replace_code.try_into().ok())
+            .and_then(|fault| fault.replace_code.try_into().ok())
             .unwrap_or(status);
         Ok(response)
     }
@@ -144,9 +144,9 @@ impl Server {
             }
         }
 
-        self.waiting.update(|it| it + 1);
+        self.waiting.update(|count| count + 1);
         let _slot = self.slots.acquire().await;
-        self.waiting.update(|it| it - 1);
+        self.waiting.update(|count| count - 1);
         sleep(latency(&self.model)).await;
         if rand::random_bool(self.model.error_rate.0 / 100.0) {
             return StatusCode::INTERNAL_SERVER_ERROR;
@@ -191,7 +191,7 @@ impl Upstream {
         let account = pod
             .spec
             .as_ref()
-            .and_then(|it| it.service_account_name.as_ref())
+            .and_then(|spec| spec.service_account_name.as_ref())
             .filter(|_| from.node.world.job.suite.is_some());
         let caller = pod
             .metadata

@@ -41,11 +41,11 @@ pub fn is_main(pod: &Pod, container: &str) -> bool {
     let mut names = pod
         .spec
         .iter()
-        .flat_map(|it| &it.containers)
-        .map(|it| &it.name);
+        .flat_map(|spec| &spec.containers)
+        .map(|container| &container.name);
     names
-        .find(|it| *it != PROXY_CONTAINER)
-        .is_some_and(|it| it == container)
+        .find(|name| *name != PROXY_CONTAINER)
+        .is_some_and(|name| name == container)
 }
 
 impl Container {
@@ -89,16 +89,16 @@ async fn run(sandbox: Rc<Sandbox>, name: String, terminate: CancellationToken) -
     let world = sandbox.node.world.clone();
     let class = containers(&pod)
         .iter()
-        .find(|it| it.container.name == name)?
+        .find(|entry| entry.container.name == name)?
         .class;
     let is_batch = pod.spec.as_ref()?.restart_policy.as_deref() != Some("Always");
     let load = pod
         .metadata
         .labels
         .as_ref()
-        .and_then(|it| it.get(LOAD_LABEL)?.parse().ok());
+        .and_then(|labels| labels.get(LOAD_LABEL)?.parse().ok());
     let main = is_main(&pod, &name).then(|| world.running.add(&sandbox.node, &pod));
-    if let Some(task) = main.as_ref().and_then(|it| it.task) {
+    if let Some(task) = main.as_ref().and_then(|container| container.task) {
         let work = sleep(Duration::from_secs(task.seconds.unsigned_abs()));
         terminate.run_until_cancelled(work).await?;
         return main?.complete();

@@ -6,7 +6,7 @@ use trireme_model::ambient;
 fn has_sidecar(pod: &Pod) -> bool {
     trireme_node_lifecycle::containers(pod)
         .iter()
-        .any(|it| it.container.name == ambient::PROXY_CONTAINER)
+        .any(|entry| entry.container.name == ambient::PROXY_CONTAINER)
 }
 
 /// Returns true if the node proxy handles the pod's traffic.
@@ -15,13 +15,13 @@ pub fn is_ambient(pod: &Pod) -> bool {
         .metadata
         .labels
         .as_ref()
-        .and_then(|it| it.get(ambient::LABEL));
+        .and_then(|labels| labels.get(ambient::LABEL));
     let by_namespace = pod
         .metadata
         .annotations
         .as_ref()
-        .is_some_and(|it| it.contains_key(ambient::ENROLLED_AT_CREATION));
-    (by_namespace || label.is_some_and(|it| it == ambient::AMBIENT)) && !has_sidecar(pod)
+        .is_some_and(|annotations| annotations.contains_key(ambient::ENROLLED_AT_CREATION));
+    (by_namespace || label.is_some_and(|mode| mode == ambient::AMBIENT)) && !has_sidecar(pod)
 }
 
 /// Returns true if a sidecar or the node proxy handles the pod's traffic.

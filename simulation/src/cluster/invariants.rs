@@ -67,7 +67,7 @@ impl RunningPods {
             &pod.metadata.name,
             &pod.metadata.uid,
         ]
-        .map(|it| it.clone().unwrap_or_default());
+        .map(|field| field.clone().unwrap_or_default());
         let new = Rc::new(Running {
             name: format!("{namespace}/{name}"),
             uid,
@@ -81,11 +81,11 @@ impl RunningPods {
             .0
             .borrow_mut()
             .insert(new.name.clone(), Rc::downgrade(&new))
-            .and_then(|it| it.upgrade());
+            .and_then(|running| running.upgrade());
         let both: Vec<_> = old
             .iter()
             .chain([&new])
-            .map(|it| Running::clone(it))
+            .map(|running| Running::clone(running))
             .collect();
         if let Err(error) = statefulset::at_most_one(&both) {
             node.world

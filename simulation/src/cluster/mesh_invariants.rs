@@ -46,7 +46,7 @@ impl Samples {
             };
             let id = sandbox.ip.to_bits().into();
             let live = instance.shared.live();
-            for state in live.in_use().filter(|it| it.config.outlier.is_some()) {
+            for state in live.in_use().filter(|state| state.config.outlier.is_some()) {
                 let name = &state.config.name;
                 let sample = sampler::sample(
                     id,
@@ -90,9 +90,9 @@ impl Samples {
             samples: self.0.into_values().flatten().collect(),
             ..Traffic::default()
         };
-        traffic::check(&traffic, &bounds)
-            .iter()
-            .for_each(|it| world.record.violation(it));
+        for violation in traffic::check(&traffic, &bounds) {
+            world.record.violation(violation);
+        }
     }
 }
 
@@ -101,13 +101,19 @@ pub fn check_request<B>(receiver: &Sandbox, workload: &str, request: &http::Requ
     if !enrollment::is_meshed(&receiver.pod()) {
         return;
     }
-    let header = |name| request.headers().get(name).and_then(|it| it.to_str().ok());
+    let header = |name| {
+        request
+            .headers()
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+    };
     let observation = Observation::Request {
         caller: header(CALLER_HEADER),
-        forwarded: header("x-forwarded-client-cert").and_then(|it| Some(it.rsplit_once("URI=")?.1)),
+        forwarded: header("x-forwarded-client-cert")
+            .and_then(|certificate| Some(certificate.rsplit_once("URI=")?.1)),
         meant_for: header("host")
             .or(request.uri().host())
-            .and_then(|it| it.split('.').next())
+            .and_then(|host| host.split('.').next())
             .unwrap_or_default(),
         reached: workload,
         permissive: false,
@@ -128,7 +134,7 @@ pub async fn check_without_servers(world: &World) {
     let mut recorder = world.recorder.borrow_mut();
     recorder.finish_second();
     let requests = recorder.timeline.seconds.pop().unwrap_or_default().requests;
-    if requests.is_empty() || requests.values().any(|it| it.failed > 0) {
+    if requests.is_empty() || requests.values().any(|counts| counts.failed > 0) {
         world
             .record
             .violation("the proxies serve all requests while the servers are unreachable");

@@ -64,7 +64,7 @@ impl Mirror {
             .model
             .objects
             .keys()
-            .filter(|it| counted.contains(&&it.0))
+            .filter(|(kind, _)| counted.contains(&kind))
             .cloned()
             .collect();
         self.model.objects.retain(|id, _| !self.hidden.contains(id));
@@ -90,7 +90,7 @@ impl Mirror {
             if revision
                 .events
                 .iter()
-                .filter_map(|it| self.apply(it))
+                .filter_map(|event| self.apply(event))
                 .count()
                 > 0
             {
@@ -108,7 +108,9 @@ impl Mirror {
             event.previous.as_ref()?
         };
         let mut object: Value = serde_json::from_slice(&stored.value).ok()?;
-        let kind = api::kind_of(&object).ok().filter(|it| it != kinds::LEASE)?;
+        let kind = api::kind_of(&object)
+            .ok()
+            .filter(|kind| kind != kinds::LEASE)?;
         let id = (
             kind,
             ObjectKey::new(meta::namespace(&object), meta::name(&object)),

@@ -43,7 +43,7 @@ impl PodNetwork {
         self.0
             .borrow()
             .values()
-            .filter_map(|it| it.1.upgrade())
+            .filter_map(|(_, sandbox)| sandbox.upgrade())
             .collect()
     }
 }
@@ -94,7 +94,7 @@ impl Sandbox {
             .listeners
             .borrow()
             .get(&port)
-            .filter(|it| !it.is_closed())
+            .filter(|sender| !sender.is_closed())
             .cloned();
         open.ok_or(ErrorKind::ConnectionRefused.into())
     }

@@ -85,7 +85,7 @@ impl SimulatedNode {
 
     fn load(&self, uid: &str, checkpoint: &Checkpoint) -> Option<RecoveredPod> {
         let runtime = serde_json::to_vec(checkpoint.runtime.as_ref()?)
-            .and_then(|it| serde_json::from_slice(&it));
+            .and_then(|json| serde_json::from_slice(&json));
         self.require(runtime.is_ok(), "a pod checkpoint is readable");
         let mut containers = BTreeMap::new();
         if let Some(pod) = self.pods.borrow().get(uid) {
@@ -116,14 +116,14 @@ impl NodeBackend for SimulatedNode {
     fn recover(&mut self) -> Vec<RecoveredPod> {
         self.checkpoints(|all| {
             all.iter()
-                .filter_map(|(uid, it)| self.load(uid, it))
+                .filter_map(|(uid, checkpoint)| self.load(uid, checkpoint))
                 .collect()
         })
     }
 
     fn remove_orphans(&mut self) -> BoxFuture<'_, ()> {
         self.checkpoints(|all| {
-            all.retain(|_, it| it.runtime.is_some());
+            all.retain(|_, checkpoint| checkpoint.runtime.is_some());
             for (_, orphan) in self
                 .pods
                 .borrow_mut()
@@ -175,7 +175,7 @@ impl PodBackend for SimulatedPod {
             let lacks_resources = runtime
                 .outcome
                 .as_ref()
-                .is_some_and(|it| it.reason.starts_with("OutOf"));
+                .is_some_and(|outcome| outcome.reason.starts_with("OutOf"));
             self.host
                 .require(!lacks_resources, "no node is overcommitted");
         }
@@ -276,8 +276,9 @@ impl PodBackend for SimulatedPod {
         container: &str,
         attempt: u32,
     ) -> BoxFuture<'static, Option<ContainerState>> {
-        self.resources
-            .wait_for(container, attempt, |it| *it != ContainerState::Creating)
+        self.resources.wait_for(container, attempt, |state| {
+            *state != ContainerState::Creating
+        })
     }
 
     fn wait_for_exit(
@@ -286,8 +287,8 @@ impl PodBackend for SimulatedPod {
         container: &str,
         attempt: u32,
     ) -> BoxFuture<'static, Report> {
-        let exited = self.resources.wait_for(container, attempt, |it| {
-            matches!(it, ContainerState::Exited(_))
+        let exited = self.resources.wait_for(container, attempt, |state| {
+            matches!(state, ContainerState::Exited(_))
         });
         let container = container.to_owned();
         Box::pin(async move {
@@ -314,7 +315,7 @@ impl PodBackend for SimulatedPod {
             .borrow_mut()
             .remove(&(container.to_owned(), attempt));
         self.host.require(
-            removed.is_none_or(|it| !it.is_live()),
+            removed.is_none_or(|container| !container.is_live()),
             "the agent removes no running container",
         );
     }
@@ -327,7 +328,7 @@ impl PodBackend for SimulatedPod {
                     .containers
                     .borrow()
                     .values()
-                    .for_each(|it| it.kill.cancel());
+                    .for_each(|container| container.kill.cancel());
             }
         }
     }
@@ -367,7 +368,7 @@ impl SimulatedPod {
         let mut all = self.resources.containers.borrow_mut();
         let is_running = all
             .iter()
-            .any(|(key, it)| key.0 == container && it.is_live());
+            .any(|(key, other)| key.0 == container && other.is_live());
         self.host
             .require(!is_running, "a container never runs twice");
         self.host.require(
@@ -432,7 +433,7 @@ impl Resources {
             .containers
             .borrow()
             .get(&(container.to_owned(), attempt))
-            .map(|it| it.state.clone());
+            .map(|container| container.state.clone());
         Box::pin(async move { Some(state?.wait_for(condition).await.ok()?.clone()) })
     }
 }
@@ -443,7 +444,7 @@ fn probe(sandbox: &Sandbox, container: &str) -> ProbeOutcome {
             .proxy
             .borrow()
             .upgrade()
-            .is_some_and(|it| it.shared.is_ready()),
+            .is_some_and(|instance| instance.shared.is_ready()),
         name => !container::is_main(&sandbox.pod(), name) || sandbox.is_application_listening(),
     };
     match passes {
@@ -458,7 +459,12 @@ async fn mount_volumes(sandbox: Rc<Sandbox>) -> Option<Report> {
         let pod = sandbox.pod();
         let mirror = sandbox.node.world.mirror.as_ref();
         if pod.metadata.deletion_timestamp.is_some()
-            || mirror.is_none_or(|it| it.borrow().model.can_mount_volumes(&serde_json::json!(pod)))
+            || mirror.is_none_or(|mirror| {
+                mirror
+                    .borrow()
+                    .model
+                    .can_mount_volumes(&serde_json::json!(pod))
+            })
         {
             return Some(Report::VolumesReady);
         }
@@ -470,17 +476,17 @@ fn hook_duration(handler: &LifecycleHandler) -> Duration {
     let words = handler
         .exec
         .iter()
-        .flat_map(|it| it.command.iter().flatten())
-        .flat_map(|it| it.split([' ', ';']));
+        .flat_map(|exec| exec.command.iter().flatten())
+        .flat_map(|argument| argument.split([' ', ';']));
     let in_command = words
-        .skip_while(|it| !it.ends_with("sleep"))
+        .skip_while(|word| !word.ends_with("sleep"))
         .nth(1)
-        .and_then(|it| it.parse().ok());
+        .and_then(|seconds| seconds.parse().ok());
     Duration::from_secs(
         handler
             .sleep
             .as_ref()
-            .map(|it| it.seconds.unsigned_abs())
+            .map(|sleep| sleep.seconds.unsigned_abs())
             .or(in_command)
             .unwrap_or(0),
     )

@@ -49,7 +49,7 @@ fn dialer(own_host: String) -> Dialer {
         let host = address
             .split(':')
             .next()
-            .filter(|it| *it != LOOPBACK)
+            .filter(|host| *host != LOOPBACK)
             .unwrap_or(&own_host)
             .to_owned();
         Box::pin(async { Ok(Box::new(TcpStream::connect((host, TLS_PORT)).await?) as _) })
@@ -62,7 +62,7 @@ fn node_dialer() -> Dialer {
         Box::pin(async move {
             let node = WORKLOAD_NODES
                 .into_iter()
-                .find(|it| address == format!("{}:{}", node_address(it), KUBELET_PORT));
+                .find(|node| address == format!("{}:{}", node_address(node), KUBELET_PORT));
             let host = node_host(node.ok_or(std::io::ErrorKind::HostUnreachable)?);
             Ok(Box::new(TcpStream::connect((host, KUBELET_PORT)).await?) as _)
         })
@@ -237,7 +237,10 @@ async fn serve_connection(
             Box::new(stream),
         )
     } else {
-        let identity = match world.nodes().find(|it| sim::lookup(&node_host(it)) == peer) {
+        let identity = match world
+            .nodes()
+            .find(|node| sim::lookup(&node_host(node)) == peer)
+        {
             Some(node) => Identity::new(format!("system:node:{node}"), ["system:nodes"]),
             None => Identity::new("simulation", [MASTERS]),
         };

@@ -71,12 +71,12 @@ impl Services {
             .ports
             .iter()
             .flatten()
-            .find(|it| it.port == i32::from(to.port()))?;
+            .find(|port| port.port == i32::from(to.port()))?;
         let zone = node?
             .metadata
             .labels
             .as_ref()
-            .and_then(|it| it.get("topology.kubernetes.io/zone"));
+            .and_then(|labels| labels.get("topology.kubernetes.io/zone"));
         let topology = NodeTopology {
             node: node_name,
             zone: zone.map(String::as_str),
@@ -84,7 +84,7 @@ impl Services {
         let selected = select_endpoints(&self.all, key, port, topology);
         let mut endpoints = selected.cluster_wide;
         if spec.internal_traffic_policy.as_deref() == Some("Local") {
-            endpoints.retain(|it| it.local);
+            endpoints.retain(|endpoint| endpoint.local);
             endpoints.extend(selected.local_only);
         }
         let endpoint = endpoints.choose(&mut rand::rng())?;

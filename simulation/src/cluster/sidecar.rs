@@ -43,8 +43,8 @@ pub fn disable_access_logs(object: &mut serde_json::Value) -> anyhow::Result<()>
 
 pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
     let pod = sandbox.pod();
-    let [name, namespace] =
-        [&pod.metadata.name, &pod.metadata.namespace].map(|it| it.clone().unwrap_or_default());
+    let [name, namespace] = [&pod.metadata.name, &pod.metadata.namespace]
+        .map(|field| field.clone().unwrap_or_default());
     let id = NodeId {
         node_type: NodeType::Sidecar,
         address: sandbox.ip.into(),
@@ -59,7 +59,7 @@ pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
         service_account: pod
             .spec
             .as_ref()
-            .and_then(|it| it.service_account_name.clone())
+            .and_then(|spec| spec.service_account_name.clone())
             .unwrap_or_default(),
         node_name: sandbox.node.name.clone(),
         cluster_id: "Kubernetes".into(),
@@ -171,10 +171,16 @@ impl Net for PodNet {
             let SocketAddr::V4(to) = address else {
                 return Err(ErrorKind::NetworkUnreachable.into());
             };
-            if to.ip().is_loopback() || options.source.is_some_and(|it| it.ip().is_loopback()) {
+            if to.ip().is_loopback()
+                || options
+                    .source
+                    .is_some_and(|source| source.ip().is_loopback())
+            {
                 return self.0.connect_locally(APPLICATION, to);
             }
-            if !(1..=SERVERS).any(|it| sim::lookup(&crate::machine::name(it)) == address.ip()) {
+            if !(1..=SERVERS)
+                .any(|server| sim::lookup(&crate::machine::name(server)) == address.ip())
+            {
                 return self.0.connect_directly(to).await;
             }
             let mut stream = TcpStream::connect(address).await?;
@@ -187,7 +193,7 @@ impl Net for PodNet {
     fn resolve<'a>(&'a self, name: &'a str) -> Local<'a, io::Result<Resolved>> {
         let server = (1..=SERVERS)
             .map(crate::machine::name)
-            .find(|it| it == name);
+            .find(|server| server == name);
         Box::pin(async {
             Ok(Resolved {
                 addresses: vec![sim::lookup(&server.ok_or(ErrorKind::NotFound)?)],

@@ -55,9 +55,11 @@ impl CpuUsage {
 
 fn summary(node: &Node) -> String {
     let sandboxes = node.world.network.sandboxes();
-    let local = sandboxes.iter().filter(|it| it.node.name == node.name);
+    let local = sandboxes
+        .iter()
+        .filter(|sandbox| sandbox.node.name == node.name);
     let pods: Vec<_> = local
-        .filter_map(|it| node.world.cpu_usage.pod_stats(it))
+        .filter_map(|sandbox| node.world.cpu_usage.pod_stats(sandbox))
         .collect();
     json!({"pods": pods}).to_string()
 }

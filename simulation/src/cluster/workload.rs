@@ -87,7 +87,7 @@ pub async fn run(
         match workload
             .cleaned_kinds
             .iter()
-            .find(|it| !model.all(it).is_empty())
+            .find(|kind| !model.all(kind).is_empty())
         {
             Some(kind) => Err(Violation::RemainingObject {
                 kind: kind.kind().into(),
@@ -104,7 +104,7 @@ async fn send<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<bool> {
         let Err(error) = request().await else {
             return Ok(true);
         };
-        match error.status().map(|it| it.code) {
+        match error.status().map(|status| status.code) {
             Some(404) => return Ok(true),
             Some(403 | 409 | 429) => return Ok(false),
             _ if error.is_retryable() => sleep(api::POLL_INTERVAL).await,
@@ -123,7 +123,7 @@ impl User<'_> {
             model
                 .all(kind)
                 .into_iter()
-                .filter(|it| filter(it))
+                .filter(|object| filter(object))
                 .cloned()
                 .collect()
         })
@@ -206,8 +206,8 @@ impl User<'_> {
                 self.add_node(name, CORES).await
             }
             UserAction::RecycleVolumes => {
-                for volume in self.all(kinds::PERSISTENT_VOLUME, |it| {
-                    it["status"]["phase"] == "Released"
+                for volume in self.all(kinds::PERSISTENT_VOLUME, |volume| {
+                    volume["status"]["phase"] == "Released"
                 }) {
                     self.patch(
                         kinds::PERSISTENT_VOLUME,
@@ -273,9 +273,9 @@ impl User<'_> {
             send(async || self.client.create(kinds::PRIORITY_CLASS, "", &class).await).await?;
             object["spec"]["priorityClassName"] = name.into();
         }
-        let is_same = |it: &Value| {
-            meta::name(it) == meta::name(&object)
-                && meta::annotation(it, ACTION_ANNOTATION)
+        let is_same = |other: &Value| {
+            meta::name(other) == meta::name(&object)
+                && meta::annotation(other, ACTION_ANNOTATION)
                     == meta::annotation(&object, ACTION_ANNOTATION)
         };
         Ok(send(async || {
@@ -316,8 +316,8 @@ impl User<'_> {
         let mut is_empty = self
             .patch(kinds::NODE, node, &json!({"spec": {"unschedulable": true}}))
             .await?;
-        for pod in self.all(kinds::POD, |it| {
-            it["spec"]["nodeName"] == node && meta::deletion_timestamp(it).is_none()
+        for pod in self.all(kinds::POD, |pod| {
+            pod["spec"]["nodeName"] == node && meta::deletion_timestamp(pod).is_none()
         }) {
             let namespace = meta::namespace(&pod);
             let name = meta::name(&pod);

@@ -35,7 +35,7 @@ const MEMORY: &str = "16Gi";
 
 /// Derives a node's IP address from the number in its name, so that `n1` gets `192.0.2.1`.
 pub fn node_address(name: &str) -> String {
-    let number = name.trim_start_matches(|it: char| !it.is_ascii_digit());
+    let number = name.trim_start_matches(|character: char| !character.is_ascii_digit());
     format!("192.0.2.{number}")
 }
 
@@ -163,7 +163,9 @@ fn drain(world: &mut World, node: &str) -> Result<bool, ActionError> {
 fn recycle_volumes(world: &mut World) {
     let volumes = world.all(kinds::PERSISTENT_VOLUME).into_iter();
     let released = volumes.filter(|volume| volume["status"]["phase"] == "Released");
-    let released: Vec<String> = released.map(|it| meta::name(it).to_owned()).collect();
+    let released: Vec<String> = released
+        .map(|volume| meta::name(volume).to_owned())
+        .collect();
     for name in released {
         let patch = json!({"spec": {"claimRef": null}});
         let emptied = world.change(kinds::PERSISTENT_VOLUME, &ObjectKey::cluster(name), &patch);

@@ -27,7 +27,7 @@ fn change(number: u64) -> UserAction {
 /// Checks that every node has exactly one ready pod with image version `number`, and that there are no other pods.
 fn check_all_nodes_updated(world: &World, number: u64) -> Result<String, Violation> {
     let nodes = observe::pods_per_node(world, SET);
-    let is_covered = nodes.values().all(|it| it.pods == 1 && it.ready == 1);
+    let is_covered = nodes.values().all(|node| node.pods == 1 && node.ready == 1);
     let pods = observe::pods(world, SET);
     let image = format!("agent:{number}");
     let is_new = |pod: &&&Value| pod["spec"]["containers"][0]["image"] == image.as_str();

@@ -70,7 +70,7 @@ fn allocations(world: &World) -> Vec<Allocation> {
                     .as_array()
                     .into_iter()
                     .flatten()
-                    .map(|it| text(&it["uid"]))
+                    .map(|consumer| text(&consumer["uid"]))
                     .collect(),
             }
         }));

@@ -30,7 +30,7 @@ fn pod(name: &str, node: &str) -> Value {
 /// Returns the nodes for which the volume has a VolumeAttachment.
 fn nodes(world: &World) -> Vec<String> {
     let attachments = world.all(kinds::VOLUME_ATTACHMENT).into_iter();
-    let nodes = attachments.filter_map(|it| it["spec"]["nodeName"].as_str());
+    let nodes = attachments.filter_map(|attachment| attachment["spec"]["nodeName"].as_str());
     nodes.map(str::to_owned).collect()
 }
 
@@ -71,8 +71,8 @@ pub fn volume_attachment(random: &mut ChaCha8Rng) -> Workload {
         // second attachment of the volume, which a real CSI driver would reject.
         late_writes: false,
         invariant: invariant(|world| {
-            let users = world.running().filter(|it| !it.disks.is_empty());
-            let users = users.map(|it| (it.pod.name.as_str(), it.node.as_str()));
+            let users = world.running().filter(|running| !running.disks.is_empty());
+            let users = users.map(|running| (running.pod.name.as_str(), running.node.as_str()));
             attached_once(&nodes(world), users).map_err(Violation::reported)
         }),
         final_state: Box::new(|world| {

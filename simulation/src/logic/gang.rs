@@ -40,9 +40,9 @@ fn bound_pod_count(world: &World) -> i64 {
 
 fn check_final_state(world: &World) -> Result<String, Violation> {
     let group = world.get(kinds::POD_GROUP, "default", GROUP);
-    let condition = group.map(|it| &it["status"]["conditions"][0]["status"]);
+    let condition = group.map(|group| &group["status"]["conditions"][0]["status"]);
     let ready = observe::ready(world, GROUP);
-    match ready == MIN_COUNT && condition.is_some_and(|it| it == "True") {
+    match ready == MIN_COUNT && condition.is_some_and(|status| status == "True") {
         true => Ok(format!("{ready} pods are scheduled together")),
         false => Err(Violation::GangNotScheduled {
             ready,
@@ -87,7 +87,7 @@ pub fn gang_scheduling(random: &mut ChaCha8Rng) -> Workload {
             let lacks_room = world
                 .active_pods()
                 .iter()
-                .any(|it| it["metadata"]["name"] == "large");
+                .any(|pod| pod["metadata"]["name"] == "large");
             match (no_crash || lacks_room) && group_exists {
                 true => all_or_none(bound_pod_count(world), MIN_COUNT).map_err(Violation::reported),
                 false => Ok(()),

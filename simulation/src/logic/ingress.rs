@@ -50,7 +50,7 @@ fn mesh(world: &World) -> Result<Mesh, Violation> {
 fn addresses(object: &Value) -> Vec<&str> {
     let points = object["status"]["loadBalancer"]["ingress"].as_array();
     let points = points.into_iter().flatten();
-    points.filter_map(|it| it["ip"].as_str()).collect()
+    points.filter_map(|point| point["ip"].as_str()).collect()
 }
 
 fn check_statuses(world: &World) -> Result<(), Violation> {
@@ -110,7 +110,7 @@ pub fn statuses(random: &mut ChaCha8Rng) -> Workload {
         tasks: Vec::new(),
         objects: Vec::new(),
         actions: actions()
-            .map(|it| (it, Pause::seconds(random.random_range(0..=5))))
+            .map(|action| (action, Pause::seconds(random.random_range(0..=5))))
             .into(),
         convergence_s: 20,
         late_writes: true,

@@ -167,8 +167,10 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
         (UserAction::Reconnect("n2"), Pause::seconds(10)),
     ]);
     workload.invariant = invariant(|world| {
-        let running = world.running().filter(|it| it.pod.name.starts_with("sum-"));
-        let unique = unique_indexes(running.filter_map(|it| it.index()));
+        let running = world
+            .running()
+            .filter(|running| running.pod.name.starts_with("sum-"));
+        let unique = unique_indexes(running.filter_map(|running| running.index()));
         let progress = observe::progress(world, JOB).unwrap_or_default();
         let found = unique.and_then(|()| counted_once(&progress));
         found.map_err(Violation::reported)
@@ -282,9 +284,9 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
         late_writes: true,
         invariant: invariant(move |world| {
             let jobs = world.all(kinds::JOB).into_iter();
-            let open = jobs.filter(|it| !observe::is_finished(it));
-            let open = open.filter(|it| meta::deletion_timestamp(it).is_none());
-            let open: Vec<String> = open.map(|it| meta::name(it).to_owned()).collect();
+            let open = jobs.filter(|job| !observe::is_finished(job));
+            let open = open.filter(|job| meta::deletion_timestamp(job).is_none());
+            let open: Vec<String> = open.map(|job| meta::name(job).to_owned()).collect();
             let found = one_job_per_schedule(&mut seen_jobs, &observe::uids(world, kinds::JOB));
             let found = found.and_then(|()| match policy {
                 "Allow" => Ok(()),
@@ -294,7 +296,7 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
         }),
         final_state: Box::new(move |world| {
             let jobs = world.all(kinds::JOB);
-            let finished = jobs.iter().filter(|it| observe::is_finished(it)).count();
+            let finished = jobs.iter().filter(|job| observe::is_finished(job)).count();
             match finished == history_limit && jobs.len() == history_limit {
                 true => Ok(format!("{history_limit} Jobs are kept")),
                 false => Err(Violation::WrongJobHistory {

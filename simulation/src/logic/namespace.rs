@@ -127,27 +127,27 @@ fn objects() -> Vec<Value> {
 /// Returns the number of ready endpoints in a Service's EndpointSlices.
 fn endpoints(world: &World, service: &str) -> usize {
     let slices = world.all(kinds::ENDPOINT_SLICE).into_iter();
-    let slices = slices.filter(|it| meta::label(it, SERVICE_NAME) == Some(service));
-    let endpoints = slices.flat_map(|it| it["endpoints"].as_array().into_iter().flatten());
-    let ready = endpoints.filter(|it| it["conditions"]["ready"] != false);
+    let slices = slices.filter(|slice| meta::label(slice, SERVICE_NAME) == Some(service));
+    let endpoints = slices.flat_map(|slice| slice["endpoints"].as_array().into_iter().flatten());
+    let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] != false);
     ready.count()
 }
 
 fn check_final_state(world: &World) -> Result<String, Violation> {
     let count = |object: Option<&Value>, list: &str| {
-        let list = object.and_then(|it| it.pointer(list)?.as_array());
+        let list = object.and_then(|object| object.pointer(list)?.as_array());
         list.map_or(0, Vec::len)
     };
     let load_balancer = world.get(kinds::SERVICE, "default", "entrance");
     let reader = world.get(kinds::CLUSTER_ROLE, "", "reader");
     let exists = |kind, name| usize::from(world.get(kind, "default", name).is_some());
     let guests = world.all(kinds::POD).into_iter();
-    let guests = guests.filter(|it| meta::namespace(it) == "guest").count();
+    let guests = guests.filter(|pod| meta::namespace(pod) == "guest").count();
     let guest = world.get(kinds::NAMESPACE, "", "guest");
     let crds = world.all(kinds::CUSTOM_RESOURCE_DEFINITION).into_iter();
     let lost = world.get(kinds::FLOW_SCHEMA, "", "lost");
-    let lost = lost.is_some_and(|it| it["status"]["conditions"][0]["status"] == "True");
-    let with_short_name = crds.filter(|it| it["status"]["acceptedNames"]["shortNames"][0] == "x");
+    let lost = lost.is_some_and(|schema| schema["status"]["conditions"][0]["status"] == "True");
+    let with_short_name = crds.filter(|crd| crd["status"]["acceptedNames"]["shortNames"][0] == "x");
     let found = [
         ("endpoints of the Service", endpoints(world, "web"), 3),
         ("mirrored endpoints", endpoints(world, "outside"), 1),
@@ -271,7 +271,7 @@ pub fn expiring(random: &mut ChaCha8Rng) -> Workload {
 /// - a bootstrap token and its signature
 pub fn expiring_from(random: &mut ChaCha8Rng, start: Timestamp) -> Workload {
     let after = move |minutes| start + SignedDuration::from_mins(minutes);
-    let [first, second, token_expiry] = [0, 30, 60].map(|it| meta::timestamp(after(it)));
+    let [first, second, token_expiry] = [0, 30, 60].map(|minutes| meta::timestamp(after(minutes)));
     let event = json!({
         "apiVersion": "v1", "kind": "Event", "metadata": {"name": "old", "namespace": "default"},
         "involvedObject": {"kind": "Pod", "namespace": "default", "name": "web"},

@@ -56,11 +56,13 @@ pub fn state(world: &World, app: &str) -> String {
 
 /// Returns the pods with this name prefix that are actually running on nodes.
 pub fn running(world: &World, prefix: &str) -> Vec<Running> {
-    let running = world.running().filter(|it| it.pod.name.starts_with(prefix));
-    let running = running.map(|it| Running {
-        name: it.pod.to_string(),
-        uid: it.uid.clone(),
-        node: it.node.clone(),
+    let running = world
+        .running()
+        .filter(|running| running.pod.name.starts_with(prefix));
+    let running = running.map(|running| Running {
+        name: running.pod.to_string(),
+        uid: running.uid.clone(),
+        node: running.node.clone(),
     });
     running.collect()
 }
@@ -97,7 +99,7 @@ pub fn pods_per_node(world: &World, app: &str) -> BTreeMap<String, NodePods> {
 fn has_condition(job: &Value, condition: &str) -> bool {
     let conditions = job["status"]["conditions"].as_array();
     let mut conditions = conditions.into_iter().flatten();
-    conditions.any(|it| it["type"] == condition && it["status"] == "True")
+    conditions.any(|entry| entry["type"] == condition && entry["status"] == "True")
 }
 
 /// Returns true if a Job is Complete or Failed.
@@ -124,7 +126,7 @@ pub fn progress(world: &World, name: &str) -> Option<Progress> {
         succeeded: number(job, "/status/succeeded") + uncounted("succeeded"),
         failed: number(job, "/status/failed") + uncounted("failed"),
         active: active(world, name).len() as i64,
-        done: machines.map_or(0, |it| it.successes(name)),
+        done: machines.map_or(0, |machines| machines.successes(name)),
         verdict,
     })
 }
@@ -132,6 +134,6 @@ pub fn progress(world: &World, name: &str) -> Option<Progress> {
 /// Returns the UIDs of all objects of a kind, by name.
 pub fn uids(world: &World, kind: &kinds::Kind) -> BTreeMap<String, String> {
     let objects = world.all(kind).into_iter();
-    let uids = objects.map(|it| (meta::name(it).to_owned(), meta::uid(it).to_owned()));
+    let uids = objects.map(|object| (meta::name(object).to_owned(), meta::uid(object).to_owned()));
     uids.collect()
 }

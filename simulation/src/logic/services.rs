@@ -27,10 +27,10 @@ fn service(name: &str, spec: Value) -> Value {
 fn check_final_state(world: &World, addresses: usize) -> Result<String, Violation> {
     let services = world.all(kinds::SERVICE).into_iter();
     let served = services
-        .filter(|it| !metallb::allocated_ips(it).is_empty())
+        .filter(|service| !metallb::allocated_ips(service).is_empty())
         .count();
     let no_backends = world.get(kinds::SERVICE, "default", "astray");
-    let conditions = no_backends.map(|it| &it["status"]["conditions"]);
+    let conditions = no_backends.map(|service| &service["status"]["conditions"]);
     if served != addresses {
         return Err(Violation::WrongLoadBalancerCount {
             served,
@@ -39,7 +39,7 @@ fn check_final_state(world: &World, addresses: usize) -> Result<String, Violatio
     }
     let ip_addresses = world.all(kinds::IP_ADDRESS).into_iter();
     let owners: Vec<Value> = ip_addresses
-        .filter(|it| matches!(meta::name(it), "10.44.0.7" | "10.44.0.8"))
+        .filter(|address| matches!(meta::name(address), "10.44.0.7" | "10.44.0.8"))
         .map(|address| address["spec"]["parentRef"]["name"].clone())
         .collect();
     let cidr_count = world.all(kinds::SERVICE_CIDR).len();

@@ -254,7 +254,9 @@ pub fn with_claims(random: &mut ChaCha8Rng) -> Workload {
     let expected = pods((0..2).map(|index| (index, 1)));
     workload.final_state = Box::new(move |world| {
         let claims = world.all(kinds::PERSISTENT_VOLUME_CLAIM);
-        let bound = claims.iter().filter(|it| it["status"]["phase"] == "Bound");
+        let bound = claims
+            .iter()
+            .filter(|claim| claim["status"]["phase"] == "Bound");
         let found = format!(
             "{} with {} claims, {} of them bound, and {} volumes",
             observe::state(world, SET),

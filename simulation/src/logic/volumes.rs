@@ -53,15 +53,18 @@ fn pod(name: &str) -> Value {
 /// Returns the completed claim bindings, and records the volumes whose `claimRef` has been cleared.
 fn bindings(world: &World, owners: &mut Owners) -> Vec<Binding> {
     let volumes = world.all(kinds::PERSISTENT_VOLUME);
-    for volume in volumes.iter().filter(|it| it["spec"]["claimRef"].is_null()) {
+    for volume in volumes
+        .iter()
+        .filter(|volume| volume["spec"]["claimRef"].is_null())
+    {
         owners.recycled(meta::uid(volume));
     }
     let claims = world.all(kinds::PERSISTENT_VOLUME_CLAIM).into_iter();
     let bound =
-        claims.filter(|it| meta::annotation(it, "pv.kubernetes.io/bind-completed").is_some());
+        claims.filter(|claim| meta::annotation(claim, "pv.kubernetes.io/bind-completed").is_some());
     let bindings = bound.filter_map(|claim| {
         let name = claim["spec"]["volumeName"].as_str()?;
-        let volume = volumes.iter().find(|it| meta::name(it) == name)?;
+        let volume = volumes.iter().find(|volume| meta::name(volume) == name)?;
         Some(Binding {
             claim: meta::uid(claim).to_owned(),
             volume: meta::uid(volume).to_owned(),
@@ -73,8 +76,8 @@ fn bindings(world: &World, owners: &mut Owners) -> Vec<Binding> {
 fn check_final_state(world: &World) -> Result<String, Violation> {
     let phases = |kind: &kinds::Kind| {
         let objects = world.all(kind).into_iter();
-        let phases = objects.map(|it| {
-            it["status"]["phase"]
+        let phases = objects.map(|object| {
+            object["status"]["phase"]
                 .as_str()
                 .unwrap_or_default()
                 .to_owned()
@@ -141,7 +144,7 @@ pub fn static_provisioning(random: &mut ChaCha8Rng) -> Workload {
             let now = observe::uids(world, kinds::PERSISTENT_VOLUME);
             let before = disks.get_or_insert_with(|| now.clone());
             let volumes = world.all(kinds::PERSISTENT_VOLUME).into_iter();
-            for volume in volumes.filter(|it| meta::deletion_timestamp(it).is_some()) {
+            for volume in volumes.filter(|volume| meta::deletion_timestamp(volume).is_some()) {
                 before.remove(meta::name(volume));
             }
             let found = found.and_then(|()| retained(before, &now));

@@ -199,7 +199,7 @@ impl World<'_> {
         let name = format!("{account}-{:x}", seed >> 32);
         for mut write in objects::pod(&name, address, json!({ "app": account })) {
             let containers =
-                ["application", "istio-proxy"].map(|it| json!({ "name": it, "image": it }));
+                ["application", "istio-proxy"].map(|name| json!({ "name": name, "image": name }));
             write.object["spec"] =
                 json!({ "serviceAccountName": account, "containers": containers });
             self.writes.push(write);
@@ -272,7 +272,11 @@ impl World<'_> {
         self.monitor
             .record
             .fault(format_args!("{victim} is partitioned from the servers"));
-        let others = || (1..=SERVERS).map(machine::name).filter(|it| *it != victim);
+        let others = || {
+            (1..=SERVERS)
+                .map(machine::name)
+                .filter(|server| *server != victim)
+        };
         others().for_each(|other| self.sim.partition(&victim, other));
         self.replace_pod()?;
         others().for_each(|other| self.sim.repair(&victim, other));

@@ -445,7 +445,7 @@ impl Objects {
         if self
             .endpoint_states
             .iter()
-            .any(|it| *it != EndpointState::Ready)
+            .any(|state| *state != EndpointState::Ready)
         {
             self.endpoint_states.fill(EndpointState::Ready);
             self.slices();

@@ -9,7 +9,7 @@ use trireme_check::traffic::{Bounds, BreakerCounts};
 use trireme_proxy_xds::NodeType;
 use trireme_raft::Timing;
 
-use super::topology::{BLUE, CLUSTERS, GREEN};
+use super::topology::CLUSTERS;
 use crate::disk::DiskProfile;
 
 pub const ROUTE_TIMEOUT_MS: u64 = 1_000;

@@ -145,10 +145,14 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
         results: Rc::default(),
     };
     for (name, reason) in outlier::cases() {
-        scenarios.start(name, async move |it| outlier::run(it, reason).await);
+        scenarios.start(name, async move |scenario| {
+            outlier::run(scenario, reason).await
+        });
     }
     for (name, case) in breaker::cases() {
-        scenarios.start(name, async move |it| breaker::run(it, case).await);
+        scenarios.start(name, async move |scenario| {
+            breaker::run(scenario, case).await
+        });
     }
 
     let counts = scenarios.finish()?;

@@ -206,7 +206,7 @@ pub fn dangling(live: &LiveConfig) -> Option<String> {
             match &forward.cluster {
                 ClusterSpecifier::Cluster(name) if !exists(name) => return Some(name.to_string()),
                 ClusterSpecifier::Weighted(weighted) => {
-                    let mut cluster_names = weighted.clusters.iter().map(|it| &it.name);
+                    let mut cluster_names = weighted.clusters.iter().map(|cluster| &cluster.name);
                     if let Some(name) = cluster_names.find(|name| !exists(name)) {
                         return Some(name.to_string());
                     }

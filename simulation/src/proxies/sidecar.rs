@@ -94,7 +94,7 @@ async fn call(
     service: &str,
 ) -> io::Result<String> {
     let caller = caller
-        .map(|it| format!("x-caller: {}\r\n", identity(it)))
+        .map(|account| format!("x-caller: {}\r\n", identity(account)))
         .unwrap_or_default();
     let host = host(service);
     let target = identity(service);
@@ -151,7 +151,7 @@ impl Pod {
             outside: SimulatedNet { ports, worker: 0 },
         });
         let mut servers: Vec<String> = (1..=SERVERS)
-            .map(|it| format!("{}:{API_PORT}", machine::name(it)))
+            .map(|server| format!("{}:{API_PORT}", machine::name(server)))
             .collect();
         servers.rotate_left((self.seed % SERVERS) as usize);
 
@@ -218,7 +218,7 @@ impl Pod {
         while let Some(head) = reader.head().await? {
             let forwarded = head
                 .get("x-forwarded-client-cert")
-                .and_then(|it| it.rsplit_once("URI="));
+                .and_then(|value| value.rsplit_once("URI="));
             self.monitor.check(Observation::Request {
                 caller: head.get("x-caller"),
                 forwarded: forwarded.map(|(_, uri)| uri),

@@ -60,7 +60,7 @@ async fn work(cluster: Rc<Cluster>, workload: Workload, history: Shared) {
         history.progress[workload as usize] += worker
             .observations
             .iter()
-            .filter(|it| it.is_progress())
+            .filter(|observation| observation.is_progress())
             .count() as u64;
         history.observations.append(&mut worker.observations);
     }
@@ -74,7 +74,7 @@ impl World {
         let workers: Vec<_> = Workload::ALL
             .repeat(WORKERS)
             .into_iter()
-            .map(|it| work(self.cluster.clone(), it, history.clone()))
+            .map(|workload| work(self.cluster.clone(), workload, history.clone()))
             .collect();
         self.sim.client("etcd-clients", async {
             futures_util::future::try_join_all(workers.into_iter().map(spawn_local)).await?;

@@ -128,7 +128,11 @@ impl World {
     /// Checks that the servers' own reports tell the quorum from the faulty servers.
     fn check_reports(&mut self, quorum: &[u64], faults: &[(u64, LastingFault)]) -> Checked {
         let cluster = self.cluster.clone();
-        let is_healthy = |machine| cluster.report(machine).is_some_and(|it| it.is_healthy);
+        let is_healthy = |machine| {
+            cluster
+                .report(machine)
+                .is_some_and(|report| report.is_healthy)
+        };
         self.wait(
             REPORT_MS,
             "a stuck server did not report that it is unhealthy",
@@ -151,8 +155,11 @@ impl World {
             REPORT_MS,
             "the leader did not report a silent server",
             |_| {
-                let report = cluster.machines.leader().and_then(|it| cluster.report(it));
-                let unresponsive = report.map(|it| it.unresponsive).unwrap_or_default();
+                let report = cluster
+                    .machines
+                    .leader()
+                    .and_then(|leader| cluster.report(leader));
+                let unresponsive = report.map(|report| report.unresponsive).unwrap_or_default();
                 let silent = faults.iter().filter(|(_, fault)| fault.is_silent());
                 let mut servers =
                     silent.filter_map(|(machine, _)| cluster.machines.installed(*machine));

@@ -79,7 +79,7 @@ impl World {
     {
         let mut pending: Option<JoinHandle<_>> = None;
         self.wait(CHANGE_MS, failure, |world| {
-            if pending.as_ref().is_some_and(|it| !it.is_finished()) {
+            if pending.as_ref().is_some_and(|task| !task.is_finished()) {
                 return false;
             }
             if world.leader_status().is_some_and(&is_done) {

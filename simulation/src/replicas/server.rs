@@ -16,7 +16,7 @@ use trireme_raft::{
     serve_connection,
 };
 
-use super::cluster::{Cluster, Report};
+use super::cluster::{Cluster, Directory, Report};
 use super::plan::Bug;
 use super::{client, etcd_server};
 use crate::disk::{Disk, EngineOpenError, SimulatedEngine};
@@ -118,7 +118,8 @@ fn check_damage(cluster: &Cluster, machine: u64, cause: &str) -> anyhow::Result<
 
 async fn open(cluster: &Cluster, machine: u64) -> Result<Arc<Replica>, OpenError> {
     let installed = installed(cluster, machine);
-    let InstalledServer { id, disk } = installed.map_err(|it| OpenError::Config(it.to_string()))?;
+    let InstalledServer { id, disk } =
+        installed.map_err(|error| OpenError::Config(error.to_string()))?;
     let record = &cluster.record;
     let timing = cluster.plan.timing.clone();
     record.note(&name(machine), format_args!("starts as {id}"));

@@ -203,7 +203,8 @@ impl World {
         let is_intact_voter = |machine: u64| {
             let directory = self.cluster.directory(machine);
             let installed = self.cluster.machines.installed(machine);
-            installed.is_some_and(|it| it.disk.is_intact() && status.voters.contains(&it.id))
+            installed
+                .is_some_and(|server| server.disk.is_intact() && status.voters.contains(&server.id))
                 && !directory.is_damaged
                 && !directory.is_refilling
         };

@@ -75,7 +75,7 @@ fn request_paths(kind: &Kind, namespace: &str, scope: Scope) -> Vec<String> {
     let cluster_wide = format!("{prefix}/{}", kind.plural());
     let in_namespace = |name: &str| format!("{prefix}/namespaces/{name}/{}", kind.plural());
 
-    let name: &str = kind.kind();
+    let name = kind.kind();
     match name {
         "ConfigMap" => vec![in_namespace(MESH_ROOT_NAMESPACE)],
         _ if scope == Scope::AllNamespaces => vec![cluster_wide],

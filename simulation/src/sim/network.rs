@@ -138,7 +138,10 @@ impl Network {
 
     /// Returns the index of the host with this name, and allocates an address on first use.
     pub fn machine(&mut self, name: &str) -> usize {
-        let known = self.machines.iter().position(|it| it.name == name);
+        let known = self
+            .machines
+            .iter()
+            .position(|machine| machine.name == name);
         known.unwrap_or_else(|| {
             self.machines.push(Machine {
                 name: name.to_owned(),

@@ -429,7 +429,7 @@ impl TcpListener {
             let connection = network.connections.get(&connection_id);
             Poll::Ready((
                 connection_id,
-                connection.map_or(self.machine, |it| it.machines[0]),
+                connection.map_or(self.machine, |connection| connection.machines[0]),
             ))
         })
     }

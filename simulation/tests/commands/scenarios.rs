@@ -74,7 +74,7 @@ fn a_failing_seed_shrinks_to_its_cause_and_replays_exactly() {
     assert_eq!(
         faults
             .iter()
-            .map(|it| [&it["type"], &it["target"]])
+            .map(|fault| [&fault["type"], &fault["target"]])
             .collect::<Vec<_>>(),
         [["zone-loss", "a"]]
     );

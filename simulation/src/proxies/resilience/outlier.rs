@@ -235,7 +235,10 @@ impl Driver<'_> {
         let ejections = counters.filter(|(_, count)| *count > 0);
         let ejections = ejections.filter_map(|(name, count)| {
             let name = name.strip_prefix("ejections_enforced_")?;
-            Some((*Reason::ALL.iter().find(|it| it.name() == name)?, count))
+            Some((
+                *Reason::ALL.iter().find(|reason| reason.name() == name)?,
+                count,
+            ))
         });
         let step = Step {
             event,
