@@ -110,7 +110,10 @@ impl AstBuilder {
                     Some(target) => Some(Box::new(self.copy(target)?)),
                     None => None,
                 };
-                let arguments = original.arguments.iter().map(|it| self.copy(it));
+                let arguments = original
+                    .arguments
+                    .iter()
+                    .map(|argument| self.copy(argument));
                 call(&original.name, target, arguments.collect::<Parsed<_>>()?)
             }
             Node::List(items) => {

@@ -313,7 +313,9 @@ impl Checker {
     }
 
     fn call(&mut self, offset: usize, call: &mut Call) -> Type {
-        if let ("_?._", [of, name]) = (call.name.as_str(), call.arguments.as_mut_slice()) {
+        if call.name == "_?._"
+            && let [of, name] = call.arguments.as_mut_slice()
+        {
             let operand_type = self.check(of);
             self.check(name);
             let Node::Constant(Constant::String(name)) = &name.node else {
@@ -390,7 +392,7 @@ impl Checker {
             let expected: Vec<Type> = overload
                 .arguments
                 .iter()
-                .map(|it| it.substitute(&open))
+                .map(|parameter| parameter.substitute(&open))
                 .collect();
             if !self.substitutions.all_assignable(arg_types, &expected) {
                 continue;
@@ -411,7 +413,7 @@ impl Checker {
         }
         let type_names: Vec<String> = arg_types
             .iter()
-            .map(|it| self.display_type(it).to_string())
+            .map(|argument| self.display_type(argument).to_string())
             .collect();
         let signature = match type_names.split_first() {
             Some((target, rest)) if member => format!("{target}.({})", rest.join(", ")),
@@ -455,7 +457,9 @@ impl Checker {
                 self.report(*offset, "invalid timestamp argument".to_owned());
             }
             ("format", [(offset, Some(template)), _]) => {
-                if let Some(Node::List(items)) = call.arguments.first().map(|it| &it.node) {
+                if let Some(Node::List(items)) =
+                    call.arguments.first().map(|argument| &argument.node)
+                {
                     let types = items
                         .iter()
                         .map(|(item, _)| self.display_type(&self.types[item.id as usize]));
@@ -465,7 +469,7 @@ impl Checker {
                 }
             }
             ("bool" | "double" | "int" | "string" | "uint", [(offset, _)]) => {
-                let value = match call.arguments.first().map(|it| &it.node) {
+                let value = match call.arguments.first().map(|argument| &argument.node) {
                     Some(Node::Constant(Constant::String(text))) => Value::text(text.as_str()),
                     Some(Node::Constant(Constant::Bytes(bytes))) => Value::Bytes(bytes[..].into()),
                     _ => return,

@@ -281,7 +281,8 @@ impl<'a> Map<'a> {
         }
         // An object can have fields that its schema does not declare (`x-kubernetes-preserve-unknown-fields`). Compare
         // those fields as raw JSON.
-        if let (Map::Borrowed(left, shape), Map::Borrowed(right, _)) = (self, other)
+        if let Map::Borrowed(left, shape) = self
+            && let Map::Borrowed(right, _) = other
             && let ShapeKind::Object(fields) = &shape.kind
         {
             let known = |name: &String| fields.values().any(|field| field.name == *name);

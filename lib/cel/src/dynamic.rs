@@ -47,7 +47,7 @@ impl<'a> Value<'a> {
             Value::String(text) => Some(vec![text.to_string()]),
             Value::List(list) => {
                 let items = list.all().ok()?;
-                let texts = items.iter().map(|it| it.as_text().map(str::to_owned));
+                let texts = items.iter().map(|item| item.as_text().map(str::to_owned));
                 texts.collect()
             }
             _ => None,

@@ -264,7 +264,9 @@ impl<'a, 'm> Evaluation<'a, 'm> {
                 }
             };
             self.names.push((fold.iter_var.as_str(), Ok(item)));
-            if let (Some(name), Some(value)) = (&fold.iter_var2, value) {
+            if let Some(name) = &fold.iter_var2
+                && let Some(value) = value
+            {
                 self.names.push((name.as_str(), Ok(value)));
             }
             if matches!(self.run(&fold.condition)?, Value::Bool(false)) {

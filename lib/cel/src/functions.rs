@@ -232,7 +232,10 @@ static FUNCTIONS: LazyLock<Vec<Overload>> = LazyLock::new(|| {
     let mut all = Vec::new();
     for line in SIGNATURES.lines() {
         let mut words = line.split(' ').filter(|word| !word.is_empty());
-        let (Some(names), Some(target)) = (words.next(), words.next()) else {
+        let Some(names) = words.next() else {
+            continue;
+        };
+        let Some(target) = words.next() else {
             continue;
         };
         let member = target != "-";
@@ -287,7 +290,10 @@ fn expand_signature(arguments: &[Type], result: &Type) -> Vec<(Vec<Type>, Type)>
     types
         .iter()
         .map(|concrete| {
-            let arguments = arguments.iter().map(|it| with(it, concrete)).collect();
+            let arguments = arguments
+                .iter()
+                .map(|argument| with(argument, concrete))
+                .collect();
             (arguments, with(result, concrete))
         })
         .collect()

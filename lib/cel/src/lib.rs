@@ -19,6 +19,7 @@
 #![forbid(unsafe_code)]
 
 mod ast_builder;
+mod authorization;
 mod check;
 mod collection;
 mod dynamic;
@@ -29,22 +30,25 @@ mod functions;
 mod library;
 mod macros;
 mod meter;
+mod named_format;
 mod parse;
 mod runtime_cost;
 mod shape;
 mod token;
 mod types;
 mod value;
+mod version;
 
 use std::sync::Arc;
 
 use expression::{Constant, Expression, Node};
 
-pub use library::{AuthzCheck, CelAuthorizer, CheckAttributes, Version, VersionError};
+pub use authorization::{AuthzCheck, CelAuthorizer, CheckAttributes};
 pub use meter::{EvalError, Meter};
 pub use shape::{ANY, Field, ListSemantics, Shape, ShapeKind, escape};
 pub use types::Type;
 pub use value::{EvalResult, Value};
+pub use version::{Version, VersionError};
 
 /// A parse or type error in an expression.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -192,7 +196,11 @@ fn format_issues(text: &str, mut issues: Vec<Issue>) -> String {
     let formatted = issues.iter().map(|issue| {
         let before: String = text.chars().take(issue.offset).collect();
         let number = before.matches('\n').count();
-        let column = before.chars().rev().take_while(|it| *it != '\n').count();
+        let column = before
+            .chars()
+            .rev()
+            .take_while(|character| *character != '\n')
+            .count();
         let line = text.lines().nth(number).unwrap_or_default();
         let mark = |letter: Option<char>, narrow: char, wide: char| match letter {
             Some(letter) if letter.len_utf8() > 1 => wide,

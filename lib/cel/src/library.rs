@@ -15,14 +15,8 @@ mod time;
 mod to_string;
 mod url;
 
-pub use authorizer::{AuthzCheck, CelAuthorizer, CheckAttributes};
 pub use format::validate_format_string;
-pub use ip::Cidr;
-pub use named_format::NamedFormat;
 pub use operators::{find, index};
-pub use semver::{Version, VersionError};
-
-pub type Url = trireme_formats::uri::Uri;
 
 use super::expression::Call;
 use super::meter::{EvalError, Meter};

@@ -60,10 +60,10 @@ fn sample_object() -> Json {
         "labels": {"app": "db", "tier": "back"}, "tags": ["a", "b"]})
 }
 
-fn compiled(text: &str) -> Result<Program, String> {
+fn compiled(text: &str) -> Result<Program, crate::CompileError> {
     let shape = data();
     let variables = [("self", shape.type_of()), ("oldSelf", shape.type_of())];
-    Program::compile(text, &shape, &variables).map_err(|error| error.to_string())
+    Program::compile(text, &shape, &variables)
 }
 
 /// Evaluates an expression and returns its result or error as a string.
@@ -185,7 +185,7 @@ fn expensive_expressions_exceed_the_limit() {
 
 #[test]
 fn compile_errors_point_to_the_source() {
-    let compile_error = |text: &str| compiled(text).map(|_| ()).expect_err(text);
+    let compile_error = |text: &str| compiled(text).expect_err(text).to_string();
     assert_eq!(
         compile_error("self.replicsa > 0"),
         "ERROR: <input>:1:5: undefined field 'replicsa'\n | self.replicsa > 0\n | ....^"

@@ -54,7 +54,7 @@ impl Type {
     /// A single capital letter is a type parameter.
     pub fn parse(text: &'static str) -> Type {
         let text = text.trim();
-        if let Some((outer, inner)) = text.strip_suffix(')').and_then(|it| it.split_once('(')) {
+        if let Some((outer, inner)) = text.strip_suffix(')').and_then(|call| call.split_once('(')) {
             return match outer {
                 "list" => Type::list(Type::parse(inner)),
                 "optional" => Type::optional(Type::parse(inner)),

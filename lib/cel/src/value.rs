@@ -8,13 +8,17 @@ use std::rc::Rc;
 use base64::Engine;
 use jiff::Timestamp;
 use serde_json::Value as Json;
+use trireme_cidr::Cidr;
 use trireme_formats::quantity::Quantity;
 use trireme_formats::time;
+use trireme_formats::uri::Uri;
 
+use super::authorization::AuthzCheck;
 use super::collection::{List, Map};
-use super::library::{AuthzCheck, Cidr, NamedFormat, Url, Version};
 use super::meter::{BYTES_PER_STEP, EvalError, Meter};
+use super::named_format::NamedFormat;
 use super::shape::{ANY_MAP, Shape, ShapeKind};
+use super::version::Version;
 
 pub type EvalResult<'a> = Result<Value<'a>, EvalError>;
 
@@ -73,7 +77,7 @@ pub enum Value<'a> {
     Optional(Option<Rc<Value<'a>>>),
     Type(&'static str),
     Quantity(Quantity),
-    Url(Rc<Url>),
+    Url(Rc<Uri>),
     Ip(IpAddr),
     Cidr(Cidr),
     Version(Rc<Version>),
@@ -227,7 +231,7 @@ impl<'a> Value<'a> {
                 Json::Array(
                     items
                         .iter()
-                        .map(|it| it.to_json_within(meter))
+                        .map(|item| item.to_json_within(meter))
                         .collect::<Result<_, _>>()?,
                 )
             }
@@ -291,7 +295,7 @@ impl<'a> Value<'a> {
             // The size of an IP address is its length in bytes.
             Value::Ip(IpAddr::V4(_)) => 4,
             Value::Ip(IpAddr::V6(_)) => 16,
-            Value::Cidr(cidr) => u64::from(cidr.prefix_len).div_ceil(8),
+            Value::Cidr(cidr) => u64::from(cidr.prefix()).div_ceil(8),
             _ => 1,
         }
     }

@@ -19,12 +19,19 @@ type CallEstimate = (Range, Option<Range>);
 
 impl CostEstimator<'_> {
     pub(super) fn call(&mut self, of: &Expression, call: &Call) -> Range {
-        let costs: Vec<Range> = call.arguments.iter().map(|it| self.cost(it)).collect();
-        if let ("dyn", [argument]) = (call.name.as_str(), call.arguments.as_slice()) {
+        let costs: Vec<Range> = call
+            .arguments
+            .iter()
+            .map(|argument| self.cost(argument))
+            .collect();
+        if call.name == "dyn"
+            && let [argument] = call.arguments.as_slice()
+        {
             let size = self.known_size(argument);
             let entry = self.entry(argument);
             let known = self.node_mut(of);
-            (known.size, known.entry) = (size, entry);
+            known.size = size;
+            known.entry = entry;
             return costs[0].plus(Range::ONE);
         }
 
@@ -116,7 +123,7 @@ impl CostEstimator<'_> {
         let second_index = usize::from(call.target.is_none());
         let second = arguments
             .get(second_index)
-            .map_or(Range::ZERO, |it| self.size(it));
+            .map_or(Range::ZERO, |second| self.size(second));
         let has_parameter_type =
             |index: usize, expected: &Type| overload.arguments.get(index) == Some(expected);
         let text_second = has_parameter_type(1, &Type::String);

@@ -1,120 +1,117 @@
 //! The Kubernetes CEL libraries for IP addresses and CIDRs.
 
-use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
+
+use trireme_cidr::Cidr;
 
 use super::no_such_overload;
 use crate::expression::Call;
 use crate::meter::{EvalError, Meter};
 use crate::value::{EvalResult, Value};
 
-/// A CIDR: an IP address and a prefix length.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cidr {
-    pub address: IpAddr,
-    pub prefix_len: u8,
+/// An invalid IP address. The messages match those of Kubernetes and Go's `netip`.
+#[derive(Debug, thiserror::Error)]
+enum IpError {
+    #[error("IP address {text:?} with zone value is not allowed")]
+    Zone { text: String },
+    #[error("IPv4-mapped IPv6 address {text:?} is not allowed")]
+    Ipv4Mapped { text: String },
+    #[error(
+        "IP Address {text:?} parse error during conversion from string: ParseAddr({text:?}): unable to parse IP"
+    )]
+    Syntax { text: String },
 }
 
-impl fmt::Display for Cidr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.prefix_len)
-    }
+/// An invalid CIDR. The messages match those of Kubernetes and Go's `netip`.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "network address parse error during conversion from string: netip.ParsePrefix({text:?}): {problem}"
+)]
+struct CidrError {
+    text: String,
+    problem: CidrProblem,
 }
 
-impl Cidr {
-    fn parse(text: &str) -> Result<Cidr, String> {
-        let parse_error = |error: &str| format!("netip.ParsePrefix({text:?}): {error}");
-        let Some((address, bits)) = text.rsplit_once('/') else {
-            return Err(parse_error("no '/'"));
-        };
-        let address = parse(address).map_err(|error| parse_error(&error))?;
-        let max_bits = if address.is_ipv4() { 32 } else { 128 };
-        let is_canonical = !bits.starts_with(['+', '0']) || bits == "0";
-        match bits.parse() {
-            Ok(bits) if bits <= max_bits && is_canonical => Ok(Cidr {
-                address,
-                prefix_len: bits,
-            }),
-            _ => Err(parse_error(&format!("bad bits after slash: {bits:?}"))),
-        }
-    }
+#[derive(Debug, thiserror::Error)]
+enum CidrProblem {
+    #[error("no '/'")]
+    NoSlash,
+    #[error(transparent)]
+    Address(IpError),
+    #[error("bad bits after slash: {bits:?}")]
+    PrefixLength { bits: String },
+}
 
-    fn masked(self) -> Cidr {
-        let address = match self.address {
-            IpAddr::V4(address) => {
-                let mask = u32::MAX
-                    .checked_shl(32 - u32::from(self.prefix_len))
-                    .unwrap_or(0);
-                IpAddr::V4(Ipv4Addr::from(u32::from(address) & mask))
-            }
-            IpAddr::V6(address) => {
-                let mask = u128::MAX
-                    .checked_shl(128 - u32::from(self.prefix_len))
-                    .unwrap_or(0);
-                IpAddr::V6(Ipv6Addr::from(u128::from(address) & mask))
-            }
-        };
-        Cidr { address, ..self }
-    }
-
-    fn contains(self, address: IpAddr) -> bool {
-        let other = Cidr { address, ..self };
-        self.address.is_ipv4() == address.is_ipv4() && self.masked() == other.masked()
+impl From<IpError> for EvalError {
+    fn from(error: IpError) -> EvalError {
+        EvalError::Error(error.to_string())
     }
 }
 
-/// Parses an IP address. The error messages match those of Kubernetes and Go's `netip`.
-fn parse(text: &str) -> Result<IpAddr, String> {
+impl From<CidrError> for EvalError {
+    fn from(error: CidrError) -> EvalError {
+        EvalError::Error(error.to_string())
+    }
+}
+
+fn parse_ip(text: &str) -> Result<IpAddr, IpError> {
     if text.contains('%') {
-        return Err(format!(
-            "IP address {text:?} with zone value is not allowed"
-        ));
+        return Err(IpError::Zone { text: text.into() });
     }
     match text.parse::<IpAddr>() {
         Ok(IpAddr::V6(address)) if address.to_ipv4_mapped().is_some() => {
-            Err(format!("IPv4-mapped IPv6 address {text:?} is not allowed"))
+            Err(IpError::Ipv4Mapped { text: text.into() })
         }
         Ok(address) => Ok(address),
-        Err(_) => Err(format!(
-            "IP Address {text:?} parse error during conversion from string: ParseAddr({text:?}): unable to parse IP"
-        )),
+        Err(_) => Err(IpError::Syntax { text: text.into() }),
     }
+}
+
+/// Parses a CIDR. Unlike [`Cidr`]'s own parser, this rejects a prefix length with a sign or a leading zero.
+fn parse_cidr(text: &str) -> Result<Cidr, CidrError> {
+    let invalid = |problem| CidrError {
+        text: text.into(),
+        problem,
+    };
+    let (address, bits) = text
+        .rsplit_once('/')
+        .ok_or_else(|| invalid(CidrProblem::NoSlash))?;
+    let address = parse_ip(address).map_err(|error| invalid(CidrProblem::Address(error)))?;
+
+    let is_canonical = !bits.starts_with(['+', '0']) || bits == "0";
+    let prefix = bits.parse().ok().filter(|_| is_canonical);
+    prefix
+        .and_then(|prefix| Cidr::new(address, prefix))
+        .ok_or_else(|| invalid(CidrProblem::PrefixLength { bits: bits.into() }))
 }
 
 pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a> {
     let name = call.name.as_str();
-    let network = |text: &str| {
-        Cidr::parse(text).map_err(|error| {
-            EvalError::Error(format!(
-                "network address parse error during conversion from string: {error}"
-            ))
-        })
-    };
     Ok(match (name, values.as_slice()) {
-        ("ip", [Value::String(text)]) => Value::Ip(parse(text).map_err(EvalError::Error)?),
-        ("isIP", [Value::String(text)]) => Value::Bool(parse(text).is_ok()),
+        ("ip", [Value::String(text)]) => Value::Ip(parse_ip(text)?),
+        ("isIP", [Value::String(text)]) => Value::Bool(parse_ip(text).is_ok()),
         ("ip.isCanonical", [Value::String(text)]) => {
-            let address = parse(text).map_err(EvalError::Error)?;
+            let address = parse_ip(text)?;
             Value::Bool(address.to_string() == **text)
         }
-        ("cidr", [Value::String(text)]) => Value::Cidr(network(text)?),
-        ("isCIDR", [Value::String(text)]) => Value::Bool(Cidr::parse(text).is_ok()),
-        ("ip", [Value::Cidr(cidr)]) => Value::Ip(cidr.address),
-        ("prefixLength", [Value::Cidr(cidr)]) => Value::Int(i64::from(cidr.prefix_len)),
-        ("masked", [Value::Cidr(cidr)]) => Value::Cidr(cidr.masked()),
+        ("cidr", [Value::String(text)]) => Value::Cidr(parse_cidr(text)?),
+        ("isCIDR", [Value::String(text)]) => Value::Bool(parse_cidr(text).is_ok()),
+        ("ip", [Value::Cidr(cidr)]) => Value::Ip(cidr.address()),
+        ("prefixLength", [Value::Cidr(cidr)]) => Value::Int(i64::from(cidr.prefix())),
+        ("masked", [Value::Cidr(cidr)]) => Value::Cidr(cidr.subnet()),
         ("containsIP", [Value::Cidr(cidr), Value::Ip(address)]) => {
             Value::Bool(cidr.contains(*address))
         }
         ("containsIP", [Value::Cidr(cidr), Value::String(text)]) => {
-            Value::Bool(cidr.contains(parse(text).map_err(EvalError::Error)?))
+            Value::Bool(cidr.contains(parse_ip(text)?))
         }
         ("containsCIDR", [Value::Cidr(cidr), other]) => {
             let other = match other {
                 Value::Cidr(other) => *other,
-                Value::String(text) => network(text)?,
+                Value::String(text) => parse_cidr(text)?,
                 _ => return no_such_overload(call, &values),
             };
-            Value::Bool(cidr.prefix_len <= other.prefix_len && cidr.contains(other.address))
+            Value::Bool(cidr.prefix() <= other.prefix() && cidr.contains(other.address()))
         }
         (_, [Value::Ip(address)]) => match ip_property(name, *address) {
             Some(value) => value,

@@ -25,7 +25,9 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult
             _ => None,
         })
         .collect();
-    if let ("join", Some(Value::List(list))) = (call.name.as_str(), values.first()) {
+    if call.name == "join"
+        && let Some(Value::List(list)) = values.first()
+    {
         let separator = match values.get(1) {
             Some(Value::String(separator)) => &**separator,
             _ => "",
@@ -62,7 +64,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult
             let regex = regex(call, part, text, meter)?;
             let found = regex.find_iter(text).take(limit.unwrap_or(usize::MAX));
             Ok(Value::list(
-                found.map(|it| Value::text(it.as_str())).collect(),
+                found.map(|matched| Value::text(matched.as_str())).collect(),
             ))
         }
         ("charAt", [text], [index]) => {

@@ -65,7 +65,8 @@ fn zone(name: &str) -> Option<TimeZone> {
         return time::zone(name);
     };
     let negative = name.starts_with('-');
-    let (hours, minutes): (i32, i32) = (hours.parse().ok()?, minutes.parse().ok()?);
+    let hours: i32 = hours.parse().ok()?;
+    let minutes: i32 = minutes.parse().ok()?;
     let minutes = if negative { -minutes } else { minutes };
     let seconds = hours
         .checked_mul(3600)?
