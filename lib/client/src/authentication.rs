@@ -1,4 +1,4 @@
-//! Per-request authentication: adds the headers of [`Credentials`] to every call of a [`Client`].
+//! Per-request authentication: adds the headers of [`Credentials`] to every call of a [`Client`](crate::Client).
 
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
@@ -8,22 +8,8 @@ use tonic::body::Body;
 use tonic::transport;
 use tower_service::Service;
 
-use crate::client::{Client, ClientConfig};
 use crate::error::Error;
 use crate::kubeconfig::Credentials;
-
-impl Client {
-    /// Creates a client that sends the bearer token and the impersonation headers of `credentials` with every call. Take
-    /// both arguments from the same [`ClusterAccess`](crate::kubeconfig::ClusterAccess).
-    pub fn with_credentials(
-        config: ClientConfig,
-        credentials: Arc<Credentials>,
-    ) -> Result<Client, Error> {
-        let client = Client::new(config)?;
-        client.servers.authentication.0.get_or_init(|| credentials);
-        Ok(client)
-    }
-}
 
 /// The credentials that a client adds to its requests as headers. The `OnceLock` stays empty for a client that
 /// authenticates only with a TLS client certificate.
@@ -34,6 +20,11 @@ pub(crate) struct Authentication(Arc<OnceLock<Arc<Credentials>>>);
 pub(crate) struct Headers(Option<Arc<HeaderMap>>);
 
 impl Authentication {
+    /// Sets the credentials of all later calls. Only the first call of this method has an effect.
+    pub(crate) fn set_credentials(&self, credentials: Arc<Credentials>) {
+        self.0.get_or_init(|| credentials);
+    }
+
     /// Returns the headers for a call. This method may run an interactive exec plugin that waits for the user, so call
     /// it before starting the call's timeout.
     pub(crate) async fn headers(&self) -> Result<Headers, Error> {

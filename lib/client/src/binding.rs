@@ -5,8 +5,9 @@ use tonic::Code;
 use trireme_model::status::Status;
 
 use crate::call::Repeat;
-use crate::client::{Client, decode, resources, with_timeout};
+use crate::client::Client;
 use crate::error::Error;
+use crate::rpc::{decode, resources, with_timeout};
 use crate::v1;
 
 impl Client {

@@ -19,9 +19,6 @@ use crate::error::{Error, status_of};
 use crate::members::{self, Tracking};
 use crate::pool::{Connection, Pool, Scope};
 
-/// Overall deadline of a call. It allows for a leader election and a slow disk.
-pub(crate) const CALL_DEADLINE: Duration = Duration::from_secs(15);
-
 /// Timeout of one read attempt, after which the next server is tried.
 const READ_ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -46,6 +43,16 @@ pub(crate) enum Repeat {
     Safe,
     /// A write, which is only retried if it was certainly not executed.
     Unsafe,
+}
+
+impl Repeat {
+    /// Returns the HTTP method under which the metrics count a call.
+    fn http_method(self) -> &'static str {
+        match self {
+            Repeat::Safe => "GET",
+            Repeat::Unsafe => "POST",
+        }
+    }
 }
 
 /// The servers of a cluster, each with a lazily established connection.
@@ -190,10 +197,15 @@ impl Servers {
 
             let code = match &outcome {
                 Ok(Ok(_)) => Some(200),
-                Ok(Err(status)) => status_of(status).map(|it| it.code),
+                Ok(Err(status)) => status_of(status).map(|api_status| api_status.code),
                 Err(_) => None,
             };
-            crate::metrics::record(&connection.address, repeat, code, sent_at.elapsed());
+            crate::metrics::record(
+                &connection.address,
+                repeat.http_method(),
+                code,
+                sent_at.elapsed(),
+            );
 
             let decision = match outcome {
                 Ok(Ok(response)) => return Ok((response.into_inner(), connection)),
@@ -335,7 +347,13 @@ impl Servers {
 /// has given up on the connection's server.
 async fn abandoned(connection: &Connection) {
     // `wait_for` cannot fail, because `connection` owns the sender of the watch channel.
-    drop(connection.abandoned.subscribe().wait_for(|it| *it).await);
+    drop(
+        connection
+            .abandoned
+            .subscribe()
+            .wait_for(|is_abandoned| *is_abandoned)
+            .await,
+    );
     tokio::time::sleep(ABANDON_GRACE).await;
 }
 

@@ -1,59 +1,26 @@
 //! The API client: get, list, watch, create, update, patch, apply and delete of Kubernetes objects.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
+use trireme_atomic_file::KnownServers;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
 
-use crate::authentication::Channel;
-use crate::call::{CALL_DEADLINE, Repeat, Servers};
-use crate::connect::{Dialer, tcp_dialer};
+use crate::call::{Repeat, Servers};
 use crate::error::Error;
+use crate::pool::Scope;
+use crate::rpc::{decode, describe, encode, resource, resources, with_timeout};
 use crate::v1;
-use crate::v1::resources_client::ResourcesClient;
 use crate::watch::{self, Watch, WatchOptions};
-
-/// Maximum gRPC message size, enough for a page of the largest objects.
-pub(crate) const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
 /// Page size of list requests, the same as in client-go.
 const LIST_PAGE_SIZE: u32 = 500;
 
 /// Maximum number of times that a list restarts because its continue token expired. After that, the error is returned.
 const MAX_LIST_RESTARTS: u32 = 3;
-
-/// Connection settings for a cluster.
-#[derive(Clone)]
-pub struct ClientConfig {
-    /// `host:port` of one or more servers, or of a load balancer in front of them.
-    pub servers: Vec<String>,
-    pub tls: Arc<rustls::ClientConfig>,
-    /// Field manager that is recorded in `managedFields` for this client's writes.
-    pub field_manager: String,
-    /// Deadline of each call, including retries. Does not apply to watches.
-    pub deadline: Duration,
-    pub dialer: Dialer,
-}
-
-impl ClientConfig {
-    pub fn new(
-        servers: Vec<String>,
-        tls: rustls::ClientConfig,
-        field_manager: impl Into<String>,
-    ) -> ClientConfig {
-        ClientConfig {
-            servers,
-            tls: Arc::new(tls),
-            field_manager: field_manager.into(),
-            deadline: CALL_DEADLINE,
-            dialer: tcp_dialer(),
-        }
-    }
-}
 
 /// A client that fails over between the servers of a cluster. Clones are cheap and share connections.
 #[derive(Clone)]
@@ -117,70 +84,7 @@ pub struct Deletion {
     pub deleted: bool,
 }
 
-pub(crate) fn resource(kind: &Kind, subresource: &str) -> Option<v1::Resource> {
-    Some(v1::Resource {
-        group: kind.group().to_string(),
-        version: kind.version().to_string(),
-        resource: kind.plural().to_string(),
-        subresource: subresource.to_string(),
-    })
-}
-
-fn encode(object: &Value) -> Option<v1::Object> {
-    Some(v1::Object {
-        json: Bytes::from(object.to_string()),
-    })
-}
-
-pub(crate) fn decode(object: Option<v1::Object>, operation: &str) -> Result<Value, Error> {
-    decode_with(|json| serde_json::from_slice(json), object, operation)
-}
-
-/// A function that parses an object's JSON.
-pub(crate) type ParseFn = fn(&[u8]) -> serde_json::Result<Value>;
-
-pub(crate) fn decode_with(
-    read: ParseFn,
-    object: Option<v1::Object>,
-    operation: &str,
-) -> Result<Value, Error> {
-    let json = object.map(|object| object.json).unwrap_or_default();
-    read(&json).map_err(|error| Error::Protocol {
-        operation: operation.to_string(),
-        server: "the server".to_string(),
-        code: tonic::Code::Internal,
-        message: format!("the returned object is not valid JSON: {error}"),
-    })
-}
-
-/// Describes an operation for error messages, such as `update deployments.apps default/web`.
-pub(crate) fn describe(verb: &str, kind: &Kind, namespace: &str, name: &str) -> String {
-    let separator = if namespace.is_empty() { "" } else { "/" };
-    format!(
-        "{verb} {} {namespace}{separator}{name}",
-        kind.group_resource()
-    )
-}
-
-pub(crate) fn resources(channel: Channel) -> ResourcesClient<Channel> {
-    ResourcesClient::new(channel)
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES)
-}
-
-pub(crate) fn with_timeout<T>(message: T, timeout: Duration) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.set_timeout(timeout);
-    request
-}
-
 impl Client {
-    /// Creates a client, which connects on its first call. It then discovers the cluster's other servers, and keeps
-    /// their addresses in memory only.
-    pub fn new(config: ClientConfig) -> Result<Client, Error> {
-        Client::tracking(config, Default::default(), Default::default())
-    }
-
     /// Returns the configured addresses. For the current addresses, which include discovered members, use
     /// [`Client::known_servers`].
     pub fn servers(&self) -> &[String] {
@@ -190,6 +94,23 @@ impl Client {
     /// Returns the server that the next call tries first.
     pub fn preferred_server(&self) -> &str {
         self.servers.pool.preferred()
+    }
+
+    /// Returns a receiver that holds the current addresses and is notified when they change. Starts member tracking if
+    /// no call has started it yet.
+    pub fn known_servers(&self) -> tokio::sync::watch::Receiver<KnownServers> {
+        self.servers.start_tracking();
+        self.servers.pool.known.subscribe()
+    }
+
+    /// Moves later calls and all watches to another server. Call this when the current server is too slow. Pending
+    /// calls continue on the current server. While the current server still reports quorum, failovers are limited to
+    /// one every 30 seconds.
+    pub fn fail_over(&self) {
+        let pool = &self.servers.pool;
+        if let Ok(connection) = pool.first(Scope::Cluster) {
+            pool.suspect(&connection);
+        }
     }
 
     /// Returns a client that shares this client's connections but uses a different field manager.
@@ -606,6 +527,11 @@ impl Client {
         kind: &'a Kind,
         options: &'a WatchOptions,
     ) -> BoxFuture<'a, Result<Watch, Error>> {
-        Box::pin(watch::open(self, kind, options))
+        Box::pin(watch::open(
+            &self.servers,
+            kind,
+            options,
+            self.node_topology_only,
+        ))
     }
 }

@@ -7,10 +7,12 @@ use futures_util::future::BoxFuture;
 use trireme_identity::RenewalProof;
 
 use crate::authentication::Channel;
-use crate::call::{CALL_DEADLINE, Repeat, Servers};
-use crate::client::{Client, with_timeout};
+use crate::call::{Repeat, Servers};
+use crate::client::Client;
+use crate::config::CALL_DEADLINE;
 use crate::connect::{Dialer, server_name};
 use crate::error::Error;
+use crate::rpc::with_timeout;
 use crate::tls::{OTHER_CLUSTER, pinned_config};
 use crate::token::JoinToken;
 use crate::v1;
@@ -57,7 +59,7 @@ pub fn join<'a>(
         tokio::select! {
             reply = joining => reply,
             Ok(_) = foreign_servers.wait_for(|known| {
-                let known = |address: &String| server_name(address).is_ok_and(|it| known.contains(&it));
+                let known = |address: &String| server_name(address).is_ok_and(|name| known.contains(&name));
                 addresses.iter().all(known)
             }) => {
                 let addresses = addresses.join(", ");

@@ -108,7 +108,7 @@ impl Error {
 
     /// Returns true if an idempotent request should be repeated: the error is transient, or the outcome is unknown.
     pub fn is_retryable(&self) -> bool {
-        self.is_transient() || self.status().is_none_or(|it| it.code >= 500)
+        self.is_transient() || self.status().is_none_or(|status| status.code >= 500)
     }
 }
 

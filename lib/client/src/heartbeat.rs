@@ -9,9 +9,10 @@ use tokio::sync::{Mutex, mpsc};
 use tonic::{Response, Status, Streaming};
 
 use crate::call::Repeat;
-use crate::client::{Client, with_timeout};
+use crate::client::Client;
 use crate::error::Error;
 use crate::pool::{Connection, Scope};
+use crate::rpc::with_timeout;
 use crate::v1;
 use crate::v1::heartbeats_client::HeartbeatsClient;
 

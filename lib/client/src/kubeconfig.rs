@@ -125,7 +125,11 @@ impl Kubeconfig {
     }
 
     fn file_names(&self) -> String {
-        let names: Vec<_> = self.files.iter().map(|it| it.to_string_lossy()).collect();
+        let names: Vec<_> = self
+            .files
+            .iter()
+            .map(|file| file.to_string_lossy())
+            .collect();
         names.join(":")
     }
 }

@@ -21,6 +21,7 @@ mod call;
 mod client;
 mod clock;
 mod cluster;
+mod config;
 mod connect;
 mod error;
 mod event;
@@ -34,6 +35,8 @@ mod mesh;
 pub mod metrics;
 mod page;
 mod pool;
+mod rpc;
+mod setup;
 mod tls;
 mod token;
 mod transaction;
@@ -41,12 +44,13 @@ mod unverified;
 mod watch;
 
 pub use client::{
-    ApplyOptions, Client, ClientConfig, DeleteOptions, Deletion, ListOptions, ObjectList, PatchType,
+    ApplyOptions, Client, DeleteOptions, Deletion, ListOptions, ObjectList, PatchType,
 };
 pub use clock::now;
 #[allow(deprecated)]
 pub use cluster::authority;
 pub use cluster::{Backup, ca_bundle, join, renew};
+pub use config::ClientConfig;
 pub use connect::{Dialer, Stream, tcp_dialer};
 pub use error::Error;
 pub use event::{Event, EventRecorder, EventWriter, events};

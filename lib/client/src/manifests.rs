@@ -60,15 +60,15 @@ fn find_files(directory: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()>
     entries.sort_by_key(std::fs::DirEntry::file_name);
     for entry in entries
         .iter()
-        .filter(|it| !it.file_name().to_string_lossy().starts_with('.'))
+        .filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'))
     {
         let path = entry.path();
         if entry.file_type()?.is_dir() {
             find_files(&path, files)?;
-        } else if path.extension().is_some_and(|it| {
+        } else if path.extension().is_some_and(|extension| {
             ["yaml", "yml", "json"]
                 .iter()
-                .any(|known| it.eq_ignore_ascii_case(known))
+                .any(|known| extension.eq_ignore_ascii_case(known))
         }) {
             files.push(path);
         }

@@ -6,7 +6,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,10 +19,8 @@ use trireme_atomic_file::{KnownServers, ServersFile};
 use trireme_model::kinds;
 
 use crate::authentication::{Authentication, Channel};
-use crate::call::Servers;
-use crate::client::{Client, ClientConfig, resource};
-use crate::error::Error;
-use crate::pool::{Connection, Pool, Scope};
+use crate::pool::{Connection, Pool};
+use crate::rpc::resource;
 use crate::v1;
 use crate::v1::members_client::MembersClient;
 use crate::v1::resources_client::ResourcesClient;
@@ -46,95 +43,8 @@ const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 pub(crate) struct Tracking {
     /// If true, and a server is too old to implement the `trireme.v1.Members` service, the client discovers the other
     /// servers by polling the `default/kubernetes` Endpoints.
-    poll_legacy: bool,
-    file: Option<ServersFile>,
-}
-
-impl Client {
-    /// Creates a client that uses only the configured addresses and does not track members.
-    pub fn fixed(config: ClientConfig) -> Result<Client, Error> {
-        let servers = Servers::new(config.servers, config.tls, config.dialer, config.deadline)?;
-        Ok(Client {
-            servers: Arc::new(servers),
-            field_manager: config.field_manager.into(),
-            node_topology_only: false,
-        })
-    }
-
-    /// Creates a client that starts with the addresses in `known` and publishes every change of the addresses to
-    /// `known`. To save the addresses, pass a receiver of `known` to [`persist_servers`].
-    ///
-    /// With servers older than version 0.2.0, the client discovers members from the `kubernetes` Endpoints, provided
-    /// that it has permission to read them.
-    pub fn with_known_servers(
-        config: ClientConfig,
-        known: watch::Sender<KnownServers>,
-    ) -> Result<Client, Error> {
-        Client::with_tracking_started(config, known, None)
-    }
-
-    /// Like [`Client::with_known_servers`], but keeps the addresses in a file. The file is ignored if it was written
-    /// for other configured addresses. A failure to read or write the file is logged, and does not affect calls.
-    pub fn with_state_file(config: ClientConfig, path: PathBuf) -> Result<Client, Error> {
-        let file = ServersFile::new(path, &config.servers);
-        let saved = file.load().unwrap_or_else(|error| {
-            let path = file.path().display();
-            tracing::warn!(%path, %error, "failed to read the server list; using the configured addresses");
-            None
-        });
-        let known = watch::Sender::new(saved.unwrap_or_default());
-        Client::with_tracking_started(config, known, Some(file))
-    }
-
-    fn with_tracking_started(
-        config: ClientConfig,
-        known: watch::Sender<KnownServers>,
-        file: Option<ServersFile>,
-    ) -> Result<Client, Error> {
-        let tracking = Tracking {
-            poll_legacy: true,
-            file,
-        };
-        let client = Client::tracking(config, known, tracking)?;
-        client.servers.start_tracking();
-        Ok(client)
-    }
-
-    pub(crate) fn tracking(
-        config: ClientConfig,
-        known: watch::Sender<KnownServers>,
-        tracking: Tracking,
-    ) -> Result<Client, Error> {
-        known.send_if_modified(|known| {
-            if *known == KnownServers::default() {
-                *known = KnownServers::configured(&config.servers);
-            }
-            false
-        });
-        let pool = Pool::new(config.servers, config.tls, config.dialer, known)?;
-        Ok(Client {
-            servers: Arc::new(Servers::with_pool(pool, Some(tracking), config.deadline)),
-            field_manager: config.field_manager.into(),
-            node_topology_only: false,
-        })
-    }
-
-    /// Returns a receiver that holds the current addresses and is notified when they change. Starts member tracking if
-    /// no call has started it yet.
-    pub fn known_servers(&self) -> watch::Receiver<KnownServers> {
-        self.servers.start_tracking();
-        self.servers.pool.known.subscribe()
-    }
-
-    /// Moves later calls and all watches to another server. Call this when the current server is too slow. Pending
-    /// calls continue on the current server. While the current server still reports quorum, failovers are limited to
-    /// one every 30 seconds.
-    pub fn fail_over(&self) {
-        let pool = &self.servers.pool;
-        if let Ok(connection) = pool.first(Scope::Cluster) {
-            pool.suspect(&connection);
-        }
-    }
+    pub(crate) poll_legacy: bool,
+    pub(crate) file: Option<ServersFile>,
 }
 
 /// Calls `save` on a blocking thread after each change of `known`, and retries after errors. Completes when the sender is

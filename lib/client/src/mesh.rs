@@ -4,9 +4,10 @@ use futures_util::future::BoxFuture;
 
 use crate::authentication::Channel;
 use crate::call::Repeat;
-use crate::client::{Client, with_timeout};
+use crate::client::Client;
 use crate::error::Error;
 use crate::pool::Scope;
+use crate::rpc::with_timeout;
 use crate::v1;
 use crate::v1::mesh_client::MeshClient;
 

@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use trireme_metrics::{Encoder, Histogram, Labels, Metric};
 
-use crate::call::Repeat;
-
 static REQUESTS: Metric = Metric::counter(
     "rest_client_requests_total",
     "API calls by HTTP status `code`. The `method` is GET for calls that can be repeated and POST for others.",
@@ -16,12 +14,7 @@ static DURATION: Histogram = Histogram::latency(
 );
 
 /// Records one attempt of a call. `code` is `None` if no API response arrived.
-pub(crate) fn record(host: &str, repeat: Repeat, code: Option<u16>, elapsed: Duration) {
-    let method = if repeat == Repeat::Safe {
-        "GET"
-    } else {
-        "POST"
-    };
+pub(crate) fn record(host: &str, method: &str, code: Option<u16>, elapsed: Duration) {
     let code = code.map_or_else(|| "<error>".to_owned(), |code| code.to_string());
     REQUESTS.add(
         &Labels::of("code", &code)

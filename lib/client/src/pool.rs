@@ -67,7 +67,7 @@ struct InternedAddress {
 
 /// Returns the address that follows `address` in `all`, which must not be empty.
 fn successor(all: &[String], address: &str) -> String {
-    let position = all.iter().position(|it| it == address);
+    let position = all.iter().position(|candidate| candidate == address);
     all[position.map_or(0, |index| (index + 1) % all.len())].clone()
 }
 
@@ -198,12 +198,12 @@ impl Pool {
             }
             // Retry on the pool's preferred address, which a concurrent call may already have changed to a working
             // server.
-            let preferred = Some(state.preferred.clone()).filter(|it| all.contains(it));
+            let preferred = Some(state.preferred.clone()).filter(|address| all.contains(address));
             drop(state);
             return self.connection(&preferred.unwrap_or(next));
         };
         let before = tried.replace(confirmed.clone());
-        let is_used = |it: &Arc<Connection>| Arc::ptr_eq(it, &confirmed);
+        let is_used = |connection: &Arc<Connection>| Arc::ptr_eq(connection, &confirmed);
         match is_used(failed) || before.as_ref().is_some_and(is_used) {
             true => self.connection(&next),
             false => Ok(confirmed),
@@ -214,10 +214,15 @@ impl Pool {
     pub fn search_order(&self) -> Vec<String> {
         let mut all = self.addresses(Scope::Cluster);
         let preferred = self.state().preferred.clone();
-        let start = all.iter().position(|it| *it == preferred);
+        let start = all.iter().position(|address| *address == preferred);
         all.rotate_left(start.unwrap_or(0));
         let known = self.known.borrow();
-        all.sort_by_key(|it| (!known.others.contains(it), !known.members.contains(it)));
+        all.sort_by_key(|address| {
+            (
+                !known.others.contains(address),
+                !known.members.contains(address),
+            )
+        });
         all
     }
 

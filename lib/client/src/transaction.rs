@@ -5,8 +5,9 @@ use trireme_proto::v2;
 use trireme_proto::v2::objects_client::ObjectsClient;
 
 use crate::call::Repeat;
-use crate::client::{Client, MAX_MESSAGE_BYTES, with_timeout};
+use crate::client::Client;
 use crate::error::Error;
+use crate::rpc::{MAX_MESSAGE_BYTES, with_timeout};
 
 impl Client {
     /// Commits all operations or none. Returns the results and the server's warnings.
@@ -27,8 +28,8 @@ impl Client {
                             .metadata()
                             .get_all_bin("trireme-warning-bin")
                             .iter()
-                            .filter_map(|it| {
-                                Some(String::from_utf8_lossy(&it.to_bytes().ok()?).into())
+                            .filter_map(|warning| {
+                                Some(String::from_utf8_lossy(&warning.to_bytes().ok()?).into())
                             })
                             .collect();
                         Ok(response.map(|reply| (reply, warnings)))

@@ -9,10 +9,10 @@ use tonic::metadata::MetadataValue;
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 
-use crate::call::Repeat;
-use crate::client::{Client, ParseFn, decode_with, describe, resource, resources};
+use crate::call::{Repeat, Servers};
 use crate::error::{Error, status_of};
 use crate::pool::{Connection, Scope};
+use crate::rpc::{ParseFn, decode_with, describe, resource, resources};
 use crate::v1;
 
 #[derive(Clone, Debug, Default)]
@@ -45,10 +45,12 @@ pub struct Watch {
     stream: Option<Streaming<v1::WatchEvent>>,
 }
 
+/// Starts a watch. For `node_topology_only`, see [`Client::with_node_topology_only`](crate::Client::with_node_topology_only).
 pub(crate) async fn open(
-    client: &Client,
+    servers: &Servers,
     kind: &Kind,
     options: &WatchOptions,
+    node_topology_only: bool,
 ) -> Result<Watch, Error> {
     let namespace = options.namespace.clone().unwrap_or_default();
     let operation = describe("watch", kind, &namespace, "");
@@ -60,13 +62,12 @@ pub(crate) async fn open(
         resource_version: options.resource_version.clone(),
         bookmarks: options.bookmarks,
     };
-    let confirmed = client.servers.pool.confirmed.subscribe();
-    let (stream, connection) = client
-        .servers
+    let confirmed = servers.pool.confirmed.subscribe();
+    let (stream, connection) = servers
         .call_in(Scope::Cluster, &operation, Repeat::Safe, |channel, _| {
             // Do not set a gRPC deadline on the watch request, because it would also end the long-lived event stream.
             let mut request = tonic::Request::new(message.clone());
-            if client.node_topology_only {
+            if node_topology_only {
                 let value = MetadataValue::from_static("true");
                 request
                     .metadata_mut()

@@ -13,9 +13,8 @@ use rustls_pki_types::{CertificateDer, ServerName};
 
 use super::file::{Cluster, Entry, User};
 use super::{Credentials, KubeconfigError};
-use crate::client::{Client, ClientConfig};
+use crate::config::ClientConfig;
 use crate::connect::{Dialer, server_name, tcp_dialer};
-use crate::error::Error;
 use crate::unverified::unverified_config;
 
 const HTTPS_PORT: u16 = 443;
@@ -121,7 +120,7 @@ impl ClusterAccess {
         &self.credentials
     }
 
-    /// Returns a client configuration for [`Client::with_credentials`].
+    /// Returns a client configuration for [`Client::with_credentials`](crate::Client::with_credentials).
     ///
     /// If the kubeconfig sets `tls-server-name`, the configuration uses that name as the server's host, so that TLS
     /// uses it for SNI and certificate verification. The configuration's dialer still connects to the real address.
@@ -131,11 +130,6 @@ impl ClusterAccess {
             dialer: self.dialer(),
             ..ClientConfig::new(vec![self.tls_address.clone()], tls, field_manager)
         }
-    }
-
-    /// Returns a client of the cluster that authenticates as the user.
-    pub fn client(&self, field_manager: &str) -> Result<Client, Error> {
-        Client::with_credentials(self.config(field_manager), self.credentials.clone())
     }
 
     fn dialer(&self) -> Dialer {
@@ -186,9 +180,11 @@ fn host_and_port(entry: &Entry<Cluster>) -> Result<(String, u16), KubeconfigErro
         false => format!("https://{server}").parse(),
     };
     let url = url.map_err(|_| invalid())?;
-    let (Some("https"), Some(authority)) = (url.scheme_str(), url.authority()) else {
+    if url.scheme_str() != Some("https") {
         return Err(invalid());
-    };
+    }
+    let authority = url.authority().ok_or_else(invalid)?;
+
     // Reject a server URL that has a path. A gateway in front of several clusters uses such a path to select a cluster,
     // but this client cannot add a path prefix to its requests.
     if !url.path().trim_matches('/').is_empty() {

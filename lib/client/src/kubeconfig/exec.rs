@@ -168,7 +168,12 @@ impl Plugin {
 
         let spawned = Command::new(&self.command)
             .args(&self.exec.args)
-            .envs(self.exec.env.iter().map(|it| (&it.name, &it.value)))
+            .envs(
+                self.exec
+                    .env
+                    .iter()
+                    .map(|variable| (&variable.name, &variable.value)),
+            )
             .env("KUBERNETES_EXEC_INFO", info.to_string())
             .stdin(match interactive {
                 true => Stdio::inherit(),

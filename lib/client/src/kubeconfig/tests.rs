@@ -73,7 +73,7 @@ fn failure<T>(result: Result<T, KubeconfigError>) -> String {
 async fn authorization(access: &ClusterAccess) -> String {
     let headers = access.credentials().headers().await.unwrap();
     let value = headers.get("authorization");
-    value.map_or("", |it| it.to_str().unwrap()).to_owned()
+    value.map_or("", |value| value.to_str().unwrap()).to_owned()
 }
 
 fn issue() -> (String, Credential) {
@@ -364,7 +364,7 @@ async fn the_dialer_maps_the_tls_name_and_contacts_no_other_unverified_server() 
     let address = listener.local_addr().unwrap();
     let other = other
         .local_addr()
-        .map(|it| (it.to_string(), other))
+        .map(|local_address| (local_address.to_string(), other))
         .unwrap();
     let files = Files::new();
     files.write("ca", issue().0);

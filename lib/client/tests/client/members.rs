@@ -45,7 +45,10 @@ impl Members for FakeMembers {
 }
 
 fn addresses(servers: &[usize]) -> Vec<String> {
-    servers.iter().map(|it| format!("s{it}:6443")).collect()
+    servers
+        .iter()
+        .map(|number| format!("s{number}:6443"))
+        .collect()
 }
 
 /// Makes the fake servers with the given indexes report that they have quorum, and that they are the cluster's members.
