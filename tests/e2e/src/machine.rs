@@ -71,7 +71,9 @@ fn run(program: &str, arguments: &[&str]) -> Result<()> {
 pub fn package(directory: &Path) -> Result<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let trireme = crate::cluster::trireme()?;
-    let binaries = trireme.parent().context("the trireme binary has no directory")?;
+    let binaries = trireme
+        .parent()
+        .context("the trireme binary has no directory")?;
     let output = Command::new(root.join("scripts/package.sh"))
         .arg(directory)
         .arg(binaries)
