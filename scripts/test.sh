@@ -76,7 +76,7 @@ if [ "$mode" = long ]; then
   step 'end-to-end tests (long)' cargo test --locked --workspace --test 'e2e_*' --no-fail-fast -- --test-threads=1 --nocapture --ignored
   step 'store tests (long)' cargo test --locked --release --workspace --test disk_full --test snapshots --no-fail-fast -- --test-threads=1 --nocapture --ignored
   step 'planted bugs' scripts/planted-bugs.sh
-  step 'chaos tests' cargo run --locked --release --quiet --package jepsen -- all --output "$CARGO_TARGET_DIR/jepsen-results"
+  step 'Jepsen tests' cargo run --locked --release --quiet --package jepsen -- all --output "$CARGO_TARGET_DIR/jepsen-results"
   step 'cargo install' scripts/installed.sh
   step 'arm64' scripts/arm64.sh
   step 'fuzzing' scripts/fuzz.sh 45

@@ -1,7 +1,7 @@
 //! Checkers that verify recorded histories against consistency and safety properties.
 //!
 //! The input is a history from the simulator or from real processes. The output is a verdict, with a minimal
-//! description of any violation. The simulator and the chaos tests share these checkers, so a property means the same
+//! description of any violation. The simulator and the Jepsen tests share these checkers, so a property means the same
 //! in both.
 //!
 //! - [`history`]: operations of concurrent clients on registers, with outcomes that may be unknown.
