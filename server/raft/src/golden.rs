@@ -4,6 +4,7 @@
 //! To record the current release, run `TRIREME_RECORD=FILE cargo test -p trireme-raft golden`.
 
 mod first_release;
+mod version_3;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -15,6 +16,7 @@ use openraft::raft::{
     TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
+use prost::Message;
 use trireme_proto::raft::{DescribeRequest, Description, Payload, Payloads, SnapshotChunk};
 use trireme_state::{Command, Compare, KeyValue, Operation, OperationResult, Reply, Txn, TxnReply};
 
@@ -41,6 +43,15 @@ fn sample<T: Codec>(name: &'static str, value: T) -> Sample {
         name,
         bytes: encode(&value),
         reencode: |bytes| Ok(encode(&decode::<T>(bytes)?)),
+    }
+}
+
+/// Returns the test case for a protobuf message.
+fn message<T: Message + Default>(name: &'static str, value: T) -> Sample {
+    Sample {
+        name,
+        bytes: value.encode_to_vec().into(),
+        reencode: |bytes| Ok(T::decode(bytes).unwrap().encode_to_vec().into()),
     }
 }
 
@@ -319,14 +330,6 @@ fn bytes(hex: &str) -> Vec<u8> {
 /// Returns the golden test cases for the records that cluster version 2 added, and for the protobuf messages that wrap
 /// RPCs between servers. The golden files contain these cases from release 5c8f601f onwards.
 fn version_2_samples() -> Vec<Sample> {
-    fn message<T: prost::Message + Default>(name: &'static str, value: T) -> Sample {
-        Sample {
-            name,
-            bytes: value.encode_to_vec().into(),
-            reencode: |bytes| Ok(T::decode(bytes).unwrap().encode_to_vec().into()),
-        }
-    }
-
     let finalize_entry = Entry {
         log_id: log_id(300, 1003),
         payload: EntryPayload::Normal(Proposal::encode(&Command::FinalizeVersion { version: 2 })),
@@ -388,6 +391,15 @@ fn encodings_match_release_12b4c14() {
 fn encodings_match_release_5c8f601f() {
     let mut samples = samples();
     samples.extend(version_2_samples());
+    let recording = include_str!("../../../tests/data/releases/5c8f601f/forms.txt");
+    assert_recorded(samples, recording);
+}
+
+#[test]
+fn encodings_match_release_ff9cbddf() {
+    let mut samples = samples();
+    samples.extend(version_2_samples());
+    samples.extend(version_3::samples());
     if let Some(file) = std::env::var_os("TRIREME_RECORD") {
         let lines = samples
             .iter()
@@ -395,7 +407,7 @@ fn encodings_match_release_5c8f601f() {
         std::fs::write(file, lines.collect::<String>()).unwrap();
         return;
     }
-    let recording = include_str!("../../../tests/data/releases/5c8f601f/forms.txt");
+    let recording = include_str!("../../../tests/data/releases/ff9cbddf/forms.txt");
     assert_recorded(samples, recording);
 }
 

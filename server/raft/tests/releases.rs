@@ -6,7 +6,7 @@ mod fleet;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fleet::recorded::{FIRST, RecordedStores, SECOND, expected, objects};
+use fleet::recorded::{FIRST, RecordedStores, SECOND, THIRD, expected, objects};
 use fleet::{ANY_PORT, TIMEOUT, create, txn, value, wait_until, wait_until_closed};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -20,7 +20,7 @@ use trireme_state::MAX_CLUSTER_VERSION;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_store_of_every_release_opens_intact() {
-    for commit in [FIRST, SECOND] {
+    for commit in [FIRST, SECOND, THIRD] {
         let mut cluster = Cluster::new(commit).await;
         let mut expected = expected(commit);
         if commit != FIRST {

@@ -13,6 +13,7 @@ use trireme_state::RangeRequest;
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/releases");
 pub const FIRST: &str = "12b4c14";
 pub const SECOND: &str = "5c8f601f";
+pub const THIRD: &str = "ff9cbddf";
 
 /// The data directories of a three-server cluster that a past release wrote, unpacked from an archive into a temporary
 /// directory.
