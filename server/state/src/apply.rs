@@ -89,7 +89,9 @@ impl<'v> Transition<'v> {
                     Some(changes) => changes,
                     none => none.insert(etcd::Changes::new(&self.store)?),
                 };
-                let replies = commands.iter().map(|it| changes.apply(&mut self.store, it));
+                let replies = commands
+                    .iter()
+                    .map(|encoded| changes.apply(&mut self.store, encoded));
                 Step {
                     reply: Reply::Etcd(replies.collect::<Result<_, _>>()?),
                     events: Vec::new(),
@@ -114,7 +116,7 @@ impl<'v> Transition<'v> {
     pub fn take_etcd_changes(&mut self) -> Option<etcd::Changes> {
         self.etcd
             .take()
-            .inspect(|it| etcd::write_state(&it.state, &mut self.store))
+            .inspect(|changes| etcd::write_state(&changes.state, &mut self.store))
     }
 
     fn compact(&mut self, revision: Revision) -> Result<Step, StateError> {
@@ -150,8 +152,8 @@ impl<'v> Transition<'v> {
     }
 
     fn txn(&mut self, txn: &Txn, is_sequence: bool) -> Result<Step, StateError> {
-        if let Err(reason) = validate(txn) {
-            return Ok(rejected(reason));
+        if let Err(error) = validate(txn) {
+            return Ok(rejected(error.to_string()));
         }
         let mut succeeded = true;
         for compare in &txn.compare {
@@ -251,17 +253,28 @@ fn rejected(reason: String) -> Step {
     }
 }
 
+/// The reason why a transaction is rejected. Its text becomes the reason in [`Reply::Rejected`].
+#[derive(Debug, thiserror::Error)]
+enum InvalidTxn {
+    #[error("the transaction has {count} {items}; the limit is {MAX_TXN_OPERATIONS}")]
+    TooLong { items: &'static str, count: usize },
+    #[error("the transaction contains an empty key")]
+    EmptyKey,
+    #[error("a key of {0} bytes exceeds the limit of {MAX_KEY_BYTES} bytes")]
+    KeyTooLong(usize),
+    #[error("key {:?} is written twice in one transaction", String::from_utf8_lossy(.0))]
+    DuplicateWrite(Bytes),
+}
+
 /// Validates a transaction. Both branches are checked, regardless of which one would run.
-fn validate(txn: &Txn) -> Result<(), String> {
+fn validate(txn: &Txn) -> Result<(), InvalidTxn> {
     for (items, count) in [
         ("comparisons", txn.compare.len()),
         ("operations", txn.success.len()),
         ("operations", txn.failure.len()),
     ] {
         if count > MAX_TXN_OPERATIONS {
-            return Err(format!(
-                "the transaction has {count} {items}; the limit is {MAX_TXN_OPERATIONS}"
-            ));
+            return Err(InvalidTxn::TooLong { items, count });
         }
     }
 
@@ -277,13 +290,10 @@ fn validate(txn: &Txn) -> Result<(), String> {
         });
     for key in compared.chain(touched) {
         if key.is_empty() {
-            return Err("the transaction contains an empty key".into());
+            return Err(InvalidTxn::EmptyKey);
         }
         if key.len() > MAX_KEY_BYTES {
-            return Err(format!(
-                "a key of {} bytes exceeds the limit of {MAX_KEY_BYTES} bytes",
-                key.len()
-            ));
+            return Err(InvalidTxn::KeyTooLong(key.len()));
         }
     }
 
@@ -293,10 +303,7 @@ fn validate(txn: &Txn) -> Result<(), String> {
             if let Operation::Put { key, .. } | Operation::Delete { key } = operation
                 && !written.insert(key)
             {
-                return Err(format!(
-                    "key {:?} is written twice in one transaction",
-                    String::from_utf8_lossy(key)
-                ));
+                return Err(InvalidTxn::DuplicateWrite(key.clone()));
             }
         }
     }

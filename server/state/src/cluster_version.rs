@@ -15,29 +15,22 @@
 //! A new command, field or apply behaviour belongs to [`MAX_CLUSTER_VERSION`] if that version is still unreleased, and
 //! to the next version otherwise. Add a row to the table above and a match arm in [`Command::required_version`]. If the
 //! apply behaviour changes, also check the version in [`apply`](mod@crate::apply).
+//!
+//! [`Command::Compact`]: crate::Command::Compact
+//! [`Command::Etcd`]: crate::Command::Etcd
+//! [`Command::FinalizeVersion`]: crate::Command::FinalizeVersion
+//! [`Command::Sequence`]: crate::Command::Sequence
+//! [`Command::Txn`]: crate::Command::Txn
+//! [`Command::required_version`]: crate::Command::required_version
+//! [`Meta`]: crate::Meta
+//! [`Meta::cluster_version`]: crate::Meta::cluster_version
 
-use crate::command::Command;
-#[cfg(doc)]
-use crate::layout::Meta;
-
+/// The number of a cluster version.
 pub type ClusterVersion = u32;
 
 /// The cluster version that every release supports.
 pub const FIRST_CLUSTER_VERSION: ClusterVersion = 1;
 /// The highest cluster version that this release supports.
 pub const MAX_CLUSTER_VERSION: ClusterVersion = 3;
-
-impl Command {
-    /// Returns the cluster version that must be finalized before this command may be proposed. `FinalizeVersion` itself
-    /// bypasses this requirement: the leader proposes it directly, after checking that all members support the new
-    /// version.
-    pub fn required_version(&self) -> ClusterVersion {
-        match self {
-            Command::Txn(_) | Command::Compact { .. } => FIRST_CLUSTER_VERSION,
-            Command::FinalizeVersion { version: level } => *level,
-            Command::Etcd(_) => crate::etcd::CLUSTER_VERSION,
-            Command::Sequence(_) => 3,
-            Command::Future => MAX_CLUSTER_VERSION + 1,
-        }
-    }
-}
+/// The cluster version that introduces the etcd key space.
+pub(crate) const ETCD_CLUSTER_VERSION: ClusterVersion = 3;

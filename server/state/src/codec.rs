@@ -55,7 +55,9 @@ impl Command {
             }
             Command::Etcd(commands) => {
                 out.put_u8(ETCD);
-                commands.iter().for_each(|it| put_bytes(&mut out, it));
+                commands
+                    .iter()
+                    .for_each(|command| put_bytes(&mut out, command));
             }
             Command::Future => out.put_u8(FUTURE),
             Command::Txn(txn) | Command::Sequence(txn) => {
@@ -110,7 +112,10 @@ impl Command {
             Command::Compact { .. } => return 9,
             Command::FinalizeVersion { .. } => return 5,
             Command::Etcd(commands) => {
-                return 1 + commands.iter().map(|it| 4 + it.len()).sum::<usize>();
+                return 1 + commands
+                    .iter()
+                    .map(|command| 4 + command.len())
+                    .sum::<usize>();
             }
             Command::Future => return 1,
         };

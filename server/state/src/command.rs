@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::cluster_version::ClusterVersion;
+use crate::cluster_version::{
+    ClusterVersion, ETCD_CLUSTER_VERSION, FIRST_CLUSTER_VERSION, MAX_CLUSTER_VERSION,
+};
 
 /// The store's logical clock, as in etcd. It starts at 1 and increases with each transaction that changes something. A
 /// Kubernetes `resourceVersion` is the object's `mod_revision` in decimal.
@@ -29,6 +31,21 @@ pub enum Command {
     /// A no-op that stands in for a command of a future release. Used to test cluster versions.
     #[doc(hidden)]
     Future,
+}
+
+impl Command {
+    /// Returns the cluster version that must be finalized before this command may be proposed. `FinalizeVersion` itself
+    /// bypasses this requirement: the leader proposes it directly, after checking that all members support the new
+    /// version.
+    pub fn required_version(&self) -> ClusterVersion {
+        match self {
+            Command::Txn(_) | Command::Compact { .. } => FIRST_CLUSTER_VERSION,
+            Command::FinalizeVersion { version } => *version,
+            Command::Etcd(_) => ETCD_CLUSTER_VERSION,
+            Command::Sequence(_) => 3,
+            Command::Future => MAX_CLUSTER_VERSION + 1,
+        }
+    }
 }
 
 /// An etcd-style transaction: runs `success` if every comparison holds, and `failure` otherwise.
@@ -58,7 +75,7 @@ pub enum Operation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Txn(TxnReply),
-    Etcd(Vec<crate::etcd::Reply>),
+    Etcd(Vec<EtcdReply>),
     Compacted {
         revision: Revision,
     },
@@ -66,6 +83,18 @@ pub enum Reply {
     Rejected {
         reason: String,
     },
+}
+
+/// The reply to one command of a [`Command::Etcd`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EtcdReply {
+    pub revision: u64,
+    /// The work that the command caused, in the unit of [`MAX_COST`](crate::etcd::MAX_COST).
+    pub cost: u64,
+    /// A gRPC status code.
+    pub code: u64,
+    /// The response message without its header, or the text of the error.
+    pub body: Bytes,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

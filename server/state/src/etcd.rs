@@ -36,29 +36,20 @@ pub use space::{Space, bounds, key_value};
 pub use store::Store;
 pub use validation::validate;
 
+pub use crate::command::EtcdReply as Reply;
+
+use crate::cluster_version::ETCD_CLUSTER_VERSION;
 use crate::layout::{META_KEY, Meta};
 use crate::{ClusterVersion, Event, Overlay, StateError, View};
 
 /// The cluster version that introduces this key space.
-pub const CLUSTER_VERSION: ClusterVersion = 3;
+pub const CLUSTER_VERSION: ClusterVersion = ETCD_CLUSTER_VERSION;
 /// The work that one command may cause, in bytes read plus 4 KiB per record. Commands are applied on the Raft thread, so
 /// this must take well under an election timeout. Changing it requires a new cluster version.
 pub const MAX_COST: u64 = 96 << 20;
 /// The reply to a write travels between servers.
 const MAX_REPLY_BYTES: usize = 16 << 20;
 const STATE_KEY: &[u8] = b"s";
-
-/// The reply to a command.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reply {
-    pub revision: u64,
-    /// The work that the command caused, in the unit of [`MAX_COST`].
-    pub cost: u64,
-    /// A gRPC status code.
-    pub code: u64,
-    /// The response message without its header, or the text of the error.
-    pub body: Bytes,
-}
 
 /// The effects of a batch of commands.
 #[derive(Debug)]
@@ -91,7 +82,8 @@ pub fn meta(state: &pb::State) -> Meta {
 
 /// Returns true if an encoded command adds data.
 pub fn needs_space(command: Bytes) -> bool {
-    pb::Command::decode(command).is_ok_and(|it| it.request.is_some_and(|it| it.needs_space()))
+    pb::Command::decode(command)
+        .is_ok_and(|command| command.request.is_some_and(|request| request.needs_space()))
 }
 
 impl Changes {
@@ -172,7 +164,12 @@ impl Store<'_> {
         if let Some(user) = &command.user {
             self.authorize(user, request)?;
         }
-        let has = |alarm| self.state.alarms.iter().any(|it| it.alarm() == alarm);
+        let has = |alarm| {
+            self.state
+                .alarms
+                .iter()
+                .any(|raised| raised.alarm() == alarm)
+        };
         let is_full = has(pb::alarm::Type::Nospace);
         if has(pb::alarm::Type::Corrupt) && !matches!(request, Request::Alarm(_)) {
             return Err(Error::CORRUPT);
@@ -196,7 +193,7 @@ impl Store<'_> {
                 leases: self
                     .all_leases()?
                     .iter()
-                    .map(|it| pb::LeaseId { id: it.id })
+                    .map(|lease| pb::LeaseId { id: lease.id })
                     .collect(),
             }
             .encode_to_vec(),
@@ -225,16 +222,16 @@ impl Store<'_> {
         let alarms = match request.action() {
             pb::AlarmAction::Get => all
                 .iter()
-                .filter(|it| is_any || it.alarm == alarm.alarm)
+                .filter(|raised| is_any || raised.alarm == alarm.alarm)
                 .copied()
                 .collect(),
-            pb::AlarmAction::Deactivate => all.extract_if(.., |it| *it == alarm).collect(),
+            pb::AlarmAction::Deactivate => all.extract_if(.., |raised| *raised == alarm).collect(),
             pb::AlarmAction::Activate if is_any => Vec::new(),
             pb::AlarmAction::Activate if all.len() >= MAX_ALARMS => {
                 return Err(Error::TOO_MANY_REQUESTS);
             }
             pb::AlarmAction::Activate => {
-                all.retain(|it| *it != alarm);
+                all.retain(|raised| *raised != alarm);
                 all.push(alarm);
                 vec![alarm]
             }

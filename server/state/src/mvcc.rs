@@ -38,7 +38,7 @@ pub(crate) fn write(
         Some(value) => {
             let (create_revision, version) = previous
                 .as_ref()
-                .map_or((revision, 1), |it| (it.create_revision, it.version + 1));
+                .map_or((revision, 1), |kv| (kv.create_revision, kv.version + 1));
             let record = Record {
                 create_revision,
                 mod_revision: revision,
@@ -59,7 +59,7 @@ pub(crate) fn write(
     let change = Change {
         kind,
         key: key.clone(),
-        replaced: previous.as_ref().map_or(0, |it| it.mod_revision),
+        replaced: previous.as_ref().map_or(0, |kv| kv.mod_revision),
     };
     (
         change,

@@ -163,8 +163,8 @@ proptest! {
         let mut batched = MemoryView::new();
         let mut batch = Transition::new(&batched).unwrap();
         for entry in requests.chunks(3) {
-            let commands = entry.iter().map(|it| command(None, it.clone())).collect();
-            let alone = entry.iter().map(|it| run(view, None, it.clone())).collect();
+            let commands = entry.iter().map(|request| command(None, request.clone())).collect();
+            let alone = entry.iter().map(|request| run(view, None, request.clone())).collect();
             prop_assert_eq!(batch.apply(&Command::Etcd(commands)).unwrap().reply, Reply::Etcd(alone));
         }
         batched.write(batch.finish());

@@ -29,12 +29,20 @@ impl Store<'_> {
             .encode_to_vec(),
             Request::UserList(_) => pb::UsersResponse {
                 header: None,
-                users: self.all_users()?.into_iter().map(|it| it.name).collect(),
+                users: self
+                    .all_users()?
+                    .into_iter()
+                    .map(|user| user.name)
+                    .collect(),
             }
             .encode_to_vec(),
             Request::RoleList(_) => pb::RolesResponse {
                 header: None,
-                roles: self.all_roles()?.into_iter().map(|it| it.name).collect(),
+                roles: self
+                    .all_roles()?
+                    .into_iter()
+                    .map(|role| role.name)
+                    .collect(),
             }
             .encode_to_vec(),
             Request::RoleGet(get) => {
@@ -81,7 +89,7 @@ impl Store<'_> {
                         .ok_or(Error::NO_ROOT_USER)?
                         .roles
                         .iter()
-                        .any(|it| it == ROOT),
+                        .any(|role| role == ROOT),
                     Error::NO_ROOT_ROLE,
                 )?;
                 self.state.auth_enabled = true;
@@ -136,7 +144,7 @@ impl Store<'_> {
         user.roles.remove(
             user.roles
                 .iter()
-                .position(|it| it == role)
+                .position(|granted| granted == role)
                 .ok_or(Error::ROLE_NOT_GRANTED)?,
         );
         self.save_limited(USER, &user.name, &user)
@@ -157,8 +165,8 @@ impl Store<'_> {
                 self.existing_role(role)?;
                 self.all_users()?
                     .into_iter()
-                    .filter(|it| it.roles.contains(role))
-                    .try_for_each(|it| self.revoke_role(it, role))?;
+                    .filter(|user| user.roles.contains(role))
+                    .try_for_each(|user| self.revoke_role(user, role))?;
                 return self.erase(ROLE, role.as_bytes());
             }
             Request::RoleGrantPermission(grant) => {
@@ -170,19 +178,19 @@ impl Store<'_> {
                 )?;
                 let mut role = self.existing_role(&grant.name)?;
                 role.permissions
-                    .retain(|it| it.key != new.key || it.range_end != new.range_end);
+                    .retain(|granted| granted.key != new.key || granted.range_end != new.range_end);
                 role.permissions.insert(
-                    role.permissions.partition_point(|it| it.key <= new.key),
+                    role.permissions
+                        .partition_point(|granted| granted.key <= new.key),
                     new,
                 );
                 role
             }
             Request::RoleRevokePermission(revoke) => {
                 let mut role = self.existing_role(&revoke.role)?;
-                let position = role
-                    .permissions
-                    .iter()
-                    .position(|it| it.key == revoke.key && it.range_end == revoke.range_end);
+                let position = role.permissions.iter().position(|granted| {
+                    granted.key == revoke.key && granted.range_end == revoke.range_end
+                });
                 role.permissions
                     .remove(position.ok_or(Error::PERMISSION_NOT_GRANTED)?);
                 role

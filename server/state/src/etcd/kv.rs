@@ -16,7 +16,7 @@ impl Store<'_> {
 
     fn write(&mut self, key: Bytes, value: Option<Bytes>, previous: Option<KeyValue>) {
         self.state.bytes += store::size(&key, value.as_deref().unwrap_or_default());
-        if let Some(old) = previous.clone().map(key_value).filter(|it| it.lease != 0) {
+        if let Some(old) = previous.clone().map(key_value).filter(|kv| kv.lease != 0) {
             self.pairs.delete(attachment_key(old.lease, &old.key));
         }
         let (change, event) = mvcc::write(
@@ -35,7 +35,7 @@ impl Store<'_> {
     }
 
     fn check_lease(&self, id: i64) -> Result<(), Error> {
-        match id == 0 || self.lease(id)?.is_some_and(|it| !it.revoking) {
+        match id == 0 || self.lease(id)?.is_some_and(|lease| !lease.revoking) {
             true => Ok(()),
             false => Err(Error::LEASE_NOT_FOUND),
         }
@@ -89,7 +89,7 @@ impl Store<'_> {
             .map(key_value)
             .collect();
         let deleted = found.len() as i64;
-        found.into_iter().for_each(|it| self.delete(it));
+        found.into_iter().for_each(|kv| self.delete(kv));
         Ok(pb::DeleteRangeResponse {
             header: None,
             deleted,
@@ -106,10 +106,9 @@ impl Store<'_> {
 
     /// Also checks the puts, because etcd reports their errors before those of ranges.
     fn choose_branches(&self, txn: &pb::TxnRequest, branches: &mut Vec<bool>) -> Result<(), Error> {
-        let succeeded = txn
-            .compare
-            .iter()
-            .try_fold(true, |all, it| Ok::<_, Error>(all && self.holds(it)?))?;
+        let succeeded = txn.compare.iter().try_fold(true, |all, compare| {
+            Ok::<_, Error>(all && self.holds(compare)?)
+        })?;
         branches.push(succeeded);
         branch(txn, succeeded).try_for_each(|operation| match operation {
             Operation::RequestTxn(nested) => self.choose_branches(nested, branches),
@@ -132,22 +131,24 @@ impl Store<'_> {
         let mut responses = Vec::new();
         for operation in branch(txn, succeeded) {
             let mut outcome = match operation {
-                Operation::RequestRange(it) => Outcome::ResponseRange(self.range(it)?),
-                Operation::RequestPut(it) => Outcome::ResponsePut(self.put(it)?),
-                Operation::RequestDeleteRange(it) => {
-                    Outcome::ResponseDeleteRange(self.delete_range(it)?)
+                Operation::RequestRange(request) => Outcome::ResponseRange(self.range(request)?),
+                Operation::RequestPut(request) => Outcome::ResponsePut(self.put(request)?),
+                Operation::RequestDeleteRange(request) => {
+                    Outcome::ResponseDeleteRange(self.delete_range(request)?)
                 }
-                Operation::RequestTxn(it) => Outcome::ResponseTxn(self.run_branch(it, branches)?),
+                Operation::RequestTxn(request) => {
+                    Outcome::ResponseTxn(self.run_branch(request, branches)?)
+                }
             };
             let header = Some(pb::ResponseHeader {
                 revision: self.revision(),
                 ..Default::default()
             });
             match &mut outcome {
-                Outcome::ResponseRange(it) => it.header = header,
-                Outcome::ResponsePut(it) => it.header = header,
-                Outcome::ResponseDeleteRange(it) => it.header = header,
-                Outcome::ResponseTxn(it) => it.header = Some(Default::default()),
+                Outcome::ResponseRange(response) => response.header = header,
+                Outcome::ResponsePut(response) => response.header = header,
+                Outcome::ResponseDeleteRange(response) => response.header = header,
+                Outcome::ResponseTxn(response) => response.header = Some(Default::default()),
             }
             responses.push(pb::ResponseOp {
                 outcome: Some(outcome),
@@ -180,17 +181,19 @@ fn branch(txn: &pb::TxnRequest, succeeded: bool) -> impl Iterator<Item = &Operat
     } else {
         &txn.failure
     };
-    operations.iter().filter_map(|it| it.operation.as_ref())
+    operations
+        .iter()
+        .filter_map(|entry| entry.operation.as_ref())
 }
 
 fn matches(compare: &pb::Compare, kv: &pb::KeyValue) -> bool {
     // An operand for another field than the target counts as zero.
     let (number, text): (_, &[u8]) = match (compare.target(), &compare.operand) {
-        (Target::Version, Some(Operand::Version(it)))
-        | (Target::Create, Some(Operand::CreateRevision(it)))
-        | (Target::Mod, Some(Operand::ModRevision(it)))
-        | (Target::Lease, Some(Operand::Lease(it))) => (*it, &[]),
-        (_, Some(Operand::Value(it))) => (0, it),
+        (Target::Version, Some(Operand::Version(number)))
+        | (Target::Create, Some(Operand::CreateRevision(number)))
+        | (Target::Mod, Some(Operand::ModRevision(number)))
+        | (Target::Lease, Some(Operand::Lease(number))) => (*number, &[]),
+        (_, Some(Operand::Value(value))) => (0, value),
         _ => (0, &[]),
     };
     let order = match compare.target() {

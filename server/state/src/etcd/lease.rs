@@ -69,7 +69,7 @@ impl Store<'_> {
 
     /// Returns a TTL of 0 if the lease does not exist.
     pub(super) fn renew(&mut self, id: i64) -> Result<pb::LeaseResponse, Error> {
-        match self.lease(id)?.filter(|it| !it.revoking) {
+        match self.lease(id)?.filter(|lease| !lease.revoking) {
             Some(lease) => self.start_epoch(lease),
             None => Ok(pb::LeaseResponse {
                 id,
@@ -90,7 +90,7 @@ impl Store<'_> {
             }
             found.extend(self.current(&key?)?);
         }
-        found.into_iter().for_each(|it| self.delete(it));
+        found.into_iter().for_each(|kv| self.delete(kv));
         self.finish_revision();
         if !is_complete {
             return self
@@ -114,7 +114,7 @@ impl Store<'_> {
             }
             if self
                 .lease(lease.id)?
-                .is_some_and(|it| it.epoch == lease.epoch)
+                .is_some_and(|stored| stored.epoch == lease.epoch)
             {
                 self.revoke(lease.id)?;
             }
@@ -127,7 +127,7 @@ impl Store<'_> {
         &self,
         &pb::LeaseTimeToLiveRequest { id, keys }: &pb::LeaseTimeToLiveRequest,
     ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
-        let ttl = self.lease(id)?.map(|it| it.ttl);
+        let ttl = self.lease(id)?.map(|lease| lease.ttl);
         let keys = self
             .attached_keys(id)
             .take_while(|_| keys)

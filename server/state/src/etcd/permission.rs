@@ -25,8 +25,8 @@ pub(super) fn interval(key: &[u8], end: &[u8]) -> (Bytes, Bytes) {
 fn merge(permissions: &[pb::Permission], excluded: Access) -> Vec<(Bytes, Bytes)> {
     let mut all: Vec<_> = permissions
         .iter()
-        .filter(|it| it.perm_type() != excluded)
-        .map(|it| interval(&it.key, &it.range_end))
+        .filter(|permission| permission.perm_type() != excluded)
+        .map(|permission| interval(&permission.key, &permission.range_end))
         .collect();
     all.sort();
     all.dedup_by(|next, last| {
@@ -41,9 +41,9 @@ fn merge(permissions: &[pb::Permission], excluded: Access) -> Vec<(Bytes, Bytes)
 
 fn covers(granted: &[(Bytes, Bytes)], key: &[u8], end: &[u8]) -> Result<(), Error> {
     let (start, end) = interval(key, end);
-    let last = granted[..granted.partition_point(|it| it.0 <= start)].last();
+    let last = granted[..granted.partition_point(|(from, _)| *from <= start)].last();
     ensure(
-        last.is_some_and(|it| start < it.1 && end <= it.1),
+        last.is_some_and(|(_, until)| start < *until && end <= *until),
         Error::PERMISSION_DENIED,
     )
 }
@@ -55,7 +55,7 @@ impl Store<'_> {
             return Ok(None);
         }
         let roles = self.user(user)?.ok_or(Error::PERMISSION_DENIED)?.roles;
-        Ok(roles.iter().all(|it| it != ROOT).then_some(roles))
+        Ok(roles.iter().all(|role| role != ROOT).then_some(roles))
     }
 
     pub fn require_root(&self, user: &str) -> Result<(), Error> {
@@ -125,8 +125,8 @@ impl Grants<'_> {
     fn txn(&self, txn: &pb::TxnRequest) -> Result<(), Error> {
         txn.compare
             .iter()
-            .try_for_each(|it| covers(&self.read, &it.key, &it.range_end))?;
-        txn.operations().try_for_each(|it| match it {
+            .try_for_each(|compare| covers(&self.read, &compare.key, &compare.range_end))?;
+        txn.operations().try_for_each(|operation| match operation {
             Operation::RequestRange(range) => covers(&self.read, &range.key, &range.range_end),
             Operation::RequestPut(put) => self.put(put),
             Operation::RequestDeleteRange(delete) => self.delete(delete),

@@ -48,7 +48,7 @@ impl Store<'_> {
         revision: i64,
     ) -> impl Iterator<Item = Result<pb::KeyValue, Error>> + use<'_> {
         self.records(key, end, revision)
-            .map(|it| Ok(key_value(it?)))
+            .map(|found| Ok(key_value(found?)))
     }
 
     pub(super) fn range(&mut self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
@@ -64,7 +64,7 @@ impl Store<'_> {
         let within = |value, min, max| value >= min && (max == 0 || value <= max);
         let limit = usize::try_from(request.limit)
             .ok()
-            .filter(|it| *it > 0)
+            .filter(|value| *value > 0)
             .unwrap_or(usize::MAX);
 
         // etcd applies the limit before sorting if the request has a sort target but neither an order nor a filter.
@@ -110,7 +110,7 @@ impl Store<'_> {
         response.more = response.kvs.len() > limit;
         response.kvs.truncate(limit);
         if request.keys_only {
-            response.kvs.iter_mut().for_each(|it| it.value.clear());
+            response.kvs.iter_mut().for_each(|kv| kv.value.clear());
         }
         Ok(response)
     }

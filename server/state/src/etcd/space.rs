@@ -90,7 +90,7 @@ impl<'v> Space<'v> {
     }
 
     pub(super) fn charge(&self, bytes: usize) -> Result<(), StateError> {
-        self.cost.update(|it| it + RECORD_COST + bytes as u64);
+        self.cost.update(|cost| cost + RECORD_COST + bytes as u64);
         match self.is_exhausted() {
             true => Err(StateError::Storage(
                 "the request has exceeded its cost limit".into(),

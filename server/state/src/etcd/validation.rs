@@ -71,15 +71,20 @@ fn check_txn(txn: &pb::TxnRequest, limit: usize, count: &mut usize) -> Result<()
         longest <= limit && *count <= MAX_TOTAL_OPERATIONS,
         Error::TOO_MANY_OPERATIONS,
     )?;
-    txn.compare.iter().try_for_each(|it| check_key(&it.key))?;
-    txn.success.iter().chain(&txn.failure).try_for_each(|it| {
-        match it.operation.as_ref().ok_or(Error::KEY_NOT_FOUND)? {
-            Operation::RequestRange(request) => check_range(request),
-            Operation::RequestPut(request) => check_put(request),
-            Operation::RequestDeleteRange(request) => check_key(&request.key),
-            Operation::RequestTxn(nested) => check_txn(nested, limit - longest, count),
-        }
-    })
+    txn.compare
+        .iter()
+        .try_for_each(|compare| check_key(&compare.key))?;
+    txn.success
+        .iter()
+        .chain(&txn.failure)
+        .try_for_each(
+            |entry| match entry.operation.as_ref().ok_or(Error::KEY_NOT_FOUND)? {
+                Operation::RequestRange(request) => check_range(request),
+                Operation::RequestPut(request) => check_put(request),
+                Operation::RequestDeleteRange(request) => check_key(&request.key),
+                Operation::RequestTxn(nested) => check_txn(nested, limit - longest, count),
+            },
+        )
 }
 
 /// Returns the writes of both branches. Fails if one run of the transaction could change a key twice.
@@ -115,10 +120,13 @@ impl Writes<'_> {
     fn covers_a_put_of(&self, other: &Self) -> bool {
         other.puts.iter().any(|key| {
             self.puts.contains(key)
-                || self.deletes.iter().any(|it| match &it.range_end[..] {
-                    [0] => it.key <= *key,
-                    end => crate::in_range(key, &it.key, end),
-                })
+                || self
+                    .deletes
+                    .iter()
+                    .any(|delete| match &delete.range_end[..] {
+                        [0] => delete.key <= *key,
+                        end => crate::in_range(key, &delete.key, end),
+                    })
         })
     }
 }
