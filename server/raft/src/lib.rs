@@ -16,96 +16,78 @@
 //! Outgoing connections come from a [`Dial`](dial::Dial). Incoming connections come from the listener that the
 //! [`service`](Replica::service) is mounted on. No task blocks on the disk, and only the engine starts threads.
 //!
-//! Out of scope: the meaning of keys, TLS identities, and deciding when to change the membership, and the history's
+//! Out of scope: the meaning of keys, TLS identities, deciding when to change the membership, and the history's
 //! retention period.
+//!
+//! # Parts
+//!
+//! Each part is a module with a folder, and uses only the parts above it in this table. The table is also a reading
+//! order.
+//!
+//! | Part | Responsibility |
+//! |---|---|
+//! | `types` | Settings, members, status, alarms, measurements and errors |
+//! | `protocol` | openraft's type configuration, the messages between servers, and their encoding |
+//! | `storage` | The storage engine, the log, the state machine and its recent events |
+//! | `transport` | Connections between servers, and their round-trip times |
+//! | `consensus` | The local Raft node: leadership, contact with the quorum, apply progress and status |
+//! | `elections` | The election timer, the leader lease and leader transfers |
+//! | `integrity` | Scrubs, the consistency check, quarantine and repair |
+//! | `replication` | AppendEntries streams, heartbeats and snapshot transfers |
+//! | `reads` | Linearizable reads and watches |
+//! | `capacity` | The quota, the log's size limit, and reclaiming disk space |
+//! | `writes` | Forwarding, admitting and committing proposals |
+//! | `membership` | Membership changes and cluster versions |
+//! | `health` | The health verdict |
+//! | `replica` | [`Replica`] and [`RaftService`], which route local calls and RPCs to the other parts |
+//!
+//! A part consists of components. Each component owns its state, and its constructor takes the components that it uses.
+//! `replica/open.rs` builds all of them and starts their background tasks.
 
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
-pub mod damage;
-pub mod dial;
-pub mod disk_space;
-pub mod engine;
 #[doc(hidden)]
 pub mod fault_point;
-mod quorum_health;
-pub mod repair;
-pub mod rocks;
-
-mod admission;
-mod alarm;
-mod applied;
-mod batch_delay;
-mod cluster_version;
-mod codec;
-#[cfg(test)]
-mod conformance;
-mod consistency;
-mod describe;
-mod disk_health;
-mod election;
-mod encryption_at_rest;
-mod entry;
-mod error;
-mod etcd;
-pub mod force_new_cluster;
-mod forward;
-#[cfg(test)]
-mod golden;
-mod health;
-mod heartbeat;
-mod heartbeat_pause;
-mod history_limit;
-mod history_size;
-mod integrity;
-mod joint_consensus;
-mod leader_lease;
-mod leader_transfer;
-mod link;
-mod log;
-#[cfg(test)]
-mod log_buffer;
-mod log_size;
-mod measurements;
-mod member;
-mod membership;
-mod message;
+mod locking;
 pub mod metrics;
-mod network;
-mod proposal_queue;
-mod propose;
-mod quarantine;
-mod quorum_check;
-mod quota;
-mod read_cache;
-mod read_index;
-mod reclaim;
-mod replica;
-mod round_trip;
-mod service;
-mod snapshot;
-mod state_machine;
-mod status;
-mod sync_latency;
-mod term_check;
-mod timer;
-mod timing;
-mod tuning;
-mod watch;
-mod watcher_index;
 
-pub use alarm::Alarm;
-pub use batch_delay::Batcher;
+mod capacity;
+mod consensus;
+mod elections;
+mod health;
+mod integrity;
+mod membership;
+mod protocol;
+mod reads;
+mod replica;
+mod replication;
+mod storage;
+mod transport;
+mod types;
+mod writes;
+
+pub use integrity::repair;
+pub use storage::{disk_space, engine, force_new_cluster, rocks};
+pub use transport::dial;
+pub use types::damage;
+
+pub use health::verdict::{Check, Health, PeerState, Problem, Severity, replication_problem};
+pub use reads::watch::{Watch, WatchBatch};
+pub use replica::Replica;
+pub use replica::config::{ReplicaConfig, Storage};
+pub use replica::service::RaftService;
+pub use storage::encryption_at_rest::Encryption;
+pub use transport::dial::{Dial, NoDial, PeerStream, TcpDial, TlsDial};
+pub use transport::listener::{PeerService, serve_connection, serve_listener};
+pub use types::alarm::Alarm;
+pub use types::damage::Failure;
+pub use types::error::{MembershipError, OpenError, ProposeError, ReadError, WatchError};
+pub use types::measurements::{ElectionCause, Measurements, SYNC_BUCKETS_MS};
+pub use types::member::Member;
 #[doc(hidden)]
-pub use cluster_version::Release;
-pub use damage::Failure;
-pub use dial::{Dial, NoDial, PeerStream, TcpDial, TlsDial};
-pub use encryption_at_rest::Encryption;
-pub use error::{MembershipError, OpenError, ProposeError, ReadError, WatchError};
-pub use health::{Check, Health, PeerState, Problem, Severity, replication_problem};
-pub use measurements::{ElectionCause, Measurements, SYNC_BUCKETS_MS};
-pub use member::{Finalization, Leadership, Member, ReplicaStatus, Role};
-pub use propose::MAX_COMMAND_BYTES;
-pub use replica::{Replica, ReplicaConfig, Storage};
-pub use service::{PeerService, RaftService, serve_connection, serve_listener};
-pub use timing::{HEARTBEAT_MIN_MS, Timing};
-pub use watch::{Watch, WatchBatch};
+pub use types::release::Release;
+pub use types::status::{Finalization, Leadership, ReplicaStatus, Role};
+pub use types::timing::{HEARTBEAT_MIN_MS, Timing};
+pub use writes::batch_delay::Batcher;
+pub use writes::propose::MAX_COMMAND_BYTES;

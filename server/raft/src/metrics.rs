@@ -35,6 +35,7 @@ pub(crate) fn peer(id: u64) -> Labels {
     Labels::of("To", &id.to_string())
 }
 
+/// Writes all of this crate's metrics to `encoder`.
 pub fn encode(encoder: &mut Encoder<'_>) {
     for counter in [&FAILED_PROPOSALS, &SENT_BYTES, &RECEIVED_BYTES] {
         counter.add(&Labels::new(), 0);

@@ -1,0 +1,97 @@
+//! The samples behind the replication and store checks.
+//!
+//! They record times rather than results, so a replica whose tasks are stuck becomes unhealthy as time passes.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::locking::locked;
+
+/// Interval between the monitor's linearizable reads. A read costs one heartbeat round, which at this interval is
+/// small compared with the regular heartbeats.
+const READ_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The recent commit indexes, and the schedule of the linearizable reads.
+#[derive(Default)]
+pub struct HealthSamples(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// Samples of the leader's commit index, oldest first. Only the first one can be older than the read timeout.
+    commits: VecDeque<(Instant, u64)>,
+    /// The time at which the next read is due, or `None` until the first read has succeeded.
+    read_due: Option<Instant>,
+}
+
+impl HealthSamples {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        locked(&self.0)
+    }
+
+    /// Adds a sample of the commit index, and drops those that [`overdue_index`](Self::overdue_index) no longer needs.
+    pub fn record_commit(&self, now: Instant, index: u64, timeout: Duration) {
+        let commits = &mut self.lock().commits;
+        commits.push_back((now, index));
+        while commits.get(1).is_some_and(|(at, _)| *at + timeout <= now) {
+            commits.pop_front();
+        }
+    }
+
+    /// Returns the newest sample of the commit index that is at least `timeout` old, or 0 if there is none.
+    pub fn overdue_index(&self, now: Instant, timeout: Duration) -> u64 {
+        let state = self.lock();
+        let overdue = state.commits.iter().rfind(|(at, _)| *at + timeout <= now);
+        overdue.map_or(0, |(_, index)| *index)
+    }
+
+    /// Returns a message if no linearizable read has succeeded yet, or if a read is overdue by more than `timeout`.
+    pub fn read_failure(&self, timeout: Duration) -> Option<String> {
+        match self.lock().read_due {
+            None => Some("catching up with the leader".to_owned()),
+            Some(due) if due + timeout < Instant::now() => {
+                Some("linearizable reads are failing".to_owned())
+            }
+            Some(_) => None,
+        }
+    }
+
+    /// Returns true if the next linearizable read is due.
+    pub fn is_read_due(&self) -> bool {
+        self.lock().read_due.is_none_or(|due| due <= Instant::now())
+    }
+
+    /// Records the start of a read. The read remains due until [`record_read_success`](Self::record_read_success).
+    pub fn record_read_start(&self) {
+        if let Some(due) = &mut self.lock().read_due {
+            *due = Instant::now().min(*due);
+        }
+    }
+
+    /// Records that a read has succeeded, and schedules the next one.
+    pub fn record_read_success(&self) {
+        self.lock().read_due = Some(Instant::now() + READ_INTERVAL);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_is_overdue_only_after_the_timeout_whatever_the_write_rate() {
+        let samples = HealthSamples::default();
+        let start = Instant::now();
+        let timeout = Duration::from_secs(5);
+        let at = |second| start + Duration::from_secs(second);
+        for second in 0..100 {
+            samples.record_commit(at(second), (second + 1) * 50_000, timeout);
+            let expected = (second + 1).saturating_sub(5) * 50_000;
+            assert_eq!(samples.overdue_index(at(second), timeout), expected);
+        }
+        assert_eq!(samples.lock().commits.len(), 6);
+        assert_eq!(samples.overdue_index(at(200), timeout), 100 * 50_000);
+    }
+}
