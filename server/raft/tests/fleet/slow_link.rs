@@ -26,14 +26,15 @@ impl SlowLink {
     }
 
     pub fn set_round_trip(&self, round_trip: Duration) {
-        self.0.send_modify(|it| it.round_trip = round_trip);
+        self.0
+            .send_modify(|conditions| conditions.round_trip = round_trip);
     }
 
     /// Stops delivering data on all connections that use this link for `duration`. The data is delivered afterwards.
     pub async fn pause(&self, duration: Duration) {
-        self.0.send_modify(|it| it.paused = true);
+        self.0.send_modify(|conditions| conditions.paused = true);
         tokio::time::sleep(duration).await;
-        self.0.send_modify(|it| it.paused = false);
+        self.0.send_modify(|conditions| conditions.paused = false);
     }
 
     /// Copies data from `from` to `to`, which is one direction of a connection. The data is delayed by half of the
@@ -51,7 +52,11 @@ impl SlowLink {
         let write = async move {
             while let Some((arrival, bytes)) = in_flight.recv().await {
                 tokio::time::sleep_until(arrival).await;
-                conditions.wait_for(|it| !it.paused).await.map(drop).ok();
+                conditions
+                    .wait_for(|conditions| !conditions.paused)
+                    .await
+                    .map(drop)
+                    .ok();
                 if to.write_all(&bytes).await.is_err() || to.flush().await.is_err() {
                     break;
                 }

@@ -40,31 +40,32 @@ impl Gate {
     }
 
     pub fn hold_at(&self, bytes: u64) {
-        self.0.send_modify(|it| it.limit = Some(bytes));
+        self.0.send_modify(|state| state.limit = Some(bytes));
     }
 
     pub async fn wait_until_held(&self) {
         let mut state = self.0.subscribe();
-        let held = state.wait_for(|it| it.limit.is_some_and(|limit| it.sent >= limit));
+        let held = state.wait_for(|state| state.limit.is_some_and(|limit| state.sent >= limit));
         let held = tokio::time::timeout(TIMEOUT, held).await;
         drop(held.expect("timed out waiting for snapshot data"));
     }
 
     /// Breaks all connections and refuses new connections.
     pub fn disconnect(&self) {
-        self.0.send_modify(|it| {
-            it.generation += 1;
-            it.refuses_connections = true;
+        self.0.send_modify(|state| {
+            state.generation += 1;
+            state.refuses_connections = true;
         });
     }
 
     pub fn reconnect(&self) {
-        self.0.send_modify(|it| it.refuses_connections = false);
+        self.0
+            .send_modify(|state| state.refuses_connections = false);
     }
 
     /// Lets all connections and all data through.
     pub fn open(&self) {
-        self.0.send_modify(|it| it.limit = None);
+        self.0.send_modify(|state| state.limit = None);
         self.reconnect();
     }
 
@@ -78,12 +79,12 @@ impl Gate {
                 searched += length;
                 is_gated |= buffer[..length]
                     .windows(OFFER_MARKER.len())
-                    .any(|it| it == OFFER_MARKER);
+                    .any(|window| window == OFFER_MARKER);
             }
             if is_gated {
-                let is_open = |it: &State| it.limit.is_none_or(|limit| it.sent < limit);
+                let is_open = |state: &State| state.limit.is_none_or(|limit| state.sent < limit);
                 state.wait_for(is_open).await.map(drop).ok();
-                self.0.send_modify(|it| it.sent += length as u64);
+                self.0.send_modify(|state| state.sent += length as u64);
             }
             if to.write_all(&buffer[..length]).await.is_err() || to.flush().await.is_err() {
                 return;
@@ -106,7 +107,7 @@ impl Dial for GatedDial {
             let (near, far) = tokio::io::duplex(64 << 10);
             let (from_replica, mut to_replica) = tokio::io::split(far);
             tokio::spawn(async move {
-                let broken = state.wait_for(|it| it.generation != generation);
+                let broken = state.wait_for(|state| state.generation != generation);
                 tokio::select! {
                     () = gate.relay(from_replica, to_peer) => {}
                     _ = tokio::io::copy(&mut from_peer, &mut to_replica) => {}

@@ -141,7 +141,10 @@ impl Pair {
     }
 
     fn incoming_bytes(&self) -> u64 {
-        self.incoming().iter().map(|it| size(it)).sum()
+        self.incoming()
+            .iter()
+            .map(|directory| size(directory))
+            .sum()
     }
 
     async fn add_learner(&self) {
@@ -181,24 +184,26 @@ async fn eventually(description: &str, condition: impl Fn() -> bool) {
 /// Returns the sorted entries of a directory whose names start with `prefix`.
 fn entries(directory: &Path, prefix: &str) -> Vec<PathBuf> {
     let all = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let found = all.filter(|it| it.file_name().to_string_lossy().starts_with(prefix));
-    let mut found: Vec<PathBuf> = found.map(|it| it.path()).collect();
+    let found = all.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
+    let mut found: Vec<PathBuf> = found.map(|entry| entry.path()).collect();
     found.sort();
     found
 }
 
 fn length(file: &Path) -> u64 {
-    file.metadata().map_or(0, |it| it.len())
+    file.metadata().map_or(0, |metadata| metadata.len())
 }
 
 fn size(directory: &Path) -> u64 {
-    entries(directory, "").iter().map(|it| length(it)).sum()
+    entries(directory, "").iter().map(|file| length(file)).sum()
 }
 
 /// Returns the SST files that contain written values.
 fn tables(checkpoint: &Path) -> Vec<PathBuf> {
     let mut files = entries(checkpoint, "");
-    files.retain(|it| it.extension().is_some_and(|it| it == "sst") && length(it) > VALUE_BYTES);
+    files.retain(|file| {
+        file.extension().is_some_and(|extension| extension == "sst") && length(file) > VALUE_BYTES
+    });
     files
 }
 
@@ -340,8 +345,8 @@ async fn a_newer_snapshot_reuses_the_unchanged_files() {
     let new = pair.checkpoint();
     assert_ne!(new, old);
     let received = entries(&pair.incoming()[0], "").into_iter();
-    let shared = received.filter(|it| new.join(it.file_name().unwrap()).exists());
-    let shared: u64 = shared.map(|it| length(&it)).sum();
+    let shared = received.filter(|file| new.join(file.file_name().unwrap()).exists());
+    let shared: u64 = shared.map(|file| length(&file)).sum();
     assert!(shared > MIB / 2, "only {shared} bytes can be reused");
     let before = pair.gate.sent();
     let total = size(&new);
@@ -367,8 +372,8 @@ async fn the_data_of_an_abandoned_transfer_is_deleted() {
 
 #[tokio::test]
 async fn a_damaged_checkpoint_is_replaced() {
-    let delete: fn(&Path) = |it| std::fs::remove_file(it.join("CURRENT")).unwrap();
-    let flip: fn(&Path) = |it| flip_bit(&entries(it, "MANIFEST")[0]);
+    let delete: fn(&Path) = |checkpoint| std::fs::remove_file(checkpoint.join("CURRENT")).unwrap();
+    let flip: fn(&Path) = |checkpoint| flip_bit(&entries(checkpoint, "MANIFEST")[0]);
     for (damage, rejections) in [(damage_copy as fn(&Path), 1), (flip, 1), (delete, 0)] {
         let pair = Pair::start_with(timing(), timing(), 2 * MIB).await;
         let logs = pair.logs.clone();
@@ -466,8 +471,10 @@ async fn snapshots_are_exchanged_with_a_release_that_cannot_resume() {
 /// Returns the resident memory of this process.
 fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find(|it| it.starts_with("RssAnon:"));
-    let kib = line.and_then(|it| it.split_whitespace().nth(1)).unwrap();
+    let line = status.lines().find(|line| line.starts_with("RssAnon:"));
+    let kib = line
+        .and_then(|line| line.split_whitespace().nth(1))
+        .unwrap();
     kib.parse::<u64>().unwrap() << 10
 }
 
@@ -477,7 +484,7 @@ fn resident_bytes() -> u64 {
 async fn a_large_store_is_transferred_during_writes_and_connection_failures() {
     /// Allows for the write buffers and caches of both servers.
     const MAX_MEMORY_GROWTH_BYTES: u64 = 256 * MIB;
-    let mib: u64 = std::env::var("TRIREME_SNAPSHOT_MIB").map_or(4096, |it| it.parse().unwrap());
+    let mib: u64 = std::env::var("TRIREME_SNAPSHOT_MIB").map_or(4096, |text| text.parse().unwrap());
     let timing = Timing {
         log_bytes: Timing::default().log_bytes.min(mib * MIB / 8),
         ..Timing::default()

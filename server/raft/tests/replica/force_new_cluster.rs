@@ -1,16 +1,15 @@
 //! Tests of creating a single-server cluster from a backup or from the store of the last surviving server.
 
-mod fleet;
-
 use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use fleet::{Fleet, TIMEOUT, create, prefix, wait_until};
 use trireme_raft::force_new_cluster::{self, Pair};
 use trireme_raft::rocks::Owner;
 use trireme_raft::{Member, Replica, ReplicaConfig, Timing};
 use trireme_state::{RangeError, Revision};
+
+use crate::fleet::{Fleet, TIMEOUT, create, prefix, wait_until};
 
 /// Returns all raw keys and values in a replica's state machine, as a backup would contain them.
 fn state(replica: &Replica) -> Vec<io::Result<Pair>> {

@@ -1,13 +1,12 @@
 //! Tests the health verdict of replicas in a running cluster.
 
-mod fleet;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use fleet::{Fleet, put, wait_until};
 use tokio_util::sync::CancellationToken;
 use trireme_raft::{Check, PeerState, Replica, ReplicaConfig, Timing, replication_problem};
+
+use crate::fleet::{Fleet, TIMEOUT, put, wait_until};
 
 fn timing() -> Timing {
     Timing {
@@ -45,7 +44,7 @@ async fn follower_that_gets_heartbeats_but_stores_no_entries_is_unready_until_it
     wait_until_healthy(stuck).await;
 
     free_bytes.store(0, Ordering::Relaxed);
-    wait_until(stuck, "the disk is full", |it| it.disk_full).await;
+    wait_until(stuck, "the disk is full", |status| status.disk_full).await;
     intact.propose(put("key", "1")).await.unwrap();
     wait_until_failed(stuck, Check::Replication).await;
     wait_until(intact, "another server also sees the lag", |_| {
@@ -73,9 +72,7 @@ async fn leader_without_a_quorum_is_unready_and_can_tell_a_damaged_peer_from_a_s
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(fleet::TIMEOUT, damage_is_seen)
-        .await
-        .unwrap();
+    tokio::time::timeout(TIMEOUT, damage_is_seen).await.unwrap();
 
     fleet.start(2).await;
     wait_until_healthy(fleet.at(1)).await;

@@ -1,16 +1,15 @@
 //! Tests of the store quota, and of the disk space that a store uses.
 
-mod fleet;
-
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use fleet::space::{delete, eventually, random_bytes};
-use fleet::{Fleet, put, value, wait_until};
 use futures_util::future::join_all;
 use trireme_raft::{Alarm, ProposeError, Timing};
 use trireme_state::Command;
+
+use crate::fleet::space::{delete, eventually, random_bytes};
+use crate::fleet::{Fleet, put, value, wait_until};
 
 const OBJECT_BYTES: usize = 256 << 10;
 
@@ -39,8 +38,8 @@ async fn the_quota_rejects_growth_until_objects_are_deleted() {
     let last = || follower.propose(put("/big/last", random_bytes(10 * OBJECT_BYTES)));
     eventually("the last write succeeds", async || last().await.is_ok()).await;
     for replica in [leader, follower] {
-        wait_until(replica, "the alarm is raised", |it| {
-            it.alarms.contains(&Alarm::QuotaExceeded)
+        wait_until(replica, "the alarm is raised", |status| {
+            status.alarms.contains(&Alarm::QuotaExceeded)
         })
         .await;
         let measurements = replica.measurements();
@@ -71,7 +70,10 @@ async fn the_quota_rejects_growth_until_objects_are_deleted() {
     }
     follower.propose(delete("/big/last")).await.unwrap();
     for replica in [leader, follower] {
-        wait_until(replica, "the alarm clears", |it| it.alarms.is_empty()).await;
+        wait_until(replica, "the alarm clears", |status| {
+            status.alarms.is_empty()
+        })
+        .await;
     }
     follower.propose(put("/new", "1")).await.unwrap();
     fleet.converged().await;

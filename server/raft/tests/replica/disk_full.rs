@@ -1,17 +1,16 @@
 //! Tests with real full disks, using small tmpfs mounts. They require root, and are skipped without it.
 
-mod fleet;
-
 use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use fleet::space::{delete, eventually, random_bytes};
-use fleet::{Fleet, prefix, put, value, wait_until};
 use trireme_raft::engine::{Column, Engine, Write};
 use trireme_raft::rocks::{Owner, RocksEngine};
 use trireme_raft::{ProposeError, ReadError, ReplicaStatus, Timing};
+
+use crate::fleet::space::{delete, eventually, random_bytes};
+use crate::fleet::{Fleet, TIMEOUT, prefix, put, value, wait_until};
 
 /// A tmpfs mount that is unmounted on drop.
 struct Tmpfs(std::path::PathBuf);
@@ -149,7 +148,7 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
             }
         }
     };
-    let reason = tokio::time::timeout(fleet::TIMEOUT, rejected)
+    let reason = tokio::time::timeout(TIMEOUT, rejected)
         .await
         .expect("a proposal should be rejected");
     assert!(reason.contains("leaves no quorum"), "{reason}");
@@ -193,7 +192,7 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(fleet::TIMEOUT, written)
+    tokio::time::timeout(TIMEOUT, written)
         .await
         .expect("a write should succeed after the leader transfer");
     assert_ne!(fleet.leader().await, leader);
@@ -237,10 +236,7 @@ async fn deletes_free_space_when_all_disks_are_full() {
     let mut stored = 0;
     let mut stored_at = Instant::now();
     while stored_at.elapsed() < FULL_PERIOD || stored * OBJECT_BYTES < 64 << 20 {
-        assert!(
-            stored_at.elapsed() < fleet::TIMEOUT,
-            "only {stored} objects fit"
-        );
+        assert!(stored_at.elapsed() < TIMEOUT, "only {stored} objects fit");
         match create(stored).await {
             Ok(_) => (stored, stored_at) = (stored + 1, Instant::now()),
             // A leader transfer, which begins when one disk is full before the others, can leave an outcome unknown.

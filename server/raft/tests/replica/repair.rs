@@ -1,15 +1,12 @@
 //! Tests that damage is found while a replica runs, and that a damaged server can replace itself without weakening the
 //! quorum.
 
-mod fleet;
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleet::{Fleet, TIMEOUT, put, value, wait_until};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
@@ -21,6 +18,8 @@ use trireme_raft::rocks::{Owner, RocksEngine};
 use trireme_raft::{Alarm, Failure, Member, Timing};
 use trireme_state::layout::{Record, live_key};
 
+use crate::fleet::{Fleet, TIMEOUT, put, value, wait_until};
+
 fn timing() -> Timing {
     Timing {
         compare_ms: 50,
@@ -31,14 +30,17 @@ fn timing() -> Timing {
 fn persist(engine: &RocksEngine, column: Column, key: Bytes, value: Bytes) {
     let (done, result) = mpsc::channel();
     let write = Write::Put { column, key, value };
-    engine.persist(vec![write], Box::new(move |it| done.send(it).unwrap()));
+    engine.persist(
+        vec![write],
+        Box::new(move |result| done.send(result).unwrap()),
+    );
     result.recv().unwrap().unwrap();
 }
 
 /// Scrubs a store, and returns the cause of the damage that the scrub has found.
 fn scrub(engine: &RocksEngine) -> Option<String> {
     let (done, result) = mpsc::channel();
-    engine.scrub(Box::new(move |it| done.send(it).unwrap()));
+    engine.scrub(Box::new(move |result| done.send(result).unwrap()));
     let error = result.recv().unwrap().err()?;
     Some(damage_of(&error).unwrap_or_else(|| panic!("the scrub failed: {error}")))
 }
@@ -62,10 +64,11 @@ fn running_store() -> (TempDir, RocksEngine) {
 
 /// Returns the largest file of the store whose name contains `part`.
 fn largest_file(store: &Path, part: &str) -> PathBuf {
-    let entries = [store.to_owned(), store.join("db")].map(|it| std::fs::read_dir(it).unwrap());
+    let entries =
+        [store.to_owned(), store.join("db")].map(|directory| std::fs::read_dir(directory).unwrap());
     let entries = entries.into_iter().flatten().map(Result::unwrap);
-    let matching = entries.filter(|it| it.file_name().to_str().unwrap().contains(part));
-    let largest = matching.max_by_key(|it| it.metadata().unwrap().len());
+    let matching = entries.filter(|entry| entry.file_name().to_str().unwrap().contains(part));
+    let largest = matching.max_by_key(|entry| entry.metadata().unwrap().len());
     largest.unwrap().path()
 }
 
@@ -175,8 +178,8 @@ async fn diverged_follower_is_quarantined_and_the_others_continue() {
     let cause = damage_found_on(&fleet, 3).await;
     assert!(cause.contains("differ from those of a quorum"), "{cause}");
     fleet.at(2).propose(put("later", "1")).await.unwrap();
-    wait_until(fleet.at(1), "the alarm is cleared", |it| {
-        it.alarms.is_empty()
+    wait_until(fleet.at(1), "the alarm is cleared", |status| {
+        status.alarms.is_empty()
     })
     .await;
 }
@@ -187,7 +190,8 @@ async fn divergence_without_an_agreeing_quorum_only_raises_an_alarm() {
     fleet.kill(2).await;
     diverge(&mut fleet, 3, "wrong").await;
     let leader = fleet.leader().await;
-    let has_alarm = |it: &trireme_raft::ReplicaStatus| it.alarms.contains(&Alarm::Divergence);
+    let has_alarm =
+        |status: &trireme_raft::ReplicaStatus| status.alarms.contains(&Alarm::Divergence);
     wait_until(fleet.at(leader), "the alarm is raised", has_alarm).await;
     // The correct copy is unknown, so neither server is healthy. The follower keeps serving requests.
     assert!(!fleet.at(leader).health().is_ready());
@@ -216,8 +220,8 @@ async fn undecided_divergence_ends_when_one_member_is_left() {
     let leader = fleet.leader().await;
     let other = if leader == 1 { 3 } else { 1 };
     let replica = fleet.at(leader);
-    wait_until(replica, "the alarm is raised", |it| {
-        it.alarms.contains(&Alarm::Divergence)
+    wait_until(replica, "the alarm is raised", |status| {
+        status.alarms.contains(&Alarm::Divergence)
     })
     .await;
     replica.remove(other).await.unwrap();
@@ -240,9 +244,11 @@ async fn follower_that_lost_acknowledged_entries_is_quarantined() {
     assert!(copy.unwrap().success());
     fleet.start(3).await;
     fleet.at(1).propose(put("acknowledged", "1")).await.unwrap();
-    wait_until(fleet.at(1), "server 3 has acknowledged the entry", |it| {
-        it.matched.get(&3) == Some(&it.last_log_index)
-    })
+    wait_until(
+        fleet.at(1),
+        "server 3 has acknowledged the entry",
+        |status| status.matched.get(&3) == Some(&status.last_log_index),
+    )
     .await;
     // The older copy is consistent in itself, so only the leader can tell that entries are missing.
     fleet.kill(3).await;

@@ -1,13 +1,12 @@
 //! Tests that the cluster keeps its quorum with slow links, after the loss of its leader and during membership changes.
 
-mod fleet;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fleet::slow_link::SlowLink;
-use fleet::{Fleet, TIMEOUT, put, wait_until};
 use trireme_raft::{ElectionCause, Timing};
+
+use crate::fleet::slow_link::SlowLink;
+use crate::fleet::{Fleet, TIMEOUT, put, wait_until};
 
 /// Returns timings with the default heartbeat interval, and with election timeouts that are too long to expire by
 /// accident on a busy test machine.
@@ -194,7 +193,7 @@ async fn the_default_timings_work_from_a_cold_start_on_slow_links() {
     for id in 1..=3 {
         wait_until(fleet.at(id), "the RTT is measured", |_| {
             let measured = fleet.at(id).measurements().round_trips;
-            !measured.is_empty() && measured.values().all(|it| *it >= round_trip)
+            !measured.is_empty() && measured.values().all(|sample| *sample >= round_trip)
         })
         .await;
     }

@@ -1,8 +1,6 @@
 //! Tests that a store that has lost synced data is rejected and left unchanged, and that a store with only a torn write
 //! opens.
 
-mod fleet;
-
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,7 +8,6 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use fleet::recorded::{FIRST, RecordedStores, SECOND};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
@@ -18,11 +15,15 @@ use trireme_raft::damage::damage_of;
 use trireme_raft::engine::{Column, Engine, Write};
 use trireme_raft::rocks::{Owner, RocksEngine};
 
+use crate::fleet::TIMEOUT;
+use crate::fleet::recorded::{FIRST, RecordedStores, SECOND, THIRD};
+
 /// The files of a store, by relative path.
 type Image = BTreeMap<PathBuf, Vec<u8>>;
 
 fn image_of(store: &Path) -> Image {
-    let entries = [store.to_owned(), store.join("db")].map(|it| std::fs::read_dir(it).unwrap());
+    let entries =
+        [store.to_owned(), store.join("db")].map(|directory| std::fs::read_dir(directory).unwrap());
     let paths = entries
         .into_iter()
         .flatten()
@@ -103,14 +104,13 @@ fn crashed_after(count: usize, bytes: usize) -> Image {
 
 /// Writes the files in `image` to a new directory, opens them as a store, and returns how many of the test's writes it
 /// contains. If opening fails, asserts that no file was modified and returns the error.
-fn open_as(image: &Image, owner: &Owner) -> Result<usize, String> {
+fn open_as(image: &Image, owner: &Owner) -> io::Result<usize> {
     let store = restore(image);
-    let engine = RocksEngine::open(store.path(), owner).map_err(|error| {
+    let engine = RocksEngine::open(store.path(), owner).inspect_err(|error| {
         assert!(
             image_of(store.path()) == *image,
             "the rejected store was modified; the error was: {error}"
         );
-        error.to_string()
     })?;
     let mut count = 0;
     for column in [Column::Meta, Column::State] {
@@ -123,28 +123,24 @@ fn open_as(image: &Image, owner: &Owner) -> Result<usize, String> {
     Ok(count)
 }
 
-fn open_after(
-    image: &Image,
-    file: &Path,
-    damage: impl FnOnce(&mut Vec<u8>),
-) -> Result<usize, String> {
+fn open_after(image: &Image, file: &Path, damage: impl FnOnce(&mut Vec<u8>)) -> io::Result<usize> {
     let mut image = image.clone();
     damage(image.get_mut(file).unwrap());
     open_as(&image, &Owner::new(1))
 }
 
 #[track_caller]
-fn assert_rejected(result: Result<usize, String>, case: impl std::fmt::Debug) {
+fn assert_rejected(result: io::Result<usize>, case: impl std::fmt::Debug) {
     let is_rejected = result
         .as_ref()
-        .is_err_and(|error| error.contains("the store is damaged"));
+        .is_err_and(|error| error.to_string().contains("the store is damaged"));
     assert!(is_rejected, "{case:?}: {result:?}");
 }
 
 #[test]
 fn damage_to_synced_records_is_rejected() {
     let image = crashed_after(8, 100);
-    assert_eq!(open_as(&image, &Owner::new(1)), Ok(8));
+    assert_eq!(open_as(&image, &Owner::new(1)).unwrap(), 8);
     let wal = &files_with(&image, ".log")[0];
     let length = image[wal].len();
     // All records have the same size, so these offsets include every record boundary and a position in the last record.
@@ -154,15 +150,18 @@ fn damage_to_synced_records_is_rejected() {
         .chain([length - 1])
     {
         assert_rejected(
-            open_after(&image, wal, |it| it[offset] ^= 1),
+            open_after(&image, wal, |bytes| bytes[offset] ^= 1),
             ("flip", offset),
         );
         assert_rejected(
-            open_after(&image, wal, |it| it.truncate(offset)),
+            open_after(&image, wal, |bytes| bytes.truncate(offset)),
             ("cut", offset),
         );
     }
-    assert_rejected(open_after(&image, wal, |it| it[512..1024].fill(0)), "zeros");
+    assert_rejected(
+        open_after(&image, wal, |bytes| bytes[512..1024].fill(0)),
+        "zeros",
+    );
 }
 
 #[test]
@@ -174,11 +173,17 @@ fn a_torn_unsynced_tail_is_discarded() {
     let half = &record[..record.len() / 2];
     let padded = [half, &[0; 4096]].concat();
     for tail in [&record[..3], half, &padded, &[0; 4096], &[0xA5; 300]] {
-        assert_eq!(open_after(&image, wal, |it| it.extend(tail)), Ok(8));
+        assert_eq!(
+            open_after(&image, wal, |bytes| bytes.extend(tail)).unwrap(),
+            8
+        );
     }
     // Append a complete extra record to the WAL. This simulates a crash after a write was synced but before the
     // `synced` file recorded it. The store must open and contain that write.
-    assert_eq!(open_after(&image, wal, |it| it.extend(record)), Ok(9));
+    assert_eq!(
+        open_after(&image, wal, |bytes| bytes.extend(record)).unwrap(),
+        9
+    );
 }
 
 #[test]
@@ -186,22 +191,28 @@ fn a_corrupt_or_missing_marker_does_not_reject_an_intact_store() {
     let mut image = crashed_after(3, 100);
     let marker = Path::new("synced");
     for offset in [0, 4, 8, 512, 530] {
-        assert_eq!(open_after(&image, marker, |it| it[offset] ^= 4), Ok(3));
+        assert_eq!(
+            open_after(&image, marker, |bytes| bytes[offset] ^= 4).unwrap(),
+            3
+        );
     }
     image.remove(marker).unwrap();
-    assert_eq!(open_as(&image, &Owner::new(1)), Ok(3));
+    assert_eq!(open_as(&image, &Owner::new(1)).unwrap(), 3);
 }
 
 #[test]
 fn the_loss_of_any_file_or_block_is_rejected() {
     const WRITES: usize = 22;
     let image = crashed_after(WRITES, 256 << 10);
-    assert_eq!(open_as(&image, &Owner::new(1)), Ok(WRITES));
+    assert_eq!(open_as(&image, &Owner::new(1)).unwrap(), WRITES);
     let wals = files_with(&image, ".log");
     assert!(wals.len() > 1, "{wals:?}");
     for file in [wals, files_with(&image, "MANIFEST")].concat() {
         let length = image[&file].len();
-        assert_rejected(open_after(&image, &file, |it| it[length / 2] ^= 1), &file);
+        assert_rejected(
+            open_after(&image, &file, |bytes| bytes[length / 2] ^= 1),
+            &file,
+        );
         assert_rejected(open_after(&image, &file, Vec::clear), &file);
         let mut without = image.clone();
         without.remove(&file);
@@ -211,7 +222,7 @@ fn the_loss_of_any_file_or_block_is_rejected() {
 
 fn largest_sst(image: &Image) -> PathBuf {
     let files = files_with(image, ".sst").into_iter();
-    files.max_by_key(|it| image[it].len()).unwrap()
+    files.max_by_key(|file| image[file].len()).unwrap()
 }
 
 #[test]
@@ -222,10 +233,10 @@ fn a_corrupt_sst_block_is_rejected_at_start() {
     let image = image_of(store.path());
     let sst = largest_sst(&image);
     let middle = image[&sst].len() / 2;
-    assert_rejected(open_after(&image, &sst, |it| it[middle] ^= 1), &sst);
+    assert_rejected(open_after(&image, &sst, |bytes| bytes[middle] ^= 1), &sst);
     // Open the undamaged store files last. All copies of an SST file share their entries in the process's block cache,
     // so cached intact blocks could hide the corruption in a damaged copy.
-    assert_eq!(open_as(&image, &Owner::new(1)), Ok(20));
+    assert_eq!(open_as(&image, &Owner::new(1)).unwrap(), 20);
 }
 
 #[test]
@@ -243,8 +254,8 @@ fn a_corrupt_meta_or_state_sst_is_reported_as_damage() {
         let image = image_of(store.path());
         let sst = &files_with(&image, ".sst")[position];
         // Every SST file begins with a data block.
-        assert_rejected(open_after(&image, sst, |it| it[10] ^= 1), sst);
-        assert_eq!(open_as(&image, &Owner::new(1)), Ok(2));
+        assert_rejected(open_after(&image, sst, |bytes| bytes[10] ^= 1), sst);
+        assert_eq!(open_as(&image, &Owner::new(1)).unwrap(), 2);
     }
 }
 
@@ -268,9 +279,9 @@ fn a_corrupt_sync_counter_is_reported_as_damage() {
     let sst = largest_sst(&image);
     let offset = image[&sst]
         .windows(COUNTER.len())
-        .position(|it| it == COUNTER)
+        .position(|window| window == COUNTER)
         .unwrap();
-    assert_rejected(open_after(&image, &sst, |it| it[offset] ^= 1), &sst);
+    assert_rejected(open_after(&image, &sst, |bytes| bytes[offset] ^= 1), &sst);
 }
 
 #[test]
@@ -322,10 +333,10 @@ fn record_offsets(manifest: &Path) -> Vec<u64> {
     let bytes = std::fs::read(manifest).unwrap();
     let next = |at: &usize| {
         Some(at + 7 + usize::from(u16::from_le_bytes([bytes[at + 4], bytes[at + 5]])))
-            .filter(|it| *it < bytes.len())
+            .filter(|offset| *offset < bytes.len())
     };
     std::iter::successors(Some(0), next)
-        .map(|it| it as u64)
+        .map(|offset| offset as u64)
         .collect()
 }
 
@@ -336,7 +347,8 @@ fn damage_found_by_a_snapshot_is_reported() {
     let mut check = |case: String, (engine, _store): (RocksEngine, TempDir)| {
         let (done, result) = mpsc::channel();
         engine.checkpoint(Box::new(move |made| {
-            done.send(made.and_then(|it| it.meta(&key(9)))).unwrap()
+            done.send(made.and_then(|checkpoint| checkpoint.meta(&key(9))))
+                .unwrap()
         }));
         let result = result.recv().unwrap();
         if result.is_ok() || engine.damage().is_none() {
@@ -346,19 +358,19 @@ fn damage_found_by_a_snapshot_is_reported() {
     for part in ["MANIFEST", ".sst"] {
         check(
             format!("half of {part}"),
-            damage_while_running(part, |it| truncate(it, |length| length / 2)),
+            damage_while_running(part, |file| truncate(file, |length| length / 2)),
         );
         check(
             format!("no {part}"),
-            damage_while_running(part, |it| std::fs::remove_file(it).unwrap()),
+            damage_while_running(part, |file| std::fs::remove_file(file).unwrap()),
         );
     }
 
     // A manifest that ends at a record boundary has valid checksums.
     for lost in 0..5 {
-        let damage = |it: &Path| {
-            truncate(it, |_| {
-                record_offsets(it).into_iter().nth_back(lost).unwrap()
+        let damage = |file: &Path| {
+            truncate(file, |_| {
+                record_offsets(file).into_iter().nth_back(lost).unwrap()
             })
         };
         check(
@@ -377,8 +389,8 @@ fn a_zeroed_manifest_record_is_rejected_at_start() {
     let manifest = &files_with(&image, "MANIFEST")[0];
     for record in record_offsets(&store.path().join(manifest)).windows(2) {
         assert_rejected(
-            open_after(&image, manifest, |it| {
-                it[record[0] as usize..record[1] as usize].fill(0)
+            open_after(&image, manifest, |bytes| {
+                bytes[record[0] as usize..record[1] as usize].fill(0)
             }),
             record,
         );
@@ -413,7 +425,7 @@ fn a_truncated_sst_found_by_a_compaction_is_reported() {
 
 #[test]
 fn damage_found_by_an_upgrade_is_reported() {
-    let (engine, _store) = damage_while_running("store.json", |it| truncate(it, |_| 5));
+    let (engine, _store) = damage_while_running("store.json", |file| truncate(file, |_| 5));
     let (done, result) = mpsc::channel();
     engine.require_cluster_version(2, Box::new(move |result| done.send(result).unwrap()));
     assert!(result.recv().unwrap().is_err());
@@ -436,7 +448,10 @@ fn a_clean_shutdown_during_a_scrub_leaves_an_intact_store() {
         let scrub_error = scrubbed.1.recv().unwrap().err();
         assert_eq!(scrub_error.as_ref().and_then(damage_of), None);
     }
-    assert_eq!(open_as(&image_of(store.path()), &Owner::new(1)), Ok(20));
+    assert_eq!(
+        open_as(&image_of(store.path()), &Owner::new(1)).unwrap(),
+        20
+    );
 }
 
 /// A crash can occur after RocksDB has deleted an obsolete WAL file, while the `synced` file still lists that file. The
@@ -450,20 +465,23 @@ fn a_wal_that_rocksdb_deleted_is_not_a_loss() {
     // Create a checkpoint, which flushes every column family and so lets RocksDB delete the first WAL file.
     checkpoint(&engine);
     let wal = store.path().join(&files_with(&before, ".log")[0]);
-    let deadline = Instant::now() + fleet::TIMEOUT;
+    let deadline = Instant::now() + TIMEOUT;
     while wal.exists() {
         assert!(Instant::now() < deadline, "{wal:?} is never deleted");
         std::thread::sleep(Duration::from_millis(5));
     }
     drop(engine);
     let marker = Path::new("synced");
-    let stale = |it: &mut Vec<u8>| it.clone_from(&before[marker]);
-    assert_eq!(open_after(&image_of(store.path()), marker, stale), Ok(1));
+    let stale = |bytes: &mut Vec<u8>| bytes.clone_from(&before[marker]);
+    assert_eq!(
+        open_after(&image_of(store.path()), marker, stale).unwrap(),
+        1
+    );
 }
 
 #[test]
 fn a_bit_flip_in_the_wal_of_a_release_is_rejected() {
-    for commit in [FIRST, SECOND] {
+    for commit in [FIRST, SECOND, THIRD] {
         let recorded = RecordedStores::unpack(commit);
         let mut image = image_of(&recorded.store("server-2"));
         let wal = files_with(&image, ".log").pop().unwrap();
@@ -490,5 +508,5 @@ fn disaster_recovery_can_accept_the_loss() {
         ..Owner::new(1)
     };
     drop(RocksEngine::open(store.path(), &owner).unwrap());
-    assert_eq!(open_as(&image_of(store.path()), &Owner::new(1)), Ok(5));
+    assert_eq!(open_as(&image_of(store.path()), &Owner::new(1)).unwrap(), 5);
 }

@@ -1,13 +1,12 @@
 //! Tests of a three-server cluster over loopback TLS.
 
-mod fleet;
-
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleet::{Fleet, TIMEOUT, create, prefix, put, txn, value, wait_until};
 use trireme_raft::{Member, ProposeError, Release, Replica, Timing, WatchBatch};
+
+use crate::fleet::{Fleet, TIMEOUT, create, prefix, put, txn, value, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_dies_and_nothing_is_lost() {

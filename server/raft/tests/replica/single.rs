@@ -1,14 +1,13 @@
 //! Single-server tests: durability across restarts, log purging, compaction, watches and full disks.
 
-mod fleet;
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use fleet::{Fleet, TIMEOUT, create, prefix, put, txn, value, wait_until};
 use trireme_raft::{Member, ProposeError, Replica, ReplicaConfig, Timing};
 use trireme_state::etcd::pb;
 use trireme_state::{Command, RangeError, RangeRequest, Reply};
+
+use crate::fleet::{Fleet, TIMEOUT, create, prefix, put, txn, value, wait_until};
 
 async fn start_single(fleet: &mut Fleet) {
     fleet.start(1).await;
@@ -379,7 +378,7 @@ async fn batched_etcd_commands_are_applied_once_and_get_their_own_replies() {
             panic!("unexpected reply {reply:?}");
         };
         assert_eq!(replies.len(), size);
-        revisions.extend(replies.iter().map(|it| it.revision));
+        revisions.extend(replies.iter().map(|reply| reply.revision));
     }
 
     revisions.sort_unstable();

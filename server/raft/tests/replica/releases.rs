@@ -1,13 +1,9 @@
 //! Upgrade tests: stores written by past releases open intact, servers resume operation from those stores, and
 //! mixed-release clusters finalize new cluster versions.
 
-mod fleet;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fleet::recorded::{FIRST, RecordedStores, SECOND, THIRD, expected, objects};
-use fleet::{ANY_PORT, TIMEOUT, create, txn, value, wait_until, wait_until_closed};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use trireme_raft::dial::Dialing;
@@ -17,6 +13,9 @@ use trireme_raft::{
 };
 use trireme_state::Command;
 use trireme_state::MAX_CLUSTER_VERSION;
+
+use crate::fleet::recorded::{FIRST, RecordedStores, SECOND, THIRD, expected, objects};
+use crate::fleet::{ANY_PORT, Fleet, TIMEOUT, create, txn, value, wait_until, wait_until_closed};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_store_of_every_release_opens_intact() {
@@ -218,7 +217,7 @@ async fn mixed_release_cluster_works_until_the_version_is_finalized() {
 /// The leader checks a server's supported cluster versions before adding it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_without_support_for_the_cluster_version_is_not_added() {
-    let mut fleet = fleet::Fleet::new(timing(Release::This, 0));
+    let mut fleet = Fleet::new(timing(Release::This, 0));
     fleet.start(1).await;
     let members = BTreeMap::from([(1, fleet.members[&1].clone())]);
     fleet.at(1).initialize(members).await.unwrap();

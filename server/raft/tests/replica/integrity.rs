@@ -1,15 +1,14 @@
 //! Tests that a damaged store, or one that belongs to another server or cluster, is rejected with a specific error and
 //! left unchanged.
 
-mod fleet;
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use fleet::recorded::{FIRST, RecordedStores, objects};
-use fleet::{create, wait_until, wait_until_closed};
 use tempfile::TempDir;
 use trireme_raft::{Member, OpenError, Release, Replica, ReplicaConfig, Storage, Timing};
+
+use crate::fleet::recorded::{FIRST, RecordedStores, objects};
+use crate::fleet::{Fleet, create, wait_until, wait_until_closed};
 
 /// Returns the contents of every file under a directory.
 fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -230,7 +229,7 @@ async fn a_store_of_another_owner_is_rejected() {
 /// after an incomplete copy. This works because the cluster version is also stored in the state machine's data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_of_a_newer_release_is_rejected_without_its_metadata() {
-    let mut fleet = fleet::Fleet::new(Timing {
+    let mut fleet = Fleet::new(Timing {
         release: Release::Next,
         finalize_ms: 0,
         ..Timing::default()

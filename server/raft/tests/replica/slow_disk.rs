@@ -1,7 +1,5 @@
 //! Tests leader transfer and alarms when a disk stalls or is persistently slow.
 
-mod fleet;
-
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -9,13 +7,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleet::{ANY_PORT, Fleet, TIMEOUT, put, value, wait_until};
 use trireme_raft::engine::{Checkpoint, Column, Done, Engine, IncomingCheckpoint, Write};
 use trireme_raft::rocks::{Owner, RocksEngine};
 use trireme_raft::{
     Alarm, ElectionCause, Member, ProposeError, ReplicaConfig, Role, Storage, Timing,
 };
 use trireme_state::{ClusterVersion, View};
+
+use crate::fleet::{ANY_PORT, Fleet, TIMEOUT, put, value, wait_until};
 
 /// The faults of one server's disk.
 #[derive(Default)]

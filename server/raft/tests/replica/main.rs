@@ -1,0 +1,20 @@
+//! Integration tests of replicas and their stores. They share one binary, because each binary links RocksDB and
+//! openraft again.
+//!
+//! The snapshot tests are a separate binary, because one of them measures the memory of its process.
+
+#[path = "../fleet/mod.rs"]
+mod fleet;
+
+mod availability;
+mod disk_full;
+mod force_new_cluster;
+mod health;
+mod integrity;
+mod lost_writes;
+mod releases;
+mod repair;
+mod single;
+mod slow_disk;
+mod store_size;
+mod three;
