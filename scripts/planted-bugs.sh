@@ -24,9 +24,9 @@ while IFS='|' read -r bug binary name failure; do
   check "$bug" "$binary" "$name" "$failure" &
   pids+=($!)
 done <<'BUGS'
-close-during-scrub|lost_writes|a_clean_shutdown_during_a_scrub|Damage
-meta-damage-misreported|lost_writes|a_corrupt_sync_counter|Corruption
-damaged-peer-forgotten|repair|a_damaged_peer_that_has_exited|still waiting
+close-during-scrub|replica|lost_writes::a_clean_shutdown_during_a_scrub|Damage
+meta-damage-misreported|replica|lost_writes::a_corrupt_sync_counter|Corruption
+damaged-peer-forgotten|replica|repair::a_damaged_peer_that_has_exited|still waiting
 repaired-leader-waits|e2e_repair|a_repaired_server_that_is_elected|the repair completes: timed out
 join-ignored|e2e_repair|a_damaged_server_that_knows_no_peers|the server is repaired: timed out
 never-reopened|e2e_repair|servers_without_a_quorum_keep|the quorum returns: timed out

@@ -15,8 +15,10 @@ use serde_json::Value;
 
 /// The commit of the first release.
 pub const FIRST: &str = "12b4c14";
+/// The commit of the second release, which supports cluster version 2 and has no etcd API.
+pub const SECOND: &str = "5c8f601f";
 /// The commit of the latest release.
-pub const LATEST: &str = "5c8f601f";
+pub const LATEST: &str = "ff9cbddf";
 
 /// The kind, namespace, name and UID of an API object that an earlier release stored.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

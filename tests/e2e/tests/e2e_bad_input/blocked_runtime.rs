@@ -24,7 +24,7 @@ fn a_blocked_api_runtime_causes_no_election() -> Result<()> {
     Ok(())
 }
 
-/// The latest release serves as the planted bug: it runs Raft on the API server's runtime.
+/// Release 5c8f601f serves as the planted bug: it runs Raft on the API server's runtime.
 #[test]
 fn blocking_finds_a_shared_runtime() -> Result<()> {
     let scratch = tempfile::tempdir_in("/var/tmp")?;

@@ -271,7 +271,7 @@ fn leases_survive_a_new_leader_and_backups_have_the_keys() -> Result<()> {
 fn new_features_wait_for_the_upgrade_to_be_finalized() -> Result<()> {
     let scratch = tempfile::tempdir_in("/var/tmp")?;
     let Some(older) = release::program(
-        release::LATEST,
+        release::SECOND,
         scratch.path(),
         "the etcd API in a mixed cluster",
     )?

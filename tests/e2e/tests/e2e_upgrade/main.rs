@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use e2e::cluster::trireme;
-use e2e::release::{self, FIRST, LATEST};
+use e2e::release::{self, FIRST, LATEST, SECOND};
 use e2e::servers::Servers;
 use e2e::{Cluster, Kubectl, isolation};
 
@@ -28,7 +28,7 @@ fn scratch() -> Result<tempfile::TempDir> {
 /// written in the earlier steps.
 #[test]
 fn recorded_store_survives_upgrade_and_rollback() -> Result<()> {
-    for commit in [FIRST, LATEST] {
+    for commit in [FIRST, SECOND, LATEST] {
         let scratch = scratch()?;
         let check_name = "that the released store opens";
         let Some(stored) = release::store(commit, &scratch.path().join("cluster"), check_name)?
@@ -52,11 +52,15 @@ fn recorded_store_survives_upgrade_and_rollback() -> Result<()> {
 
 #[test]
 fn recorded_backup_restores_completely() -> Result<()> {
+    [SECOND, LATEST].into_iter().try_for_each(restore_backup_of)
+}
+
+fn restore_backup_of(commit: &str) -> Result<()> {
     let check_name = "that the released backup restores";
-    let backup = release::find(LATEST, "cluster.backup", check_name)
+    let backup = release::find(commit, "cluster.backup", check_name)
         .context("the recorded backup is missing")?;
     let stored =
-        release::objects(LATEST, check_name)?.context("the recorded object list is missing")?;
+        release::objects(commit, check_name)?.context("the recorded object list is missing")?;
     let scratch = scratch()?;
     isolation::in_private_network(|| recorded::restore(&backup, stored, scratch.path()))
 }
