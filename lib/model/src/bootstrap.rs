@@ -10,7 +10,7 @@ use regex::Regex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::validate::text;
+use crate::json::text;
 
 pub const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 /// The namespace that contains bootstrap token Secrets.

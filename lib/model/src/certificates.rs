@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::kinds::Errors;
-use crate::status::FieldError;
-use crate::validate::{items, text};
+use crate::json::{items, text};
+use crate::status::{Errors, FieldError};
 
 /// The signer of client certificates for the API server.
 pub const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
@@ -78,7 +77,7 @@ pub fn has_condition(request: &Value, condition: &str) -> bool {
 }
 
 /// Validates the status conditions, for both the `status` and the `approval` subresource.
-pub(crate) fn check_conditions(new: &Value, old: &Value, errors: &mut Errors) {
+pub fn check_conditions(new: &Value, old: &Value, errors: &mut Errors) {
     let mut seen: BTreeSet<&str> = BTreeSet::new();
     for (index, condition) in conditions(new).iter().enumerate() {
         let path = format!("status.conditions[{index}]");

@@ -1,11 +1,13 @@
-//! CIDR arithmetic for allocating pod CIDRs to nodes and cluster IPs to Services.
+//! The CIDRs from which nodes get pod CIDRs and Services get cluster IPs.
 //!
 //! A cluster has one pod CIDR and one Service CIDR per IP family. [`Ipv6`] holds the IPv6 pod CIDR and the IPv6 Service
 //! CIDR, which can be added to a running IPv4 cluster.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::str::FromStr;
+
+use trireme_cidr::Cidr;
 
 /// Node annotation that holds the cluster's IPv6 CIDRs, if any. Nodes that joined before IPv6 was enabled learn the
 /// CIDRs from this annotation.
@@ -26,52 +28,37 @@ pub const NODE_PREFIX_IPV6: u8 = 64;
 
 /// An IPv4 or IPv6 CIDR, with the host bits cleared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct IpRange {
-    is_ipv6: bool,
-    first: u128,
-    prefix: u8,
-}
+pub struct IpRange(Cidr);
 
 impl IpRange {
     pub fn is_ipv6(&self) -> bool {
-        self.is_ipv6
+        self.0.address().is_ipv6()
     }
 
     /// Returns the API name of the IP family.
     pub fn family(&self) -> &'static str {
-        if self.is_ipv6 { "IPv6" } else { "IPv4" }
+        if self.is_ipv6() { "IPv6" } else { "IPv4" }
     }
 
     pub fn prefix(&self) -> u8 {
-        self.prefix
-    }
-
-    /// Returns the address length in bits.
-    fn bits(&self) -> u8 {
-        if self.is_ipv6 { 128 } else { 32 }
+        self.0.prefix()
     }
 
     /// Returns the offset of the CIDR's last address from its first address, which is the number of addresses minus
     /// one.
     pub fn last(&self) -> u128 {
-        let fixed = 128 - u32::from(self.bits() - self.prefix);
-        u128::MAX.checked_shr(fixed).unwrap_or(0)
+        self.0.host_mask()
     }
 
     /// Returns the address at an offset, which must be within the CIDR.
     pub fn at(&self, offset: u128) -> IpAddr {
-        let number = self.first | (offset & self.last());
-        match self.is_ipv6 {
-            true => Ipv6Addr::from(number).into(),
-            false => Ipv4Addr::from(number as u32).into(),
-        }
+        let address = self.0.nth(offset & self.last());
+        address.expect("the masked offset is within the CIDR")
     }
 
     /// Returns the offset of an address, or `None` if it is outside the CIDR.
     pub fn offset_of(&self, address: IpAddr) -> Option<u128> {
-        let (is_ipv6, number) = number(address);
-        let offset = number.checked_sub(self.first)?;
-        (is_ipv6 == self.is_ipv6 && offset <= self.last()).then_some(offset)
+        self.0.offset_of(address)
     }
 
     /// Returns true if the address can be allocated to a Service. The network address and the last address (the IPv4
@@ -83,37 +70,24 @@ impl IpRange {
 
     /// Returns true if the two CIDRs overlap.
     pub fn overlaps(&self, other: &IpRange) -> bool {
-        self.offset_of(other.at(0)).is_some() || other.offset_of(self.at(0)).is_some()
+        self.0.overlaps(&other.0)
     }
 
     /// Splits this CIDR into subnets of prefix length `prefix`, and returns them in order. The iterator is empty if
     /// `prefix` is shorter than this CIDR's own prefix length.
     pub fn subnets(self, prefix: u8) -> impl Iterator<Item = IpRange> {
-        let is_part = (self.prefix..=self.bits()).contains(&prefix);
-        let part = IpRange { prefix, ..self };
-        let power = |bits: u8| 1u128.checked_shl(bits.into());
-        let step = power(self.bits().saturating_sub(prefix)).unwrap_or(0);
-        let count = match is_part {
-            true => power(prefix - self.prefix).unwrap_or(u128::MAX),
-            false => 0,
+        let first = Cidr::new(self.0.network(), prefix).filter(|_| prefix >= self.prefix());
+        let next = move |subnet: &Cidr| {
+            let offset = self.0.offset_of(subnet.last())?.checked_add(1)?;
+            Cidr::new(self.0.nth(offset)?, prefix)
         };
-        (0..count).map(move |number| IpRange {
-            first: self.first + number * step,
-            ..part
-        })
-    }
-}
-
-fn number(address: IpAddr) -> (bool, u128) {
-    match address {
-        IpAddr::V4(address) => (false, u32::from(address).into()),
-        IpAddr::V6(address) => (true, address.into()),
+        std::iter::successors(first, next).map(IpRange)
     }
 }
 
 impl fmt::Display for IpRange {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}/{}", self.at(0), self.prefix)
+        self.0.fmt(formatter)
     }
 }
 
@@ -123,18 +97,11 @@ impl FromStr for IpRange {
 
     fn from_str(text: &str) -> Result<IpRange, &'static str> {
         let (address, prefix) = text.split_once('/').ok_or("missing prefix length")?;
-        let address: IpAddr = address.parse().map_err(|_| "invalid IP address")?;
-        let (is_ipv6, number) = number(address);
-        let mut range = IpRange {
-            is_ipv6,
-            first: number,
-            prefix: prefix.parse().map_err(|_| "invalid prefix length")?,
-        };
-        if range.prefix > range.bits() {
-            return Err("the prefix length exceeds the address length");
-        }
-        range.first &= !range.last();
-        Ok(range)
+        let address = address.parse().map_err(|_| "invalid IP address")?;
+        let prefix = prefix.parse().map_err(|_| "invalid prefix length")?;
+        let cidr =
+            Cidr::new(address, prefix).ok_or("the prefix length exceeds the address length")?;
+        Ok(IpRange(cidr.subnet()))
     }
 }
 
@@ -163,10 +130,10 @@ impl FromStr for Ipv6 {
         let read = |text: &str, shortest: u8, longest: u8| -> Result<IpRange, String> {
             let invalid = |reason: &str| format!("{text:?}: {reason}");
             let range: IpRange = text.trim().parse().map_err(invalid)?;
-            if !range.is_ipv6 {
+            if !range.is_ipv6() {
                 return Err(invalid("not an IPv6 CIDR"));
             }
-            if !(shortest..=longest).contains(&range.prefix) {
+            if !(shortest..=longest).contains(&range.prefix()) {
                 let bounds = format!("the prefix length must be from {shortest} to {longest}");
                 return Err(invalid(&bounds));
             }

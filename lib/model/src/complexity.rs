@@ -1,17 +1,13 @@
 //! Limits on the structure of an API object, such as its nesting depth. They are checked before any processing whose
 //! cost depends on that structure.
 //!
-//! The limit on request size does not bound the processing cost, for three reasons. First, schema pruning, validation
-//! and `managedFields` tracking build a field path for each value. Second, defaulting and validation add data for each
-//! list item. Third, a regular expression of a few bytes can compile to a megabyte.
+//! The limit on request size does not bound the processing cost, for two reasons. First, schema pruning, validation and
+//! `managedFields` tracking build a field path for each value. Second, defaulting and validation add data for each list
+//! item.
 
 use serde_json::Value;
-use trireme_cel as cel;
-use trireme_re2::Cost;
 
-use crate::kinds::Kind;
-use crate::schema::Schema;
-use crate::status::{FieldError, Status};
+use crate::status::Status;
 
 /// Maximum nesting depth of a request body or a patched object, which is `serde_json`'s limit.
 pub const MAX_DEPTH: usize = trireme_yaml::MAX_DEPTH;
@@ -28,10 +24,6 @@ pub const MAX_LIST_OBJECTS: usize = 100_000;
 /// Maximum total length of the field paths of all values in one object, such as `spec.containers[0].name`. For
 /// comparison, the total for a CRD of 1.5 MiB is about 15 MiB.
 pub const MAX_PATH_BYTES: usize = 128 * 1024 * 1024;
-
-/// Limit on the estimated cost of compiling all regular expressions in an object (see [`Cost`]). It allows about 10,000
-/// ordinary patterns, or 80 patterns of the maximum size.
-pub const MAX_REGEX_COST: u64 = 4_000_000;
 
 /// Checks a decoded request body or a patched object against the limits on depth, list items and path length.
 pub fn check(value: &Value) -> Result<(), Status> {
@@ -85,14 +77,14 @@ pub fn check_stored_depth(new: &Value, old: Option<&Value>) -> Result<(), Status
     )))
 }
 
-pub(crate) fn too_deep(limit: usize) -> Status {
+pub fn too_deep(limit: usize) -> Status {
     Status::bad_request(format!(
         "the object's nesting exceeds the limit of {limit} levels"
     ))
 }
 
 /// Returns the nesting depth, which is 0 for a scalar.
-pub(crate) fn depth(value: &Value) -> usize {
+pub fn depth(value: &Value) -> usize {
     match value {
         Value::Object(map) => 1 + map.values().map(depth).max().unwrap_or(0),
         Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
@@ -101,7 +93,7 @@ pub(crate) fn depth(value: &Value) -> usize {
 }
 
 /// Returns the length in bytes of a value's JSON encoding.
-pub(crate) fn encoded_bytes(value: &Value) -> usize {
+pub fn encoded_bytes(value: &Value) -> usize {
     struct Count(usize);
     impl std::io::Write for Count {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
@@ -116,70 +108,4 @@ pub(crate) fn encoded_bytes(value: &Value) -> usize {
     // Ignore the result: the byte-counting writer never fails, and a JSON `Value` always serializes.
     let _ = serde_json::to_writer(&mut count, value);
     count.0
-}
-
-/// Returns true if validating an object of this kind compiles or evaluates expressions, which can make even a small
-/// object expensive to validate.
-pub fn has_expressions(kind: &Kind) -> bool {
-    match kind.schema() {
-        Schema::Structural(schema) => schema.has_rules(),
-        _ => contains_patterns(kind),
-    }
-}
-
-fn contains_patterns(kind: &Kind) -> bool {
-    const GROUPS: [&str; 3] = [
-        "admissionregistration.k8s.io",
-        "apiextensions.k8s.io",
-        "resource.k8s.io",
-    ];
-    kind.is_gateway_api()
-        || !kind.is_from_crd() && (kind.is_istio() || GROUPS.contains(&kind.group()))
-}
-
-/// Checks the object's regular expressions against [`MAX_REGEX_COST`] before validation compiles any of them. If an
-/// earlier release stored the object with a cost above the limit, the object can still be updated as long as its cost
-/// does not increase.
-pub(crate) fn check_regex_cost(
-    kind: &Kind,
-    new: &Value,
-    old: Option<&Value>,
-) -> Result<(), FieldError> {
-    if !contains_patterns(kind) {
-        return Ok(());
-    }
-    let cost = regex_cost(new);
-    if cost <= MAX_REGEX_COST || old.is_some_and(|old| cost <= regex_cost(old)) {
-        return Ok(());
-    }
-    let detail = format!(
-        "the estimated cost of compiling the object's regular expressions, {cost}, exceeds the limit of {MAX_REGEX_COST}; \
-         use fewer patterns or smaller repetition counts"
-    );
-    Err(FieldError::forbidden("spec", detail))
-}
-
-/// Estimates the total cost of compiling the regular expressions in an object, including the literal patterns in its
-/// CEL expressions. Fields that hold a regular expression or a CEL expression are recognized by name, such as `pattern`
-/// or `regex`. The names cover the kinds for which [`contains_patterns`] is true.
-fn regex_cost(value: &Value) -> u64 {
-    match value {
-        Value::Array(items) => items.iter().map(regex_cost).sum(),
-        Value::Object(map) => {
-            let is_regex_match = value["type"] == "RegularExpression";
-            let field = |(name, value): (&String, &Value)| match (name.as_str(), value) {
-                ("pattern" | "regex" | "match", Value::String(text)) => Cost::of(text).total(),
-                ("value" | "service" | "method", Value::String(text)) if is_regex_match => {
-                    Cost::of(text).total()
-                }
-                (
-                    "rule" | "expression" | "messageExpression" | "valueExpression",
-                    Value::String(text),
-                ) => cel::regex_cost(text),
-                _ => regex_cost(value),
-            };
-            map.iter().map(field).sum()
-        }
-        _ => 0,
-    }
 }

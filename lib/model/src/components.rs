@@ -44,9 +44,9 @@ impl Component {
     /// Returns the API group whose built-in kinds belong to the component.
     pub fn group(self) -> Option<&'static str> {
         match self {
-            Component::LoadBalancer => Some(crate::metallb::GROUP),
+            Component::LoadBalancer => Some(crate::kinds::metallb::GROUP),
             Component::MetricsApi => Some(crate::kinds::POD_METRICS.group()),
-            Component::GatewayApi => Some(crate::istio::gateway_api::GROUP),
+            Component::GatewayApi => Some(crate::kinds::gateway_api::GROUP),
             Component::Chaos => Some(crate::kinds::POD_CHAOS.group()),
             _ => None,
         }

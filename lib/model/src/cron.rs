@@ -68,8 +68,27 @@ pub enum ScheduleError {
     UnknownDescriptor(String),
     #[error("expected exactly 5 fields, found {}: [{}]", .0.len(), .0.join(" "))]
     FieldCount(Vec<String>),
-    #[error("{0}")]
-    InvalidField(String),
+    #[error(transparent)]
+    InvalidField(#[from] RangeError),
+}
+
+/// The reason that a range in a cron field, such as `1-10/2`, is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RangeError {
+    #[error("too many hyphens: {0}")]
+    TooManyHyphens(String),
+    #[error("too many slashes: {0}")]
+    TooManySlashes(String),
+    #[error("beginning of range ({first}) below minimum ({min}): {text}")]
+    BelowMinimum { first: u32, min: u32, text: String },
+    #[error("end of range ({last}) above maximum ({max}): {text}")]
+    AboveMaximum { last: u32, max: u32, text: String },
+    #[error("beginning of range ({first}) beyond end of range ({last}): {text}")]
+    Reversed { first: u32, last: u32, text: String },
+    #[error("step of range should be a positive number: {0}")]
+    ZeroStep(String),
+    #[error("failed to parse int from {0}")]
+    NotANumber(String),
 }
 
 impl Schedule {
@@ -168,14 +187,14 @@ fn field(text: &str, bounds: &Bounds) -> Result<(u64, bool), ScheduleError> {
     let mut set = 0;
     let mut is_wildcard = false;
     for part in text.split(',').filter(|part| !part.is_empty()) {
-        let (found, wildcard) = range(part, bounds).map_err(ScheduleError::InvalidField)?;
+        let (found, wildcard) = range(part, bounds)?;
         set |= found;
         is_wildcard |= wildcard;
     }
     Ok((set, is_wildcard))
 }
 
-fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
+fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), RangeError> {
     let parts: Vec<&str> = text.split('/').collect();
     let endpoints: Vec<&str> = parts[0].split('-').collect();
     let mut is_wildcard = false;
@@ -186,7 +205,7 @@ fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
         }
         [one] => (value(one, bounds)?, value(one, bounds)?),
         [first, last] => (value(first, bounds)?, value(last, bounds)?),
-        _ => return Err(format!("too many hyphens: {text}")),
+        _ => return Err(RangeError::TooManyHyphens(text.to_owned())),
     };
 
     let step = match parts.as_slice() {
@@ -197,24 +216,31 @@ fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
             }
             number(step)?
         }
-        _ => return Err(format!("too many slashes: {text}")),
+        _ => return Err(RangeError::TooManySlashes(text.to_owned())),
     };
 
     // A `*` with a step, such as `*/2`, restricts the values, so it does not count as a wildcard.
     is_wildcard &= step == 1;
     let min = bounds.min;
     let max = bounds.max;
+    let text = || text.to_owned();
     match () {
-        () if first < min => Err(format!(
-            "beginning of range ({first}) below minimum ({min}): {text}"
-        )),
-        () if last > max => Err(format!(
-            "end of range ({last}) above maximum ({max}): {text}"
-        )),
-        () if first > last => Err(format!(
-            "beginning of range ({first}) beyond end of range ({last}): {text}"
-        )),
-        () if step == 0 => Err(format!("step of range should be a positive number: {text}")),
+        () if first < min => Err(RangeError::BelowMinimum {
+            first,
+            min,
+            text: text(),
+        }),
+        () if last > max => Err(RangeError::AboveMaximum {
+            last,
+            max,
+            text: text(),
+        }),
+        () if first > last => Err(RangeError::Reversed {
+            first,
+            last,
+            text: text(),
+        }),
+        () if step == 0 => Err(RangeError::ZeroStep(text())),
         () => {
             let values = (first..=last).step_by(step as usize);
             Ok((values.fold(0, |set, value| set | 1 << value), is_wildcard))
@@ -222,7 +248,7 @@ fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
     }
 }
 
-fn value(text: &str, bounds: &Bounds) -> Result<u32, String> {
+fn value(text: &str, bounds: &Bounds) -> Result<u32, RangeError> {
     let lower = text.to_ascii_lowercase();
     match bounds.names.iter().position(|name| *name == lower) {
         Some(index) => Ok(index as u32 + bounds.min),
@@ -230,10 +256,10 @@ fn value(text: &str, bounds: &Bounds) -> Result<u32, String> {
     }
 }
 
-fn number(text: &str) -> Result<u32, String> {
+fn number(text: &str) -> Result<u32, RangeError> {
     let is_digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let number = text.parse().ok().filter(|_| is_digits);
-    number.ok_or_else(|| format!("failed to parse int from {text}"))
+    number.ok_or_else(|| RangeError::NotANumber(text.to_owned()))
 }
 
 #[cfg(test)]

@@ -1,20 +1,16 @@
 //! Dynamic Resource Allocation (DRA, `resource.k8s.io`): constants and helpers shared by the API server, the scheduler
 //! and the nodes.
 
-mod selector;
-
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 use serde_json::Value;
 
-pub use selector::{DeviceProperties, Selector, SelectorError};
-
+use crate::json::{items, text};
 use crate::meta;
-use crate::validate::{items, text};
 
-pub const GROUP: &str = "resource.k8s.io";
+pub const GROUP: &str = crate::kinds::resource::GROUP;
 /// Finalizer that protects a ResourceClaim while the scheduler has devices allocated to it.
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 /// Annotation on a claim generated from a template. Its value is the claim's name in the pod spec.

@@ -197,25 +197,3 @@ fn schemas() -> Vec<Value> {
     })
     .collect()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{defaults, validate};
-
-    #[test]
-    fn default_objects_are_valid_and_fully_defaulted() {
-        for object in objects() {
-            let kinds = [FLOW_SCHEMA, PRIORITY_LEVEL_CONFIGURATION];
-            let kind = kinds
-                .into_iter()
-                .find(|kind| kind.kind() == meta::kind(&object));
-            let kind = kind.unwrap();
-            let mut complete = object.clone();
-            defaults::apply(kind, &mut complete);
-            assert_eq!(complete, object, "defaulting must not change the object");
-            assert_eq!(validate::create(kind, &object), []);
-            assert_eq!(default_object(kind, meta::name(&object)), Some(object));
-        }
-    }
-}

@@ -46,17 +46,10 @@ pub use trireme_formats::duration::{Duration, DurationError};
 pub use virtual_service::*;
 
 /// The API group of Istio's traffic management resources.
-pub const GROUP: &str = "networking.istio.io";
+pub const GROUP: &str = crate::kinds::istio::GROUP;
 
 /// All API groups that configure the mesh.
-pub const GROUPS: [&str; 6] = [
-    GROUP,
-    SECURITY_GROUP,
-    TELEMETRY_GROUP,
-    v1alpha1_security::AUTHENTICATION_GROUP,
-    v1alpha1_security::RBAC_GROUP,
-    gateway_api::GROUP,
-];
+pub const GROUPS: [&str; 6] = crate::kinds::istio::GROUPS;
 
 /// Expands an entry of a VirtualService's `gateways` to `namespace/name`. The other forms are `name` and
 /// `name.namespace.svc.cluster.local`.

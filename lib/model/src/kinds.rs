@@ -1,11 +1,11 @@
-//! The kinds that the API serves, and their kind-specific behaviour.
+//! The kinds that the API serves.
 //!
-//! A [`Kind`] is a cheap handle to two things. The first is the kind's metadata (a `Row`): its names, scope, verbs and
-//! subresources. The second is its [`Rules`], which implement defaulting, validation, create and update handling, table
-//! columns, field selectors and default RBAC permissions.
+//! A [`Kind`] is a cheap handle to a kind's metadata: its names, scope, verbs, subresources and selectable fields.
+//! `trireme-rules` adds its defaulting, validation, table columns and default RBAC permissions.
 //!
-//! Each built-in kind has one file below this module and one line in [`built_in!`]. Custom kinds come from CRDs
-//! ([`custom`]). Kinds are never looked up by name alone, because two groups can use the same name.
+//! Each built-in kind has a [`Row`] in the file of its API group, a [`RuleSet`] and one line in [`built_in!`]. Custom
+//! kinds come from CRDs ([`custom`]). Kinds are never looked up by name alone, because two groups can use the same
+//! name.
 //!
 //! [`Kinds`] is an immutable snapshot of all served kinds. A request uses one snapshot for its whole duration. When
 //! CRDs change, a new snapshot replaces the current one.
@@ -27,20 +27,22 @@ pub mod custom;
 mod discovery;
 mod events;
 mod flowcontrol;
-mod istio;
-mod metallb;
+pub(crate) mod gateway_api;
+pub(crate) mod istio;
+mod memo;
+pub(crate) mod metallb;
 mod metrics;
 mod networking;
 mod node;
 mod policy;
 mod rbac;
-mod resource;
+pub(crate) mod resource;
 mod row;
-mod rules;
+mod rule_set;
 mod scheduling;
+mod selectable;
 mod storage;
 mod table;
-mod unsupported;
 mod versions;
 
 use std::borrow::Cow;
@@ -50,24 +52,18 @@ use std::hash::{Hash, Hasher};
 
 use serde_json::Value;
 
-pub use self::apiextensions::customresourcedefinition::{
-    CLEANUP_FINALIZER as DEFINITION_FINALIZER, set_condition as set_definition_condition,
+pub use self::apiextensions::{DEFINITION_FINALIZER, set_definition_condition};
+pub use self::core::may_label_itself;
+pub use self::coscheduling::POD_GROUP_LABEL;
+pub use self::flowcontrol::FLOW_SCHEMA_DANGLING;
+pub use self::networking::{
+    DEFAULT_INGRESS_CLASS_ANNOTATION, INGRESS_CLASS_ANNOTATION, policy_references_pods,
 };
-pub use self::core::node::may_label_itself;
-pub use self::coscheduling::podgroup::LABEL as POD_GROUP_LABEL;
-pub use self::flowcontrol::flowschema::DANGLING as FLOW_SCHEMA_DANGLING;
-pub use self::networking::ingress::CLASS_ANNOTATION as INGRESS_CLASS_ANNOTATION;
-pub use self::networking::ingressclass::DEFAULT_ANNOTATION as DEFAULT_INGRESS_CLASS_ANNOTATION;
-pub use self::networking::networkpolicy::policy_references_pods;
-pub use self::resource::pod::check as check_pod_claims;
-pub use self::scheduling::priorityclass::SYSTEM_CLASSES;
-pub use self::storage::storageclass::{DEFAULT_CLASS_ANNOTATIONS, is_default_class};
-pub use self::unsupported::alternative_for;
-use crate::meta::map_mut;
-use crate::schema::{Schema, tree};
+pub use self::storage::{DEFAULT_CLASS_ANNOTATIONS, is_default_class};
 use custom::Custom;
+pub use memo::Memo;
 pub use row::{Row, Subresource, Type};
-pub use rules::{Errors, Grants, Rules};
+pub use rule_set::RuleSet;
 pub use table::{Kinds, KindsError};
 
 /// A kind in one API version. Two `Kind` values are equal if they have the same group, version and kind name.
@@ -76,7 +72,7 @@ pub struct Kind(Origin);
 
 /// Whether a kind is compiled in or defined by a CRD.
 #[derive(Clone)]
-enum Origin {
+pub enum Origin {
     BuiltIn(&'static Row),
     Custom(Custom),
 }
@@ -91,136 +87,136 @@ macro_rules! built_in {
 }
 
 built_in! {
-    BINDING: core::binding::ROW,
-    COMPONENT_STATUS: core::componentstatus::ROW,
-    CONFIG_MAP: core::configmap::ROW,
-    ENDPOINTS: core::endpoints::ROW,
-    EVENT: core::event::ROW,
-    LIMIT_RANGE: core::limitrange::ROW,
-    NAMESPACE: core::namespace::ROW,
-    NODE: core::node::ROW,
-    PERSISTENT_VOLUME_CLAIM: core::persistentvolumeclaim::ROW,
-    PERSISTENT_VOLUME: core::persistentvolume::ROW,
-    POD: core::pod::ROW,
-    POD_TEMPLATE: core::podtemplate::ROW,
-    REPLICATION_CONTROLLER: core::replicationcontroller::ROW,
-    RESOURCE_QUOTA: core::resourcequota::ROW,
-    SECRET: core::secret::ROW,
-    SERVICE_ACCOUNT: core::serviceaccount::ROW,
-    SERVICE: core::service::ROW,
-    API_SERVICE: apiregistration::apiservice::ROW,
-    CONTROLLER_REVISION: apps::controllerrevision::ROW,
-    DAEMON_SET: apps::daemonset::ROW,
-    DEPLOYMENT: apps::deployment::ROW,
-    REPLICA_SET: apps::replicaset::ROW,
-    STATEFUL_SET: apps::statefulset::ROW,
-    EVENTS_EVENT: events::event::ROW,
-    SELF_SUBJECT_REVIEW: authentication::selfsubjectreview::ROW,
-    TOKEN_REVIEW: authentication::tokenreview::ROW,
-    LOCAL_SUBJECT_ACCESS_REVIEW: authorization::localsubjectaccessreview::ROW,
-    SELF_SUBJECT_ACCESS_REVIEW: authorization::selfsubjectaccessreview::ROW,
-    SELF_SUBJECT_RULES_REVIEW: authorization::selfsubjectrulesreview::ROW,
-    SUBJECT_ACCESS_REVIEW: authorization::subjectaccessreview::ROW,
-    HORIZONTAL_POD_AUTOSCALER: autoscaling::horizontalpodautoscaler::ROW,
-    HORIZONTAL_POD_AUTOSCALER_V1: autoscaling::horizontalpodautoscaler_v1::ROW,
-    CRON_JOB: batch::cronjob::ROW,
-    JOB: batch::job::ROW,
-    CERTIFICATE_SIGNING_REQUEST: certificates::certificatesigningrequest::ROW,
-    INGRESS_CLASS: networking::ingressclass::ROW,
-    INGRESS: networking::ingress::ROW,
-    IP_ADDRESS: networking::ipaddress::ROW,
-    NETWORK_POLICY: networking::networkpolicy::ROW,
-    SERVICE_CIDR: networking::servicecidr::ROW,
-    INGRESS_V1BETA1: networking::ingress_v1beta1::ROW,
-    POD_DISRUPTION_BUDGET: policy::poddisruptionbudget::ROW,
-    CLUSTER_ROLE_BINDING: rbac::clusterrolebinding::ROW,
-    CLUSTER_ROLE: rbac::clusterrole::ROW,
-    ROLE_BINDING: rbac::rolebinding::ROW,
-    ROLE: rbac::role::ROW,
-    RUNTIME_CLASS: node::runtimeclass::ROW,
-    CSI_DRIVER: storage::csidriver::ROW,
-    CSI_NODE: storage::csinode::ROW,
-    CSI_STORAGE_CAPACITY: storage::csistoragecapacity::ROW,
-    STORAGE_CLASS: storage::storageclass::ROW,
-    VOLUME_ATTACHMENT: storage::volumeattachment::ROW,
-    VOLUME_ATTRIBUTES_CLASS: storage::volumeattributesclass::ROW,
-    MUTATING_ADMISSION_POLICY: admissionregistration::mutatingadmissionpolicy::ROW,
-    MUTATING_ADMISSION_POLICY_BINDING: admissionregistration::mutatingadmissionpolicybinding::ROW,
-    MUTATING_WEBHOOK_CONFIGURATION: admissionregistration::mutatingwebhookconfiguration::ROW,
-    VALIDATING_ADMISSION_POLICY: admissionregistration::validatingadmissionpolicy::ROW,
-    VALIDATING_ADMISSION_POLICY_BINDING: admissionregistration::validatingadmissionpolicybinding::ROW,
-    VALIDATING_WEBHOOK_CONFIGURATION: admissionregistration::validatingwebhookconfiguration::ROW,
-    MUTATING_ADMISSION_POLICY_V1BETA1: admissionregistration::mutatingadmissionpolicy_v1beta1::ROW,
-    MUTATING_ADMISSION_POLICY_BINDING_V1BETA1: admissionregistration::mutatingadmissionpolicybinding_v1beta1::ROW,
-    CUSTOM_RESOURCE_DEFINITION: apiextensions::customresourcedefinition::ROW,
-    FLOW_SCHEMA: flowcontrol::flowschema::ROW,
-    PRIORITY_LEVEL_CONFIGURATION: flowcontrol::prioritylevelconfiguration::ROW,
-    PRIORITY_CLASS: scheduling::priorityclass::ROW,
-    POD_GROUP: scheduling::podgroup::ROW,
-    WORKLOAD: scheduling::workload::ROW,
-    COSCHEDULING_POD_GROUP: coscheduling::podgroup::ROW,
-    LEASE: coordination::lease::ROW,
-    ENDPOINT_SLICE: discovery::endpointslice::ROW,
-    DEVICE_CLASS: resource::deviceclass::ROW,
-    RESOURCE_CLAIM: resource::resourceclaim::ROW,
-    RESOURCE_CLAIM_TEMPLATE: resource::resourceclaimtemplate::ROW,
-    RESOURCE_SLICE: resource::resourceslice::ROW,
-    NODE_METRICS: metrics::nodemetrics::ROW,
-    POD_METRICS: metrics::podmetrics::ROW,
-    DESTINATION_RULE: istio::destinationrule::V1,
-    GATEWAY: istio::gateway::V1,
-    SERVICE_ENTRY: istio::serviceentry::V1,
-    SIDECAR: istio::sidecar::V1,
-    VIRTUAL_SERVICE: istio::virtualservice::V1,
-    WORKLOAD_ENTRY: istio::workloadentry::V1,
-    DESTINATION_RULE_V1BETA1: istio::destinationrule::V1BETA1,
-    GATEWAY_V1BETA1: istio::gateway::V1BETA1,
-    PROXY_CONFIG: istio::proxyconfig::V1BETA1,
-    SERVICE_ENTRY_V1BETA1: istio::serviceentry::V1BETA1,
-    SIDECAR_V1BETA1: istio::sidecar::V1BETA1,
-    VIRTUAL_SERVICE_V1BETA1: istio::virtualservice::V1BETA1,
-    WORKLOAD_ENTRY_V1BETA1: istio::workloadentry::V1BETA1,
-    DESTINATION_RULE_V1ALPHA3: istio::destinationrule::V1ALPHA3,
-    ENVOY_FILTER: istio::envoyfilter::V1ALPHA3,
-    GATEWAY_V1ALPHA3: istio::gateway::V1ALPHA3,
-    SERVICE_ENTRY_V1ALPHA3: istio::serviceentry::V1ALPHA3,
-    SIDECAR_V1ALPHA3: istio::sidecar::V1ALPHA3,
-    VIRTUAL_SERVICE_V1ALPHA3: istio::virtualservice::V1ALPHA3,
-    WORKLOAD_ENTRY_V1ALPHA3: istio::workloadentry::V1ALPHA3,
-    AUTHORIZATION_POLICY: istio::authorizationpolicy::V1,
-    AUTHORIZATION_POLICY_V1BETA1: istio::authorizationpolicy::V1BETA1,
-    PEER_AUTHENTICATION: istio::peerauthentication::V1,
-    PEER_AUTHENTICATION_V1BETA1: istio::peerauthentication::V1BETA1,
-    REQUEST_AUTHENTICATION: istio::requestauthentication::V1,
-    REQUEST_AUTHENTICATION_V1BETA1: istio::requestauthentication::V1BETA1,
-    TELEMETRY: istio::telemetry::V1,
-    TELEMETRY_V1ALPHA1: istio::telemetry::V1ALPHA1,
-    MESH_POLICY: istio::meshpolicy::V1ALPHA1,
-    AUTHENTICATION_POLICY: istio::policy::V1ALPHA1,
-    CLUSTER_RBAC_CONFIG: istio::clusterrbacconfig::V1ALPHA1,
-    SERVICE_ROLE_BINDING: istio::servicerolebinding::V1ALPHA1,
-    SERVICE_ROLE: istio::servicerole::V1ALPHA1,
-    GATEWAY_CLASS: istio::gateway_api::CLASS,
-    KUBERNETES_GATEWAY: istio::gateway_api::GATEWAY,
-    GRPC_ROUTE: istio::gateway_api::GRPC_ROUTE,
-    HTTP_ROUTE: istio::gateway_api::HTTP_ROUTE,
-    REFERENCE_GRANT: istio::gateway_api::GRANT,
-    TCP_ROUTE: istio::gateway_api::TCP_ROUTE,
-    TLS_ROUTE: istio::gateway_api::TLS_ROUTE,
-    GATEWAY_CLASS_V1BETA1: istio::gateway_api::CLASS_V1BETA1,
-    KUBERNETES_GATEWAY_V1BETA1: istio::gateway_api::GATEWAY_V1BETA1,
-    HTTP_ROUTE_V1BETA1: istio::gateway_api::HTTP_ROUTE_V1BETA1,
-    REFERENCE_GRANT_V1BETA1: istio::gateway_api::GRANT_V1BETA1,
-    TCP_ROUTE_V1ALPHA2: istio::gateway_api::TCP_ROUTE_V1ALPHA2,
-    TLS_ROUTE_V1ALPHA2: istio::gateway_api::TLS_ROUTE_V1ALPHA2,
-    IP_ADDRESS_POOL: metallb::ipaddresspool::ROW,
-    L2_ADVERTISEMENT: metallb::l2advertisement::ROW,
-    BGP_ADVERTISEMENT: metallb::bgpadvertisement::ROW,
-    BGP_PEER: metallb::bgppeer::ROW,
-    HTTP_CHAOS: chaos::HTTP,
-    NETWORK_CHAOS: chaos::NETWORK,
-    POD_CHAOS: chaos::POD,
-    STRESS_CHAOS: chaos::STRESS,
+    BINDING: core::BINDING,
+    COMPONENT_STATUS: core::COMPONENT_STATUS,
+    CONFIG_MAP: core::CONFIG_MAP,
+    ENDPOINTS: core::ENDPOINTS,
+    EVENT: core::EVENT,
+    LIMIT_RANGE: core::LIMIT_RANGE,
+    NAMESPACE: core::NAMESPACE,
+    NODE: core::NODE,
+    PERSISTENT_VOLUME_CLAIM: core::PERSISTENT_VOLUME_CLAIM,
+    PERSISTENT_VOLUME: core::PERSISTENT_VOLUME,
+    POD: core::POD,
+    POD_TEMPLATE: core::POD_TEMPLATE,
+    REPLICATION_CONTROLLER: core::REPLICATION_CONTROLLER,
+    RESOURCE_QUOTA: core::RESOURCE_QUOTA,
+    SECRET: core::SECRET,
+    SERVICE_ACCOUNT: core::SERVICE_ACCOUNT,
+    SERVICE: core::SERVICE,
+    API_SERVICE: apiregistration::API_SERVICE,
+    CONTROLLER_REVISION: apps::CONTROLLER_REVISION,
+    DAEMON_SET: apps::DAEMON_SET,
+    DEPLOYMENT: apps::DEPLOYMENT,
+    REPLICA_SET: apps::REPLICA_SET,
+    STATEFUL_SET: apps::STATEFUL_SET,
+    EVENTS_EVENT: events::EVENTS_EVENT,
+    SELF_SUBJECT_REVIEW: authentication::SELF_SUBJECT_REVIEW,
+    TOKEN_REVIEW: authentication::TOKEN_REVIEW,
+    LOCAL_SUBJECT_ACCESS_REVIEW: authorization::LOCAL_SUBJECT_ACCESS_REVIEW,
+    SELF_SUBJECT_ACCESS_REVIEW: authorization::SELF_SUBJECT_ACCESS_REVIEW,
+    SELF_SUBJECT_RULES_REVIEW: authorization::SELF_SUBJECT_RULES_REVIEW,
+    SUBJECT_ACCESS_REVIEW: authorization::SUBJECT_ACCESS_REVIEW,
+    HORIZONTAL_POD_AUTOSCALER: autoscaling::HORIZONTAL_POD_AUTOSCALER,
+    HORIZONTAL_POD_AUTOSCALER_V1: autoscaling::HORIZONTAL_POD_AUTOSCALER_V1,
+    CRON_JOB: batch::CRON_JOB,
+    JOB: batch::JOB,
+    CERTIFICATE_SIGNING_REQUEST: certificates::CERTIFICATE_SIGNING_REQUEST,
+    INGRESS_CLASS: networking::INGRESS_CLASS,
+    INGRESS: networking::INGRESS,
+    IP_ADDRESS: networking::IP_ADDRESS,
+    NETWORK_POLICY: networking::NETWORK_POLICY,
+    SERVICE_CIDR: networking::SERVICE_CIDR,
+    INGRESS_V1BETA1: networking::INGRESS_V1BETA1,
+    POD_DISRUPTION_BUDGET: policy::POD_DISRUPTION_BUDGET,
+    CLUSTER_ROLE_BINDING: rbac::CLUSTER_ROLE_BINDING,
+    CLUSTER_ROLE: rbac::CLUSTER_ROLE,
+    ROLE_BINDING: rbac::ROLE_BINDING,
+    ROLE: rbac::ROLE,
+    RUNTIME_CLASS: node::RUNTIME_CLASS,
+    CSI_DRIVER: storage::CSI_DRIVER,
+    CSI_NODE: storage::CSI_NODE,
+    CSI_STORAGE_CAPACITY: storage::CSI_STORAGE_CAPACITY,
+    STORAGE_CLASS: storage::STORAGE_CLASS,
+    VOLUME_ATTACHMENT: storage::VOLUME_ATTACHMENT,
+    VOLUME_ATTRIBUTES_CLASS: storage::VOLUME_ATTRIBUTES_CLASS,
+    MUTATING_ADMISSION_POLICY: admissionregistration::MUTATING_ADMISSION_POLICY,
+    MUTATING_ADMISSION_POLICY_BINDING: admissionregistration::MUTATING_ADMISSION_POLICY_BINDING,
+    MUTATING_WEBHOOK_CONFIGURATION: admissionregistration::MUTATING_WEBHOOK_CONFIGURATION,
+    VALIDATING_ADMISSION_POLICY: admissionregistration::VALIDATING_ADMISSION_POLICY,
+    VALIDATING_ADMISSION_POLICY_BINDING: admissionregistration::VALIDATING_ADMISSION_POLICY_BINDING,
+    VALIDATING_WEBHOOK_CONFIGURATION: admissionregistration::VALIDATING_WEBHOOK_CONFIGURATION,
+    MUTATING_ADMISSION_POLICY_V1BETA1: admissionregistration::MUTATING_ADMISSION_POLICY_V1BETA1,
+    MUTATING_ADMISSION_POLICY_BINDING_V1BETA1: admissionregistration::MUTATING_ADMISSION_POLICY_BINDING_V1BETA1,
+    CUSTOM_RESOURCE_DEFINITION: apiextensions::CUSTOM_RESOURCE_DEFINITION,
+    FLOW_SCHEMA: flowcontrol::FLOW_SCHEMA,
+    PRIORITY_LEVEL_CONFIGURATION: flowcontrol::PRIORITY_LEVEL_CONFIGURATION,
+    PRIORITY_CLASS: scheduling::PRIORITY_CLASS,
+    POD_GROUP: scheduling::POD_GROUP,
+    WORKLOAD: scheduling::WORKLOAD,
+    COSCHEDULING_POD_GROUP: coscheduling::COSCHEDULING_POD_GROUP,
+    LEASE: coordination::LEASE,
+    ENDPOINT_SLICE: discovery::ENDPOINT_SLICE,
+    DEVICE_CLASS: resource::DEVICE_CLASS,
+    RESOURCE_CLAIM: resource::RESOURCE_CLAIM,
+    RESOURCE_CLAIM_TEMPLATE: resource::RESOURCE_CLAIM_TEMPLATE,
+    RESOURCE_SLICE: resource::RESOURCE_SLICE,
+    NODE_METRICS: metrics::NODE_METRICS,
+    POD_METRICS: metrics::POD_METRICS,
+    DESTINATION_RULE: istio::DESTINATION_RULE,
+    GATEWAY: istio::GATEWAY,
+    SERVICE_ENTRY: istio::SERVICE_ENTRY,
+    SIDECAR: istio::SIDECAR,
+    VIRTUAL_SERVICE: istio::VIRTUAL_SERVICE,
+    WORKLOAD_ENTRY: istio::WORKLOAD_ENTRY,
+    DESTINATION_RULE_V1BETA1: istio::DESTINATION_RULE_V1BETA1,
+    GATEWAY_V1BETA1: istio::GATEWAY_V1BETA1,
+    PROXY_CONFIG: istio::PROXY_CONFIG,
+    SERVICE_ENTRY_V1BETA1: istio::SERVICE_ENTRY_V1BETA1,
+    SIDECAR_V1BETA1: istio::SIDECAR_V1BETA1,
+    VIRTUAL_SERVICE_V1BETA1: istio::VIRTUAL_SERVICE_V1BETA1,
+    WORKLOAD_ENTRY_V1BETA1: istio::WORKLOAD_ENTRY_V1BETA1,
+    DESTINATION_RULE_V1ALPHA3: istio::DESTINATION_RULE_V1ALPHA3,
+    ENVOY_FILTER: istio::ENVOY_FILTER,
+    GATEWAY_V1ALPHA3: istio::GATEWAY_V1ALPHA3,
+    SERVICE_ENTRY_V1ALPHA3: istio::SERVICE_ENTRY_V1ALPHA3,
+    SIDECAR_V1ALPHA3: istio::SIDECAR_V1ALPHA3,
+    VIRTUAL_SERVICE_V1ALPHA3: istio::VIRTUAL_SERVICE_V1ALPHA3,
+    WORKLOAD_ENTRY_V1ALPHA3: istio::WORKLOAD_ENTRY_V1ALPHA3,
+    AUTHORIZATION_POLICY: istio::AUTHORIZATION_POLICY,
+    AUTHORIZATION_POLICY_V1BETA1: istio::AUTHORIZATION_POLICY_V1BETA1,
+    PEER_AUTHENTICATION: istio::PEER_AUTHENTICATION,
+    PEER_AUTHENTICATION_V1BETA1: istio::PEER_AUTHENTICATION_V1BETA1,
+    REQUEST_AUTHENTICATION: istio::REQUEST_AUTHENTICATION,
+    REQUEST_AUTHENTICATION_V1BETA1: istio::REQUEST_AUTHENTICATION_V1BETA1,
+    TELEMETRY: istio::TELEMETRY,
+    TELEMETRY_V1ALPHA1: istio::TELEMETRY_V1ALPHA1,
+    MESH_POLICY: istio::MESH_POLICY,
+    AUTHENTICATION_POLICY: istio::AUTHENTICATION_POLICY,
+    CLUSTER_RBAC_CONFIG: istio::CLUSTER_RBAC_CONFIG,
+    SERVICE_ROLE_BINDING: istio::SERVICE_ROLE_BINDING,
+    SERVICE_ROLE: istio::SERVICE_ROLE,
+    GATEWAY_CLASS: gateway_api::GATEWAY_CLASS,
+    KUBERNETES_GATEWAY: gateway_api::KUBERNETES_GATEWAY,
+    GRPC_ROUTE: gateway_api::GRPC_ROUTE,
+    HTTP_ROUTE: gateway_api::HTTP_ROUTE,
+    REFERENCE_GRANT: gateway_api::REFERENCE_GRANT,
+    TCP_ROUTE: gateway_api::TCP_ROUTE,
+    TLS_ROUTE: gateway_api::TLS_ROUTE,
+    GATEWAY_CLASS_V1BETA1: gateway_api::GATEWAY_CLASS_V1BETA1,
+    KUBERNETES_GATEWAY_V1BETA1: gateway_api::KUBERNETES_GATEWAY_V1BETA1,
+    HTTP_ROUTE_V1BETA1: gateway_api::HTTP_ROUTE_V1BETA1,
+    REFERENCE_GRANT_V1BETA1: gateway_api::REFERENCE_GRANT_V1BETA1,
+    TCP_ROUTE_V1ALPHA2: gateway_api::TCP_ROUTE_V1ALPHA2,
+    TLS_ROUTE_V1ALPHA2: gateway_api::TLS_ROUTE_V1ALPHA2,
+    IP_ADDRESS_POOL: metallb::IP_ADDRESS_POOL,
+    L2_ADVERTISEMENT: metallb::L2_ADVERTISEMENT,
+    BGP_ADVERTISEMENT: metallb::BGP_ADVERTISEMENT,
+    BGP_PEER: metallb::BGP_PEER,
+    HTTP_CHAOS: chaos::HTTP_CHAOS,
+    NETWORK_CHAOS: chaos::NETWORK_CHAOS,
+    POD_CHAOS: chaos::POD_CHAOS,
+    STRESS_CHAOS: chaos::STRESS_CHAOS,
 }
 
 impl PartialEq for Kind {
@@ -278,6 +274,12 @@ impl Kind {
         Kind(Origin::Custom(custom))
     }
 
+    /// Returns the metadata of a built-in kind, or the CRD version of a custom kind.
+    #[inline]
+    pub fn origin(&self) -> &Origin {
+        &self.0
+    }
+
     named! {
         /// Returns the API group, which is empty for the core group.
         group,
@@ -326,25 +328,6 @@ impl Kind {
         match &self.0 {
             Origin::BuiltIn(row) => row.subresources,
             Origin::Custom(custom) => custom.subresources(),
-        }
-    }
-
-    /// Returns the hooks that implement this kind's own behaviour, such as defaulting, validation and table columns.
-    pub fn rules(&self) -> &dyn Rules {
-        match &self.0 {
-            Origin::BuiltIn(row) => row.rules,
-            Origin::Custom(custom) => custom,
-        }
-    }
-
-    /// Returns the schema of the kind's objects.
-    pub fn schema(&self) -> Schema<'_> {
-        match &self.0 {
-            Origin::BuiltIn(_) => match tree::tree().index(&self.openapi_name()) {
-                Some(root) => Schema::Type(root),
-                None => Schema::Unknown,
-            },
-            Origin::Custom(custom) => Schema::Structural(custom.schema()),
         }
     }
 
@@ -423,32 +406,13 @@ impl Kind {
         }
     }
 
-    /// Converts an object from this kind's API version to the version in which the server modifies and validates it
-    /// ([`Kind::working_version`]).
-    pub fn to_stored(&self, object: &mut Value) {
-        let working = self.working_version();
-        if working != *self {
-            self.rules().to_stored(object);
-            map_mut(object).insert("apiVersion".to_owned(), working.api_version().into());
-        }
-    }
-
-    /// Converts an object to this kind's API version. The input is in the version in which the server modifies and
-    /// validates objects ([`Kind::working_version`]).
-    pub fn to_served(&self, object: &mut Value) {
-        if self.working_version() != *self || self.is_gateway_api() {
-            self.rules().to_served(object);
-            map_mut(object).insert("apiVersion".to_owned(), self.api_version().into());
-        }
-    }
-
     /// Returns true for Istio and Gateway API kinds.
     pub fn is_istio(&self) -> bool {
-        crate::istio::GROUPS.contains(&self.group())
+        istio::GROUPS.contains(&self.group())
     }
 
     pub fn is_gateway_api(&self) -> bool {
-        self.group() == crate::istio::gateway_api::GROUP
+        self.group() == gateway_api::GROUP
     }
 
     /// Returns true if a CRD defines this kind.
@@ -473,7 +437,7 @@ impl Kind {
     /// merge patch for it. This includes built-in kinds that Kubernetes itself does not have, such as Istio's.
     pub fn is_custom(&self) -> bool {
         let is_third_party =
-            [chaos::GROUP, coscheduling::GROUP, crate::metallb::GROUP].contains(&self.group());
+            [chaos::GROUP, coscheduling::GROUP, metallb::GROUP].contains(&self.group());
         self.is_from_crd() || self.is_istio() || self.is_metrics() || is_third_party
     }
 
@@ -523,7 +487,7 @@ impl Kind {
     }
 
     /// Returns the schema that the CRD specifies for this version, or `None` for a built-in kind.
-    pub(crate) fn crd_schema(&self) -> Option<Value> {
+    pub fn crd_schema(&self) -> Option<Value> {
         match &self.0 {
             Origin::BuiltIn(_) => None,
             Origin::Custom(custom) => Some(custom.crd_schema()),

@@ -17,7 +17,7 @@ use crate::selector::LabelSelector;
 use crate::{cidr, meta};
 
 /// API group of MetalLB's `IPAddressPool` and `L2Advertisement` kinds.
-pub const GROUP: &str = "metallb.io";
+pub const GROUP: &str = crate::kinds::metallb::GROUP;
 /// The name and field manager of the built-in load balancer controller.
 pub const CONTROLLER: &str = "service-load-balancer-controller";
 /// The type of the standard Kubernetes Service condition that reports ports that a load balancer could not expose.

@@ -3,9 +3,9 @@
 
 use serde_json::Value;
 
+use crate::json::items;
 use crate::meta;
 use crate::status::FieldError;
-use crate::validate::items;
 
 /// The annotation that holds the pod's source, which is `file` for a static pod. If the annotation is absent, the
 /// source is `api`.
@@ -78,7 +78,7 @@ pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
 }
 
 /// Validates a mirror pod on creation.
-pub(crate) fn check_create(pod: &Value, errors: &mut Vec<FieldError>) {
+pub fn check_create(pod: &Value, errors: &mut Vec<FieldError>) {
     if is_mirror(pod) && pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty) {
         let detail = "must set spec.nodeName if mirror pod annotation is set";
         errors.push(FieldError::required("spec.nodeName", detail));
@@ -86,7 +86,7 @@ pub(crate) fn check_create(pod: &Value, errors: &mut Vec<FieldError>) {
 }
 
 /// Rejects updates that add, change or remove the mirror pod annotation.
-pub(crate) fn check_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
+pub fn check_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     let before = meta::annotation(old, MIRROR);
     let after = meta::annotation(new, MIRROR);
     if before == after {

@@ -2,7 +2,7 @@
 
 mod scope;
 
-pub(crate) use scope::SCOPES;
+pub use scope::SCOPES;
 
 use std::collections::{BTreeMap, BTreeSet};
 

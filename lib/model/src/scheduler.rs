@@ -12,11 +12,10 @@ use std::sync::{Arc, OnceLock};
 use k8s_openapi::api::core::v1::{NodeAffinity, TopologySpreadConstraint};
 use serde_json::Value;
 
-use crate::kinds::Errors;
+use crate::json::{items, text};
 use crate::meta;
 use crate::schema::{self, FieldValidation};
-use crate::status::FieldError;
-use crate::validate::{items, text};
+use crate::status::{Errors, FieldError};
 use plugins::Plugins;
 
 /// The scheduler for pods that do not set `schedulerName`.

@@ -48,6 +48,18 @@ pub struct LabelSelector {
 #[error("{0}")]
 pub struct SelectorError(pub String);
 
+impl From<syntax::SyntaxError> for SelectorError {
+    fn from(error: syntax::SyntaxError) -> SelectorError {
+        SelectorError(error.to_string())
+    }
+}
+
+impl From<InvalidRequirement> for SelectorError {
+    fn from(error: InvalidRequirement) -> SelectorError {
+        SelectorError(error.to_string())
+    }
+}
+
 impl From<SelectorError> for Status {
     fn from(error: SelectorError) -> Status {
         Status::bad_request(error.0)
@@ -89,7 +101,7 @@ impl LabelSelector {
 
     /// Parses the string syntax.
     pub fn parse(text: &str) -> Result<LabelSelector, SelectorError> {
-        let mut requirements = syntax::parse(text).map_err(SelectorError)?;
+        let mut requirements = syntax::parse(text)?;
         requirements.sort_by(|a, b| a.key.cmp(&b.key));
         Ok(LabelSelector {
             requirements,
@@ -106,10 +118,11 @@ impl LabelSelector {
         if let Some(labels) = selector.get("matchLabels").and_then(Value::as_object) {
             for (key, value) in labels {
                 let value = value.as_str().unwrap_or_default().to_string();
-                requirements.push(
-                    requirement(key.clone(), Operator::Equals, BTreeSet::from([value]))
-                        .map_err(SelectorError)?,
-                );
+                requirements.push(requirement(
+                    key.clone(),
+                    Operator::Equals,
+                    BTreeSet::from([value]),
+                )?);
             }
         }
 
@@ -134,8 +147,7 @@ impl LabelSelector {
                 .filter_map(Value::as_str)
                 .map(String::from)
                 .collect();
-            requirements
-                .push(requirement(key.to_string(), operator, values).map_err(SelectorError)?);
+            requirements.push(requirement(key.to_string(), operator, values)?);
         }
 
         requirements.sort_by(|a, b| a.key.cmp(&b.key));
@@ -254,36 +266,52 @@ impl fmt::Display for LabelSelector {
     }
 }
 
+/// The reason that a key, an operator and values do not form a requirement, with the same text as Kubernetes.
+#[derive(Debug, thiserror::Error)]
+enum InvalidRequirement {
+    /// The error has no field path. Kubernetes then prints `<nil>`, which is how Go formats a nil pointer.
+    #[error("<nil>: Invalid value: {key:?}: {}", problems.join("; "))]
+    Key { key: String, problems: Vec<String> },
+    #[error("values: Invalid value: []: for 'in', 'notin' operators, values set can't be empty")]
+    MissingValues,
+    #[error("values: Invalid value: [{}]: values set must be empty for exists and does not exist", quoted.join(","))]
+    ForbiddenValues { quoted: Vec<String> },
+    #[error(
+        "values[{index}]: Invalid value: {value:?}: for 'Gt', 'Lt' operators, the value must be an integer"
+    )]
+    NotAnInteger { index: usize, value: String },
+    #[error("values[{index}][{key}]: Invalid value: {value:?}: {}", problems.join("; "))]
+    Value {
+        index: usize,
+        key: String,
+        value: String,
+        problems: Vec<String>,
+    },
+}
+
 /// Validates and creates a requirement, like Kubernetes' `labels.NewRequirement`.
 fn requirement(
     key: String,
     operator: Operator,
     values: BTreeSet<String>,
-) -> Result<Requirement, String> {
+) -> Result<Requirement, InvalidRequirement> {
     check_key(&key)?;
-    let list = || {
-        let quoted: Vec<String> = values.iter().map(|v| format!("{v:?}")).collect();
-        format!("[{}]", quoted.join(","))
-    };
+
     match operator {
         Operator::In | Operator::NotIn if values.is_empty() => {
-            return Err(format!(
-                "values: Invalid value: {}: for 'in', 'notin' operators, values set can't be empty",
-                list()
-            ));
+            return Err(InvalidRequirement::MissingValues);
         }
         Operator::Exists | Operator::DoesNotExist if !values.is_empty() => {
-            return Err(format!(
-                "values: Invalid value: {}: values set must be empty for exists and does not exist",
-                list()
-            ));
+            let quoted = values.iter().map(|value| format!("{value:?}")).collect();
+            return Err(InvalidRequirement::ForbiddenValues { quoted });
         }
         Operator::GreaterThan | Operator::LessThan => {
             for (index, value) in values.iter().enumerate() {
                 if value.parse::<i64>().is_err() {
-                    return Err(format!(
-                        "values[{index}]: Invalid value: {value:?}: for 'Gt', 'Lt' operators, the value must be an integer"
-                    ));
+                    return Err(InvalidRequirement::NotAnInteger {
+                        index,
+                        value: value.clone(),
+                    });
                 }
             }
         }
@@ -293,10 +321,12 @@ fn requirement(
     for (index, value) in values.iter().enumerate() {
         let problems = label_value_problems(value);
         if !problems.is_empty() {
-            return Err(format!(
-                "values[{index}][{key}]: Invalid value: {value:?}: {}",
-                problems.join("; ")
-            ));
+            return Err(InvalidRequirement::Value {
+                index,
+                key,
+                value: value.clone(),
+                problems,
+            });
         }
     }
 
@@ -307,16 +337,29 @@ fn requirement(
     })
 }
 
-fn check_key(key: &str) -> Result<(), String> {
+/// Formats a label map as a selector: `a=b,c=d`, or `<none>` if it is empty.
+pub fn format_label_map(labels: &Value) -> String {
+    let pairs: Vec<String> = labels
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()))
+        .collect();
+    if pairs.is_empty() {
+        return "<none>".to_owned();
+    }
+    pairs.join(",")
+}
+
+fn check_key(key: &str) -> Result<(), InvalidRequirement> {
     let problems = qualified_name_problems(key);
     if problems.is_empty() {
         return Ok(());
     }
-    // The error has no field path. Kubernetes then prints `<nil>`, which is how Go formats a nil pointer.
-    Err(format!(
-        "<nil>: Invalid value: {key:?}: {}",
-        problems.join("; ")
-    ))
+    Err(InvalidRequirement::Key {
+        key: key.to_owned(),
+        problems,
+    })
 }
 
 /// Maximum length of a label value and of the name part of a label key.

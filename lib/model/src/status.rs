@@ -2,7 +2,7 @@
 
 mod field;
 
-pub use field::{FieldError, FieldErrorKind};
+pub use field::{Errors, FieldError, FieldErrorKind};
 
 use std::borrow::Cow;
 
@@ -18,7 +18,7 @@ pub const MAX_CAUSES: usize = 256;
 const MAX_QUOTED_BYTES: usize = 1024;
 
 /// Returns the text, cut at [`MAX_QUOTED_BYTES`] and marked with `...` if it is longer.
-pub(crate) fn abbreviated(text: &str) -> Cow<'_, str> {
+pub fn abbreviated(text: &str) -> Cow<'_, str> {
     if text.len() <= MAX_QUOTED_BYTES {
         return Cow::Borrowed(text);
     }

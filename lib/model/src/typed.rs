@@ -114,6 +114,11 @@ typed! {
     istio::gateway_api::GatewayClass;
     istio::gateway_api::ReferenceGrant;
     istio::gateway_api::Route;
+    istio::Object<istio::gateway_api::ClassSpec>;
+    istio::Object<istio::gateway_api::GatewaySpec>;
+    istio::Object<istio::gateway_api::GrantSpec>;
+    istio::Object<istio::gateway_api::RouteSpec>;
+    istio::Object<Value>;
     metallb::IpAddressPool;
     metallb::L2Advertisement;
 }

@@ -1,280 +1,24 @@
-//! Validation of objects and updates. All errors are collected, each with its field path and the same message as
-//! Kubernetes.
-//!
-//! Kind-specific rules are in `kinds/`. Shared rules are in this module's submodules. Objects are expected to have
-//! passed the schema check ([`crate::schema`]) and defaulting ([`crate::defaults`]). Other input still yields
-//! well-formed errors, but they are less precise.
+//! The validation that the controllers share with the API server: names, labels, field formats and scheduling
+//! constraints. `trireme-rules` validates whole objects.
 
-pub(crate) mod address;
-pub(crate) mod admission;
-pub(crate) mod claim;
-mod container;
-pub(crate) mod content;
-pub(crate) mod crd;
-mod device;
-mod environment;
-pub(crate) mod field_format;
-pub(crate) mod istio;
-pub(crate) mod metadata;
+mod crd;
+pub mod field_format;
+pub mod metadata;
 pub mod name;
-pub(crate) mod pod;
-pub(crate) mod pod_status;
-mod probe;
-pub(crate) mod resources;
-pub(crate) mod scheduling;
-pub(crate) mod service;
-#[cfg(test)]
-mod tests;
-pub(crate) mod volume;
-pub(crate) mod webhook;
-pub(crate) mod workload;
+pub mod scheduling;
 
-pub use crd::approval as definition_approval;
-#[allow(deprecated)]
-pub use field_format::Form;
-#[allow(deprecated)]
-pub use field_format::Forms;
+pub use crd::{APPROVAL_ANNOTATION, definition_approval, is_protected_group};
 pub use field_format::{FieldFormat, FieldFormats};
-pub(crate) use metadata::ANNOTATIONS_MAX_BYTES;
-pub use webhook::is_bundle;
+pub use metadata::ANNOTATIONS_MAX_BYTES;
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use base64::Engine;
 use serde_json::Value;
 
-use crate::certificates;
-use crate::complexity;
-use crate::kinds::{self, Errors, Kind};
-use crate::mirror_pod;
-use crate::status::{FieldError, FieldErrorKind};
-
-/// Validates a new object.
-pub fn create(kind: &Kind, object: &Value) -> Vec<FieldError> {
-    with_warnings(kind, object, None).0
-}
-
-/// Validates a new or updated object. Returns the errors and the warnings.
-pub fn with_warnings(
-    kind: &Kind,
-    new: &Value,
-    old: Option<&Value>,
-) -> (Vec<FieldError>, Vec<String>) {
-    if let Err(error) = complexity::check_regex_cost(kind, new, old) {
-        return (vec![error], Vec::new());
-    }
-    let mut errors = Errors::new();
-    match old {
-        Some(old) => metadata::update(kind, new, old, &mut errors),
-        None if kind.is_virtual() => {}
-        None => {
-            metadata::create(kind, new, &mut errors);
-            kind.rules().validate_create(new, &mut errors);
-        }
-    }
-    let warnings = kind.rules().validate_with_warnings(new, old, &mut errors);
-    check_field_formats(kind, false, new, &mut errors);
-    // Ignore errors that the stored object already has (ratcheting). Validation may have become stricter since the
-    // object was stored, and it must still be possible to scale, label and delete the object. Custom resources do their
-    // own ratcheting.
-    if let Some(old) = old.filter(|_| !errors.is_empty() && !kind.is_custom()) {
-        let mut existing = Errors::new();
-        kind.rules().validate(old, &mut existing);
-        check_field_formats(kind, false, old, &mut existing);
-        remove_existing(&mut errors, &existing);
-    }
-    (errors, warnings)
-}
-
-/// Validates the content of an updated object, ignoring errors that the stored object already has.
-pub(crate) fn ratcheted_errors(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
-    let mut found = Errors::new();
-    let mut existing = Errors::new();
-    kind.rules().validate(new, &mut found);
-    if !found.is_empty() {
-        kind.rules().validate(old, &mut existing);
-    }
-    remove_existing(&mut found, &existing);
-    errors.extend(found);
-}
-
-/// Removes from `errors` each error that also appears in `existing`, the errors of the stored object. Uses a set to
-/// avoid comparing every pair.
-fn remove_existing(errors: &mut Errors, existing: &[FieldError]) {
-    fn key(error: &FieldError) -> (&str, FieldErrorKind, String, &str) {
-        (
-            &error.field,
-            error.kind,
-            error.value.to_string(),
-            &error.detail,
-        )
-    }
-    let existing: BTreeSet<_> = existing.iter().map(key).collect();
-    errors.retain(|error| !existing.contains(&key(error)));
-}
-
-/// Checks that the object's fields have the formats that its kind requires, such as DNS label or IP address. If
-/// `in_status` is true, checks only the fields under `status`. Otherwise checks all other fields.
-fn check_field_formats(kind: &Kind, in_status: bool, object: &Value, errors: &mut Errors) {
-    let all = kind.rules().field_formats().iter();
-    let selected = all.filter(|(path, _)| path.starts_with("status.") == in_status);
-    field_format::check(selected, object, "", errors);
-}
-
-/// Returns warnings about an object that is valid but probably not as intended.
-pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
-    kind.rules().warnings(object)
-}
-
-/// Validates an updated object, including changes to immutable fields.
-pub fn update(kind: &Kind, new: &Value, old: &Value) -> Vec<FieldError> {
-    with_warnings(kind, new, Some(old)).0
-}
-
-/// Validates a status update. The rest of the object must already equal the stored one.
-pub fn status_update(kind: &Kind, new: &Value, old: &Value) -> Vec<FieldError> {
-    status_with_warnings(kind, new, old).0
-}
-
-/// Validates a status update. Returns the errors and the warnings.
-pub fn status_with_warnings(
-    kind: &Kind,
-    new: &Value,
-    old: &Value,
-) -> (Vec<FieldError>, Vec<String>) {
-    let mut errors = Errors::new();
-    metadata::update(kind, new, old, &mut errors);
-    let warnings = kind
-        .rules()
-        .validate_status_with_warnings(new, old, &mut errors);
-    check_field_formats(kind, true, new, &mut errors);
-    if !errors.is_empty() && !kind.is_custom() {
-        let mut existing = Errors::new();
-        kind.rules().validate_status(old, old, &mut existing);
-        check_field_formats(kind, true, old, &mut existing);
-        remove_existing(&mut errors, &existing);
-    }
-    (errors, warnings)
-}
-
-/// Validates an update through `pods/ephemeralcontainers`, which must not change existing ephemeral containers.
-pub fn ephemeral_containers_update(new: &Value, old: &Value) -> Vec<FieldError> {
-    if mirror_pod::is_mirror(old) {
-        let detail = "static pods do not support ephemeral containers";
-        return vec![FieldError::forbidden("", detail)];
-    }
-    let mut errors = Errors::new();
-    metadata::update(kinds::POD, new, old, &mut errors);
-    ratcheted_errors(kinds::POD, new, old, &mut errors);
-    pod::ephemeral_update(new, old, &mut errors);
-    errors
-}
-
-/// Validates an update through a CSR's `approval` subresource.
-pub fn approval_update(new: &Value, old: &Value) -> Vec<FieldError> {
-    let mut errors = Errors::new();
-    metadata::update(kinds::CERTIFICATE_SIGNING_REQUEST, new, old, &mut errors);
-    certificates::check_conditions(new, old, &mut errors);
-    errors
-}
-
-/// Validates an `autoscaling/v1` Scale.
-pub fn scale(scale: &Value) -> Vec<FieldError> {
-    let mut errors = Errors::new();
-    if text(&scale["metadata"], "name").is_empty() {
-        errors.push(FieldError::required(
-            "metadata.name",
-            "name or generateName is required",
-        ));
-    }
-    not_negative(&scale["spec"], "spec", &["replicas"], &mut errors);
-    errors
-}
-
-/// Validates a `core/v1` Binding.
-pub fn binding(binding: &Value) -> Vec<FieldError> {
-    let mut errors = Errors::new();
-    let kind = text(&binding["target"], "kind");
-    if !kind.is_empty() && kind != "Node" {
-        errors.push(FieldError::not_supported(
-            "target.kind",
-            kind,
-            &["Node", "<empty>"],
-        ));
-    }
-    if text(&binding["target"], "name").is_empty() {
-        errors.push(FieldError::required("target.name", ""));
-    }
-    errors
-}
-
-/// Validates an `authentication.k8s.io/v1` TokenRequest.
-pub fn token_request(request: &Value) -> Vec<FieldError> {
-    /// Minimum token lifetime: ten minutes, as in Kubernetes.
-    const MIN_SECONDS: i64 = 600;
-    let mut errors = Errors::new();
-    if let Some(seconds) = request["spec"]["expirationSeconds"].as_i64() {
-        let path = "spec.expirationSeconds";
-        if seconds < MIN_SECONDS {
-            errors.push(FieldError::invalid(
-                path,
-                seconds,
-                "may not specify a duration less than 10 minutes",
-            ));
-        } else if seconds > 1 << 32 {
-            errors.push(FieldError::invalid(
-                path,
-                seconds,
-                "may not specify a duration larger than 2^32 seconds",
-            ));
-        }
-    }
-    errors
-}
-
-/// Returns the items of a list, or an empty slice for any other value.
-pub(crate) fn items(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
-}
-
-/// The items of a list, indexed by one of their string fields.
-pub(crate) type Index<'a> = BTreeMap<&'a str, &'a Value>;
-
-/// Builds a map from the string `field` of each list item to that item. The map avoids a quadratic search when two
-/// lists are compared. If several items have the same key, the first one is kept.
-pub(crate) fn index_by<'a>(list: &'a Value, field: &str) -> Index<'a> {
-    let mut index = Index::new();
-    for item in items(list) {
-        index.entry(text(item, field)).or_insert(item);
-    }
-    index
-}
-
-/// Returns a string field, or an empty string if it is missing.
-pub(crate) fn text<'a>(value: &'a Value, field: &str) -> &'a str {
-    value[field].as_str().unwrap_or("")
-}
-
-/// Reports an error if the immutable field at `path` changed.
-pub(crate) fn check_immutable(
-    new: &Value,
-    old: &Value,
-    path: &[&str],
-    detail: &str,
-    errors: &mut Errors,
-) {
-    let value_at = |object: &Value| {
-        path.iter()
-            .fold(object.clone(), |value, field| value[*field].clone())
-    };
-    let after = value_at(new);
-    let before = value_at(old);
-    if after != before {
-        errors.push(FieldError::invalid(path.join("."), after, detail));
-    }
-}
+use crate::json::text;
+use crate::status::{Errors, FieldError};
 
 /// Reports an error for each of `fields` whose value is negative.
-pub(crate) fn not_negative(value: &Value, path: &str, fields: &[&str], errors: &mut Errors) {
+pub fn not_negative(value: &Value, path: &str, fields: &[&str], errors: &mut Errors) {
     for field in fields {
         if let Some(number) = value[*field].as_i64().filter(|number| *number < 0) {
             let detail = "must be greater than or equal to 0";
@@ -288,13 +32,7 @@ pub(crate) fn not_negative(value: &Value, path: &str, fields: &[&str], errors: &
 }
 
 /// Reports an error if a string field is empty or not one of `allowed`.
-pub(crate) fn one_of(
-    value: &Value,
-    path: &str,
-    field: &str,
-    allowed: &[&str],
-    errors: &mut Errors,
-) {
+pub fn one_of(value: &Value, path: &str, field: &str, allowed: &[&str], errors: &mut Errors) {
     match text(value, field) {
         "" => errors.push(FieldError::required(format!("{path}.{field}"), "")),
         actual if allowed.contains(&actual) => {}
@@ -304,4 +42,22 @@ pub(crate) fn one_of(
             allowed,
         )),
     }
+}
+
+/// Returns true if a base64-encoded CA bundle contains at least one PEM certificate.
+pub fn is_bundle(bundle: &str) -> bool {
+    let engine = &base64::engine::general_purpose::STANDARD;
+    let text = engine
+        .decode(bundle)
+        .ok()
+        .and_then(|it| String::from_utf8(it).ok());
+    let block = text.as_deref().and_then(|text| {
+        let (_, rest) = text.split_once("-----BEGIN CERTIFICATE-----")?;
+        let (block, _) = rest.split_once("-----END CERTIFICATE-----")?;
+        engine
+            .decode(block.split_whitespace().collect::<String>())
+            .ok()
+    });
+    // A DER certificate starts with the ASN.1 SEQUENCE tag.
+    block.is_some_and(|block| block.first() == Some(&0x30))
 }

@@ -19,6 +19,7 @@ mod diff;
 mod dynamic;
 pub(crate) mod plugins;
 mod review;
+mod service_network;
 
 use std::sync::Arc;
 
@@ -33,6 +34,7 @@ pub(crate) use plugins::token_volume::TOKEN_SECONDS;
 use plugins::{MUTATING, VALIDATING};
 pub(crate) use review::{Feedback, Options, Write};
 pub use review::{Operation, Review};
+pub(crate) use service_network::ServiceNetwork;
 
 /// A synchronous admission plugin that uses only this server's local state.
 pub(crate) trait BuiltinPlugin: Sync {

@@ -28,10 +28,12 @@ use trireme_metrics::{Encoder, Labels, MetricType};
 use trireme_model::aggregation::RequestError;
 use trireme_model::kinds::API_SERVICE;
 use trireme_model::status::Status;
-use trireme_model::{Value, aggregation, meta};
+use trireme_model::{Value, meta};
+use trireme_rules::aggregation;
 use trireme_state::{Event, Revision};
 
 use crate::egress::dial::dial;
+use crate::egress::error::ConnectError;
 use crate::egress::headers::{HOP_BY_HOP, rewrite_response_headers};
 use crate::egress::node_client::{self, DIAL_TIMEOUT};
 use crate::egress::{Egress, ca_bundle};
@@ -228,10 +230,8 @@ impl Aggregation {
 impl WatchCache for watch::Sender<ApiServices> {
     const DESCRIPTION: &'static str = "APIServices";
 
-    fn reload(&mut self, store: &Store) -> Result<Revision, String> {
-        let (kvs, revision) = store
-            .read_prefix(&API_SERVICE.prefix(None))
-            .map_err(|status| status.message)?;
+    fn reload(&mut self, store: &Store) -> Result<Revision, Status> {
+        let (kvs, revision) = store.read_prefix(&API_SERVICE.prefix(None))?;
         let values = kvs.iter().filter_map(|kv| Stored::new(kv).value().ok());
         let remotes = values.filter_map(|value| Remote::of(&value));
         let remotes = remotes.map(|remote| (remote.name.clone(), Arc::new(remote)));
@@ -247,7 +247,7 @@ impl WatchCache for watch::Sender<ApiServices> {
         store: &Store,
         events: &[Arc<Event>],
         _: Revision,
-    ) -> Result<(), String> {
+    ) -> Result<(), Status> {
         // APIServices are few and rarely change, so reload them all.
         if !events.is_empty() {
             self.reload(store)?;
@@ -280,7 +280,7 @@ pub(crate) async fn proxy_request(
     let upstream = upstream_request(remote, identity, request)?;
     let mut sender = connect(aggregator, remote)
         .await
-        .map_err(|cause| unavailable(&cause))?;
+        .map_err(|error| unavailable(&error.to_string()))?;
     let reply = sender.send_request(upstream).await;
     let reply = reply.map_err(|error| unavailable(&error.to_string()))?;
     if reply.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -359,13 +359,47 @@ fn set_identity_headers(
     Ok(())
 }
 
+/// The reason that a request to an extension API server failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BackendError {
+    #[error("{path}: {error}")]
+    InvalidPath {
+        path: String,
+        error: http::uri::InvalidUri,
+    },
+    #[error(transparent)]
+    IdentityHeaders(Status),
+    #[error(transparent)]
+    TlsConfig(#[from] rustls::Error),
+    #[error(transparent)]
+    ClientCertificate(#[from] front_proxy::CertificateError),
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error(transparent)]
+    Send(#[from] hyper::Error),
+    #[error("bad status: {}", .0.as_u16())]
+    BadStatus(StatusCode),
+    #[error("{0}")]
+    Body(Box<dyn std::error::Error + Send + Sync>),
+    #[error("timed out after {} s", REQUEST_TIMEOUT.as_secs())]
+    Timeout,
+}
+
+/// A request that this API server sent to an extension API server on its own behalf failed.
+#[derive(Debug, thiserror::Error)]
+#[error("failing or missing response from {url}: {error}")]
+pub(crate) struct FetchError {
+    url: String,
+    error: BackendError,
+}
+
 /// Opens a TLS connection, authenticated with the front-proxy client certificate.
 async fn connect(
     aggregator: &Aggregation,
     remote: &Remote,
-) -> Result<SendRequest<Full<Bytes>>, String> {
+) -> Result<SendRequest<Full<Bytes>>, BackendError> {
     let mut tls = match remote.skip_tls_verify {
-        true => trireme_client::unverified_config().map_err(|error| error.to_string())?,
+        true => trireme_client::unverified_config()?,
         false => ca_bundle::config(&remote.ca_bundle)?,
     };
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -378,13 +412,11 @@ async fn connect(
             &remote.service,
             remote.port,
         )
-        .await
-        .map_err(|status| status.message)?;
+        .await?;
         node_client::handshake(node_client::tls(&tls, &remote.host(), stream).await?).await
     };
-    tokio::time::timeout(DIAL_TIMEOUT, connecting)
-        .await
-        .unwrap_or_else(|_| Err("timed out".to_owned()))
+    let connected = tokio::time::timeout(DIAL_TIMEOUT, connecting).await;
+    Ok(connected.unwrap_or(Err(ConnectError::Timeout))?)
 }
 
 /// Sends a GET request for `path` to an extension API server and returns the response body. The request is made with
@@ -393,7 +425,7 @@ pub(crate) async fn fetch(
     aggregator: &Aggregation,
     remote: &Remote,
     path: &str,
-) -> Result<Bytes, String> {
+) -> Result<Bytes, FetchError> {
     call(aggregator, remote, Method::GET, path).await
 }
 
@@ -402,35 +434,38 @@ async fn call(
     remote: &Remote,
     method: Method,
     path: &str,
-) -> Result<Bytes, String> {
+) -> Result<Bytes, FetchError> {
     let exchange = async {
         let mut request = Request::new(Full::default());
         *request.method_mut() = method;
-        *request.uri_mut() = path.parse().map_err(|error| format!("{path}: {error}"))?;
+        *request.uri_mut() = path.parse().map_err(|error| BackendError::InvalidPath {
+            path: path.to_owned(),
+            error,
+        })?;
         let headers = request.headers_mut();
         let json = HeaderValue::from_static("application/json");
         headers.insert(header::ACCEPT, json);
         let identity = Identity::new("system:kube-aggregator", [MASTERS]);
-        set_identity_headers(remote, &identity, headers).map_err(|status| status.message)?;
+        set_identity_headers(remote, &identity, headers).map_err(BackendError::IdentityHeaders)?;
         let mut sender = connect(aggregator, remote).await?;
-        let reply = sender.send_request(request).await;
-        let reply = reply.map_err(|error| error.to_string())?;
+        let reply = sender.send_request(request).await?;
         let code = reply.status();
         if !code.is_success() && !code.is_redirection() {
-            return Err(format!("bad status: {}", code.as_u16()));
+            return Err(BackendError::BadStatus(code));
         }
         let body = Limited::new(reply.into_body(), MAX_RESPONSE_BYTES).collect();
-        let body = body.await.map_err(|error| error.to_string())?;
+        let body = body.await.map_err(BackendError::Body)?;
         Ok(body.to_bytes())
     };
 
     let reply = tokio::time::timeout(REQUEST_TIMEOUT, exchange)
         .await
-        .unwrap_or_else(|_| Err(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs())));
+        .unwrap_or(Err(BackendError::Timeout));
     let host = remote.host();
     let port = remote.port;
-    reply.map_err(|error| {
-        format!("failing or missing response from https://{host}:{port}{path}: {error}")
+    reply.map_err(|error| FetchError {
+        url: format!("https://{host}:{port}{path}"),
+        error,
     })
 }
 
@@ -467,7 +502,8 @@ pub(crate) async fn fetch_from_group(
         &format!("{}/{path}?{query}", remote.root()),
     )
     .await;
-    Some(reply.map_err(RequestError::Failed).and_then(|bytes| {
+    let reply = reply.map_err(|error| RequestError::Failed(error.to_string()));
+    Some(reply.and_then(|bytes| {
         serde_json::from_slice(&bytes).map_err(|error| RequestError::InvalidJson(error.to_string()))
     }))
 }

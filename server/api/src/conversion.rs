@@ -1,6 +1,6 @@
 //! Custom resource conversion between the storage version and the requested version, including conversion webhooks.
 //!
-//! Built-in kinds do not use this module: they have one storage version, and `trireme_model::kinds` converts them.
+//! Built-in kinds do not use this module: they have one storage version, and `trireme_rules::kinds` converts them.
 //! Changing a CRD does not rewrite its stored objects, so each object is pruned and defaulted against the current
 //! schema when it is read. The object is then converted to the requested version, by webhook if the CRD specifies a
 //! conversion webhook.
@@ -9,6 +9,7 @@ use serde_json::json;
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
+use trireme_rules::schema::KindSchema;
 
 use crate::egress::{Egress, webhook};
 use crate::request::offload;
@@ -20,6 +21,53 @@ const MAX_BATCH_SIZE: usize = 500;
 const REVIEW: &str = "ConversionReview";
 /// The only metadata fields that a conversion webhook may change.
 const MUTABLE_METADATA: [&str; 2] = ["labels", "annotations"];
+
+/// The reason that a conversion webhook did not convert a batch. The message continues "conversion webhook for KIND".
+#[derive(Debug, thiserror::Error)]
+enum ConversionError {
+    #[error("failed: no supported conversion review versions")]
+    NoSupportedVersion,
+    #[error("failed: {0}")]
+    Call(#[from] webhook::CallError),
+    #[error("failed: {0}")]
+    Response(#[from] ResponseError),
+    #[error("returned {count} objects, expected {expected}")]
+    WrongCount { count: usize, expected: usize },
+    #[error("returned invalid converted object at index {index}: {error}")]
+    InvalidObject { index: usize, error: InvalidObject },
+}
+
+/// The reason that a ConversionReview is not a successful response to the request.
+#[derive(Debug, thiserror::Error)]
+enum ResponseError {
+    #[error(
+        "expected webhook response of apiextensions.k8s.io/v1, Kind={REVIEW}, got {api_version}, Kind={kind}"
+    )]
+    WrongType { api_version: String, kind: String },
+    #[error("no response provided")]
+    Absent,
+    #[error("expected response.uid={expected:?}, got {actual:?}")]
+    WrongUid { expected: String, actual: String },
+    #[error("response.result.status was '{status}', not 'Success'")]
+    UnexplainedFailure { status: String },
+    #[error("{message}")]
+    Failure { message: String },
+}
+
+/// The reason that an object from a conversion webhook is rejected.
+#[derive(Debug, thiserror::Error)]
+enum InvalidObject {
+    #[error("invalid groupVersion (expected {expected}, received {actual})")]
+    WrongVersion { expected: String, actual: String },
+    #[error("must have the same {field}: {before} != {after}")]
+    ChangedIdentity {
+        field: &'static str,
+        before: String,
+        after: String,
+    },
+    #[error("metadata.{field} must be a map of strings")]
+    InvalidMetadata { field: &'static str },
+}
 
 /// Returns true if `kind` is a custom resource whose stored objects must be decoded and converted before they are
 /// served.
@@ -133,7 +181,7 @@ async fn call_webhook(
     webhook: &Value,
     desired_version: &str,
     objects: &mut [&mut Value],
-) -> Result<(), String> {
+) -> Result<(), ConversionError> {
     let versions = webhook["conversionReviewVersions"].as_array();
     let version = versions
         .into_iter()
@@ -143,61 +191,69 @@ async fn call_webhook(
                 .as_str()
                 .filter(|it| matches!(*it, "v1" | "v1beta1"))
         })
-        .ok_or("failed: no supported conversion review versions")?;
+        .ok_or(ConversionError::NoSupportedVersion)?;
     let uid = crate::request::uid::generate();
     let body = json!({
         "apiVersion": format!("apiextensions.k8s.io/{version}"),
         "kind": REVIEW,
         "request": {"uid": uid, "desiredAPIVersion": desired_version, "objects": objects},
     });
-    let mut review = webhook::call(egress, &webhook["clientConfig"], &body)
-        .await
-        .map_err(|error| format!("failed: {error}"))?;
-    let converted =
-        parse_response(&mut review, version, &uid).map_err(|error| format!("failed: {error}"))?;
+    let mut review = webhook::call(egress, &webhook["clientConfig"], &body).await?;
+    let converted = parse_response(&mut review, version, &uid)?;
     let count = converted.len();
     let expected = objects.len();
     if count != expected {
-        return Err(format!("returned {count} objects, expected {expected}"));
+        return Err(ConversionError::WrongCount { count, expected });
     }
 
     for (index, (object, new)) in objects.iter_mut().zip(converted).enumerate() {
-        let new = validate_converted(object, new, desired_version).map_err(|error| {
-            format!("returned invalid converted object at index {index}: {error}")
-        })?;
+        let new = validate_converted(object, new, desired_version)
+            .map_err(|error| ConversionError::InvalidObject { index, error })?;
         **object = new;
     }
     Ok(())
 }
 
 /// Validates a ConversionReview response against the request and returns the converted objects.
-fn parse_response(review: &mut Value, version: &str, uid: &str) -> Result<Vec<Value>, String> {
+fn parse_response(
+    review: &mut Value,
+    version: &str,
+    uid: &str,
+) -> Result<Vec<Value>, ResponseError> {
     let object_version = meta::api_version(review);
     let kind = meta::kind(review);
     // v1beta1 webhooks may omit `apiVersion`, `kind` and `uid`.
     let strict = version == "v1";
     if strict && (object_version != "apiextensions.k8s.io/v1" || kind != REVIEW) {
-        return Err(format!(
-            "expected webhook response of apiextensions.k8s.io/v1, Kind={REVIEW}, got {object_version}, Kind={kind}"
-        ));
+        return Err(ResponseError::WrongType {
+            api_version: object_version.to_owned(),
+            kind: kind.to_owned(),
+        });
     }
 
     let response = review.get_mut("response").filter(|it| it.is_object());
-    let response = response.ok_or("no response provided")?;
+    let response = response.ok_or(ResponseError::Absent)?;
     let actual_uid = response["uid"].as_str().unwrap_or("");
     if strict && actual_uid != uid {
-        return Err(format!("expected response.uid={uid:?}, got {actual_uid:?}"));
+        return Err(ResponseError::WrongUid {
+            expected: uid.to_owned(),
+            actual: actual_uid.to_owned(),
+        });
     }
 
     let text = |field: &str| response["result"][field].as_str().unwrap_or("");
     match (text("status"), text("message")) {
         ("Success", _) => {}
         (status, "") => {
-            return Err(format!(
-                "response.result.status was '{status}', not 'Success'"
-            ));
+            return Err(ResponseError::UnexplainedFailure {
+                status: status.to_owned(),
+            });
         }
-        (_, message) => return Err(message.to_owned()),
+        (_, message) => {
+            return Err(ResponseError::Failure {
+                message: message.to_owned(),
+            });
+        }
     }
 
     match response["convertedObjects"].take() {
@@ -208,12 +264,17 @@ fn parse_response(review: &mut Value, version: &str, uid: &str) -> Result<Vec<Va
 
 /// Checks that the webhook did not change the identity of a converted object, and restores the original value of all
 /// metadata except labels and annotations.
-fn validate_converted(old: &Value, mut new: Value, desired_version: &str) -> Result<Value, String> {
+fn validate_converted(
+    old: &Value,
+    mut new: Value,
+    desired_version: &str,
+) -> Result<Value, InvalidObject> {
     let version = meta::api_version(&new);
     if version != desired_version {
-        return Err(format!(
-            "invalid groupVersion (expected {desired_version}, received {version})"
-        ));
+        return Err(InvalidObject::WrongVersion {
+            expected: desired_version.to_owned(),
+            actual: version.to_owned(),
+        });
     }
 
     for (field_name, before, after) in [
@@ -223,9 +284,11 @@ fn validate_converted(old: &Value, mut new: Value, desired_version: &str) -> Res
         ("UID", meta::uid(old), meta::uid(&new)),
     ] {
         if before != after {
-            return Err(format!(
-                "must have the same {field_name}: {before} != {after}"
-            ));
+            return Err(InvalidObject::ChangedIdentity {
+                field: field_name,
+                before: before.to_owned(),
+                after: after.to_owned(),
+            });
         }
     }
 
@@ -240,7 +303,7 @@ fn validate_converted(old: &Value, mut new: Value, desired_version: &str) -> Res
             Some(Value::Object(entries)) if entries.values().all(Value::is_string) => {
                 map.insert(field.to_owned(), Value::Object(entries));
             }
-            _ => return Err(format!("metadata.{field} must be a map of strings")),
+            _ => return Err(InvalidObject::InvalidMetadata { field }),
         }
     }
     new["metadata"] = metadata;
@@ -266,7 +329,9 @@ mod tests {
                 .len(),
             1
         );
-        let other = parse_response(&mut conversion_review(valid.clone()), "v1", "x").unwrap_err();
+        let other = parse_response(&mut conversion_review(valid.clone()), "v1", "x")
+            .unwrap_err()
+            .to_string();
         assert_eq!(other, "expected response.uid=\"x\", got \"u\"");
         let old =
             json!({"response": {"result": {"status": "Success"}, "convertedObjects": objects}});
@@ -279,7 +344,9 @@ mod tests {
         assert!(parse_response(&mut old.clone(), "v1", "x").is_err());
         let failure = json!({"uid": "u", "result": {"status": "Failure", "message": "no"}});
         assert_eq!(
-            parse_response(&mut conversion_review(failure), "v1", "u").unwrap_err(),
+            parse_response(&mut conversion_review(failure), "v1", "u")
+                .unwrap_err()
+                .to_string(),
             "no"
         );
     }
@@ -301,7 +368,9 @@ mod tests {
             json!({"name": "a", "uid": "u", "generation": 3, "annotations": {"was": "v1"}})
         );
         assert_eq!(
-            new(|it| it["metadata"]["name"] = json!("b")).unwrap_err(),
+            new(|it| it["metadata"]["name"] = json!("b"))
+                .unwrap_err()
+                .to_string(),
             "must have the same name: a != b"
         );
         assert!(new(|it| it["apiVersion"] = json!("e/v3")).is_err());

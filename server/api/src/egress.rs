@@ -3,6 +3,7 @@
 pub(crate) mod backend;
 pub(crate) mod ca_bundle;
 pub(crate) mod dial;
+pub(crate) mod error;
 pub(crate) mod headers;
 pub(crate) mod link_rewrite;
 pub(crate) mod node_client;

@@ -61,7 +61,7 @@ impl Classes {
     pub fn assignment(&self, class: Option<&str>, created: Option<Timestamp>) -> Assignment<'_> {
         let former = match class.filter(|it| !it.is_empty()) {
             Some(class) => match self.present.get(class) {
-                Some(it) if it.controller == CONTROLLER => return Assignment::BuiltIn,
+                Some(present) if present.controller == CONTROLLER => return Assignment::BuiltIn,
                 Some(_) => return Assignment::Other,
                 None => self.former.get_key_value(class),
             },
@@ -72,12 +72,12 @@ impl Classes {
                 }
                 let created = created.map_or(i64::MIN, |it| it.as_second());
                 let mut former = self.former.iter();
-                former.find(|(_, it)| it.default_until.is_some_and(|until| created <= until))
+                former.find(|(_, entry)| entry.default_until.is_some_and(|until| created <= until))
             }
         };
-        former.map_or(Assignment::BuiltIn, |(class, it)| Assignment::Orphaned {
+        former.map_or(Assignment::BuiltIn, |(class, entry)| Assignment::Orphaned {
             class,
-            controller: &it.controller,
+            controller: &entry.controller,
         })
     }
 }

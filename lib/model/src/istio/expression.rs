@@ -43,8 +43,16 @@ pub enum LogCondition {
     },
 }
 
+/// The value expression of a metric label is not supported.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "must be a quoted string, request.headers['NAME'], response.headers['NAME'], or one of {}",
+    ATTRIBUTES.join(", ")
+)]
+pub struct UnsupportedLabel;
+
 /// Validates the value expression of a metric label.
-pub(crate) fn check_label(text: &str) -> Result<(), String> {
+pub fn check_label(text: &str) -> Result<(), UnsupportedLabel> {
     let text = text.trim();
     let converted = text
         .strip_prefix("string(")
@@ -55,10 +63,7 @@ pub(crate) fn check_label(text: &str) -> Result<(), String> {
         .or(header(text, "response"));
     match operand.is_some() || ATTRIBUTES.contains(&text) {
         true => Ok(()),
-        false => Err(format!(
-            "must be a quoted string, request.headers['NAME'], response.headers['NAME'], or one of {}",
-            ATTRIBUTES.join(", ")
-        )),
+        false => Err(UnsupportedLabel),
     }
 }
 

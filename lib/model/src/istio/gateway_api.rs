@@ -8,7 +8,9 @@ use serde_json::Value;
 
 use super::{Duration, Object};
 
-pub const GROUP: &str = "gateway.networking.k8s.io";
+pub use crate::kinds::gateway_api::is_experimental_crd;
+
+pub const GROUP: &str = crate::kinds::gateway_api::GROUP;
 /// The controller name of GatewayClasses that Trireme implements.
 pub const CONTROLLER: &str = "trireme.io/gateway-controller";
 /// Label on the pods of a Gateway. Its value is the Gateway's name.
@@ -210,9 +212,4 @@ impl Reference {
     pub fn is_service(&self) -> bool {
         self.is("", "Service") || self.is("core", "Service")
     }
-}
-
-/// Returns true for a CRD of the Gateway API's experimental release channel.
-pub fn is_experimental_crd(crd: &Value) -> bool {
-    crate::meta::annotation(crd, "gateway.networking.k8s.io/channel") == Some("experimental")
 }

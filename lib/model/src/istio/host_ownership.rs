@@ -170,13 +170,15 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
         }
     } else if kind == kinds::GATEWAY {
         let selector = spec["selector"].as_object().into_iter().flatten();
-        let selector: BTreeMap<_, _> = selector.map(|(name, it)| (name, it.as_str())).collect();
+        let selector: BTreeMap<_, _> = selector
+            .map(|(name, value)| (name, value.as_str()))
+            .collect();
         let selector = digest(format!("{selector:?}"));
         for server in items(&spec["servers"]) {
             let port = listener(&server["port"]["number"], &server["port"]["protocol"]);
             for host in strings(&server["hosts"]) {
                 add(
-                    host.split_once('/').map_or(host, |it| it.1),
+                    host.split_once('/').map_or(host, |(_, name)| name),
                     &selector,
                     &port,
                 )?;

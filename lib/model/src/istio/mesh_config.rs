@@ -161,8 +161,10 @@ pub enum MeshConfigError {
     Parse(String),
     #[error("defaultConfig.proxyMetadata.{SECRET_TTL}: must be from 10s to 2160h")]
     SecretTtl,
-    #[error("{0}")]
-    Provider(String),
+    #[error("extensionProviders[{index}]: {problem}")]
+    Provider { index: usize, problem: &'static str },
+    #[error("defaultProviders: {0:?} is not defined in extensionProviders")]
+    UndefinedProvider(String),
 }
 
 impl MeshConfig {
@@ -192,7 +194,7 @@ impl MeshConfig {
         if is_set && config.configured_lifetime().is_none() {
             return Err(MeshConfigError::SecretTtl);
         }
-        providers::check(&config).map_err(MeshConfigError::Provider)
+        providers::check(&config)
     }
 
     /// Returns the paths of the fields in the YAML that are unsupported and have no effect.

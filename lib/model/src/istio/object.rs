@@ -1,7 +1,6 @@
 //! The common structure of Istio and Gateway API objects.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -15,13 +14,6 @@ pub struct Object<S: Default, T: Default = Status> {
     pub spec: S,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<T>,
-}
-
-impl<S: Default + DeserializeOwned> Object<S> {
-    /// Deserializes a stored object. The error identifies the field that failed to deserialize.
-    pub fn read(value: &Value) -> Result<Object<S>, serde_json::Error> {
-        Self::deserialize(value)
-    }
 }
 
 impl<S: Default, T: Default> Object<S, T> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Duration, MatchLabelsSelector, Object, TelemetrySpec};
 
 /// The API group of Istio's security resources.
-pub const SECURITY_GROUP: &str = "security.istio.io";
+pub const SECURITY_GROUP: &str = crate::kinds::istio::SECURITY_GROUP;
 
 pub type PeerAuthentication = Object<PeerAuthenticationSpec>;
 

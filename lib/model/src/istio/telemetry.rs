@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{ExtensionProvider, MatchLabelsSelector, Object, PolicyTargetReference};
 
 /// The API group of Telemetry.
-pub const TELEMETRY_GROUP: &str = "telemetry.istio.io";
+pub const TELEMETRY_GROUP: &str = crate::kinds::istio::TELEMETRY_GROUP;
 
 pub type Telemetry = Object<TelemetrySpec>;
 

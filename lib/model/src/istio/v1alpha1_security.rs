@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::{AuthorizationCondition, JwtHeader, JwtRule, Object};
 
-pub const AUTHENTICATION_GROUP: &str = "authentication.istio.io";
-pub const RBAC_GROUP: &str = "rbac.istio.io";
+pub const AUTHENTICATION_GROUP: &str = crate::kinds::istio::AUTHENTICATION_GROUP;
+pub const RBAC_GROUP: &str = crate::kinds::istio::RBAC_GROUP;
 /// The name that an Istio 1.4 resource must have if only one can exist per namespace or per mesh, such as a MeshPolicy.
 pub const SINGLETON_NAME: &str = "default";
 

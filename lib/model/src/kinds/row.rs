@@ -1,6 +1,6 @@
 //! Static metadata of the built-in kinds: names, scope, verbs and subresources.
 
-use super::Rules;
+use super::RuleSet;
 
 pub(super) const ALL_VERBS: &[&str] = &[
     "create",
@@ -97,7 +97,7 @@ pub struct Row {
     /// storage version.
     pub stored: Option<&'static Row>,
     pub package: &'static str,
-    pub rules: &'static dyn Rules,
+    pub rules: RuleSet,
 }
 
 /// Returns a registry entry (`Row`) for a kind in the core API group. By default, the kind is namespaced and supports
@@ -107,7 +107,7 @@ pub(super) const fn core(
     plural: &'static str,
     singular: &'static str,
     storage: &'static str,
-    rules: &'static dyn Rules,
+    rules: RuleSet,
 ) -> Row {
     Row {
         group: "",
@@ -136,7 +136,7 @@ pub(super) const fn grouped(
     plural: &'static str,
     singular: &'static str,
     storage: &'static str,
-    rules: &'static dyn Rules,
+    rules: RuleSet,
 ) -> Row {
     Row {
         group,
@@ -153,7 +153,7 @@ pub(super) const fn review(
     kind: &'static str,
     plural: &'static str,
     singular: &'static str,
-    rules: &'static dyn Rules,
+    rules: RuleSet,
 ) -> Row {
     Row {
         namespaced: false,

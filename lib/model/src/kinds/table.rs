@@ -5,9 +5,8 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use super::custom::{InvalidCrd, ParsedCrd, priority};
-use super::{BUILT_IN, Kind};
+use super::{BUILT_IN, Kind, Memo};
 use crate::components::Component;
-use crate::openapi::Documents;
 
 /// The reason why a CRD cannot be added to the table of served kinds. The API server does not serve the kinds of such a
 /// CRD.
@@ -36,7 +35,7 @@ pub struct Kinds {
     /// For each API group version, the range of indexes in `all` that holds its kinds.
     groups: Vec<Range<usize>>,
     /// The OpenAPI documents for this table, built on first request.
-    pub(crate) documents: Documents,
+    documents: Memo,
 }
 
 impl std::fmt::Debug for Kinds {
@@ -181,7 +180,7 @@ impl Kinds {
             by_resource,
             by_kind,
             groups,
-            documents: Documents::default(),
+            documents: Memo::default(),
         }
     }
 
@@ -189,6 +188,11 @@ impl Kinds {
     /// group are adjacent, starting with the preferred version.
     pub fn all(&self) -> &[Kind] {
         &self.all
+    }
+
+    /// Returns the cache for the OpenAPI and discovery documents of this snapshot.
+    pub fn documents(&self) -> &Memo {
+        &self.documents
     }
 
     /// Returns every served group and version, in discovery order.

@@ -5,12 +5,12 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{L2Advertisement, any_selector_matches};
+use crate::json::items;
 use crate::status::FieldError;
-use crate::validate::items;
+use crate::typed::Typed;
 
 const UNSUPPORTED: [&str; 7] = [
     "passwordSecret",
@@ -200,7 +200,7 @@ impl Advertisement {
                 .collect()
         })?;
         Ok(Advertisement {
-            scope: L2Advertisement::deserialize(object)
+            scope: L2Advertisement::read(object.clone())
                 .map_err(|error| spec.invalid("ipAddressPools", &error.to_string()))?,
             peers: items(&spec.0["peers"])
                 .iter()

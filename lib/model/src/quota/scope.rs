@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{
 use super::read;
 
 /// The supported ResourceQuota scopes. Only `PriorityClass` takes values. The others are boolean conditions on the pod.
-pub(crate) const SCOPES: [&str; 6] = [
+pub const SCOPES: [&str; 6] = [
     "BestEffort",
     "CrossNamespacePodAffinity",
     "NotBestEffort",

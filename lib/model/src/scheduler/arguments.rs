@@ -4,11 +4,12 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use serde_json::{Value, json};
 
 use super::{API_VERSION, Diagnostics, PACKAGE, Resource, Scheduler, Strategy};
-use crate::kinds::Errors;
+use crate::json::{items, text};
 use crate::schema::{self, FieldValidation};
-use crate::status::FieldError;
+use crate::status::Status;
+use crate::status::{Errors, FieldError};
 use crate::typed::Typed;
-use crate::validate::{items, scheduling, text};
+use crate::validate::scheduling;
 
 /// The scheduler plugins that accept arguments in a profile's `pluginConfig`.
 const CONFIGURABLE: [&str; 8] = [
@@ -50,15 +51,30 @@ pub(super) fn read(
         let path = format!("{path}.args");
         match checked_args(name, &config["args"]) {
             Ok(args) => apply(scheduler, name, &args, &path, diagnostics),
-            Err(why) => diagnostics
-                .errors
-                .push(FieldError::invalid(path, name, why)),
+            Err(error) => {
+                diagnostics
+                    .errors
+                    .push(FieldError::invalid(path, name, error.to_string()))
+            }
         }
     }
 }
 
+/// The reason that a plugin's arguments do not have the plugin's `<Plugin>Args` type.
+#[derive(Debug, thiserror::Error)]
+enum InvalidArgs {
+    #[error("{field} is {specified:?} and must be {expected:?}")]
+    WrongType {
+        field: &'static str,
+        specified: String,
+        expected: String,
+    },
+    #[error(transparent)]
+    Schema(#[from] Status),
+}
+
 /// Checks the arguments against the plugin's `<Plugin>Args` type and returns them.
-fn checked_args(plugin: &str, args: &Value) -> Result<Value, String> {
+fn checked_args(plugin: &str, args: &Value) -> Result<Value, InvalidArgs> {
     let mut args = match args {
         Value::Null => json!({}),
         args => args.clone(),
@@ -67,13 +83,16 @@ fn checked_args(plugin: &str, args: &Value) -> Result<Value, String> {
     for (field, expected) in [("apiVersion", API_VERSION), ("kind", kind.as_str())] {
         let specified = text(&args, field);
         if ![expected, ""].contains(&specified) {
-            return Err(format!("{field} is {specified:?} and must be {expected:?}"));
+            return Err(InvalidArgs::WrongType {
+                field,
+                specified: specified.to_owned(),
+                expected: expected.to_owned(),
+            });
         }
     }
     let definition = format!("{PACKAGE}{kind}");
     let strict = FieldValidation::Strict;
-    schema::check_type(&definition, "v1", &mut args, Vec::new(), strict)
-        .map_err(|status| status.message)?;
+    schema::check_type(&definition, "v1", &mut args, Vec::new(), strict)?;
     Ok(args)
 }
 

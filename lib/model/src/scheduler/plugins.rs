@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::Diagnostics;
+use crate::json::{items, text};
 use crate::status::FieldError;
-use crate::validate::{items, not_negative, text};
+use crate::validate::not_negative;
 
 pub(super) const PREEMPTION: &str = "DefaultPreemption";
 

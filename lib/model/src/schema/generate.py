@@ -20,23 +20,27 @@ GROUPS = "io.k8s.api.scheduling.v1alpha2."
 ADMISSION = "io.k8s.api.admissionregistration.v1."
 KINDS = pathlib.Path(__file__).resolve().parent.parent / "kinds"
 # Kinds from other projects, whose type tables are written by hand.
-HANDWRITTEN = ("apiextensions", "apiregistration", "chaos", "coscheduling", "custom", "istio", "metallb", "metrics")
+HANDWRITTEN = "apiextensions apiregistration chaos coscheduling gateway_api istio metallb metrics".split()
 
 
-def served():
-    """Yields the type names of the built-in kinds, parsed from their Rust declarations."""
-    for path in sorted(KINDS.rglob("*.rs")):
-        row = re.search(r"\b(core|grouped|review)\(\s*(.*?)&\w+,?\s*\)", path.read_text(), re.S)
-        if path.parent == KINDS or path.parent.name in HANDWRITTEN or not row:
-            continue
-        arguments = [argument.strip() for argument in row.group(2).split(",")]
-        if row.group(1) == "core":
+def declared(source):
+    """Yields the type names of the kinds in the Rust file of one API group."""
+    for constructor, row in re.findall(r"\b(core|grouped|review)\(\s*([^()]*?)RuleSet::\w+,?\s*\)", source):
+        arguments = [argument.strip() for argument in row.split(",")]
+        if constructor == "core":
             yield CORE + arguments[0].strip('"')
             continue
         package = arguments[1]
         if package == "PACKAGE":
-            package = re.search(r"PACKAGE: &str = (\S+);", (path.parent / "mod.rs").read_text()).group(1)
+            package = re.search(r"PACKAGE: &str = (\S+);", source).group(1)
         yield package.strip('"') + "." + arguments[2].strip('"')
+
+
+def served():
+    """Yields the type names of the built-in kinds, by API group and kind."""
+    for path in sorted(KINDS.glob("*.rs")):
+        if path.stem not in HANDWRITTEN:
+            yield from sorted(declared(path.read_text()), key=lambda name: name.rpartition(".")[2].lower())
 
 
 # The served kinds, plus the types of subresources and request options.

@@ -5,13 +5,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Value};
 
+use super::SchemaError;
 use super::tree::{Alternative, Container, Field, Shape, tree};
 use crate::meta::{micro_timestamp, timestamp};
 use crate::quantity::Quantity;
 
 /// Checks and normalizes an object against the built-in type at index `root`. Returns the paths of the unknown fields
-/// that were pruned. On failure, returns the message that Go's JSON decoder would give.
-pub fn walk(root: usize, object: &mut Value) -> Result<Vec<String>, String> {
+/// that were pruned.
+pub fn walk(root: usize, object: &mut Value) -> Result<Vec<String>, SchemaError> {
     let mut walk = Walk {
         path: Vec::new(),
         unknown: Vec::new(),
@@ -33,11 +34,10 @@ pub fn walk(root: usize, object: &mut Value) -> Result<Vec<String>, String> {
             walk.structure(root, map, true)?;
         }
         other => {
-            return Err(format!(
-                "json: cannot unmarshal {} into Go value of type {}",
-                json_type_name(other),
-                tree().types[root].go_name()
-            ));
+            return Err(SchemaError::NotAnObject {
+                found: json_type_name(other),
+                expected: tree().types[root].go_name(),
+            });
         }
     }
     Ok(walk.unknown)
@@ -67,8 +67,13 @@ fn json_type_name(value: &Value) -> String {
     .to_owned()
 }
 
-fn mismatch(found: &str, owner: &str, path: &str, expected: &str) -> String {
-    format!("json: cannot unmarshal {found} into Go struct field {owner}.{path} of type {expected}")
+fn mismatch(found: &str, owner: &'static str, path: &str, expected: &str) -> SchemaError {
+    SchemaError::WrongType {
+        found: found.to_owned(),
+        owner,
+        path: path.to_owned(),
+        expected: expected.to_owned(),
+    }
 }
 
 fn go_type(shape: Shape) -> &'static str {
@@ -119,7 +124,7 @@ impl Walk {
         index: usize,
         map: &mut Map<String, Value>,
         root: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), SchemaError> {
         let mut dropped: Vec<String> = Vec::new();
         // These types have `apiVersion` and `kind` even when nested: DeleteOptions in an Eviction, and
         // PersistentVolumeClaim in a StatefulSet.
@@ -151,7 +156,7 @@ impl Walk {
         Ok(())
     }
 
-    fn field(&mut self, owner: usize, field: &Field, value: &mut Value) -> Result<(), String> {
+    fn field(&mut self, owner: usize, field: &Field, value: &mut Value) -> Result<(), SchemaError> {
         match (field.container, value) {
             (Container::One, value) => self.single(owner, field.shape, value),
             (Container::List, Value::Array(items)) => {
@@ -183,7 +188,12 @@ impl Walk {
     }
 
     /// Checks an element of a list or map against its type. A null element is replaced by the type's Go zero value.
-    fn element(&mut self, owner: usize, shape: Shape, value: &mut Value) -> Result<(), String> {
+    fn element(
+        &mut self,
+        owner: usize,
+        shape: Shape,
+        value: &mut Value,
+    ) -> Result<(), SchemaError> {
         if value.is_null() {
             *value = match shape {
                 Shape::String => "".into(),
@@ -200,7 +210,7 @@ impl Walk {
         self.single(owner, shape, value)
     }
 
-    fn mismatch(&self, owner: usize, found: &str, expected: &str) -> String {
+    fn mismatch(&self, owner: usize, found: &str, expected: &str) -> SchemaError {
         mismatch(
             found,
             tree().types[owner].short_name(),
@@ -209,7 +219,7 @@ impl Walk {
         )
     }
 
-    fn single(&mut self, owner: usize, shape: Shape, value: &mut Value) -> Result<(), String> {
+    fn single(&mut self, owner: usize, shape: Shape, value: &mut Value) -> Result<(), SchemaError> {
         let type_error = |walk: &Walk, value: &Value| {
             Err(walk.mismatch(owner, &json_type_name(value), go_type(shape)))
         };
@@ -259,9 +269,7 @@ impl Walk {
                 self.structure(index, map, false)
             }
             (Shape::Or(_, Alternative::Bool), Value::Bool(_)) => Ok(()),
-            (Shape::Or(_, Alternative::Bool), _) => {
-                Err("boolean or JSON schema expected".to_owned())
-            }
+            (Shape::Or(_, Alternative::Bool), _) => Err(SchemaError::NotBooleanOrSchema),
             (Shape::Or(index, alternative), Value::Array(items)) => {
                 let shape = match alternative {
                     Alternative::List => Shape::Struct(index),
@@ -278,23 +286,24 @@ impl Walk {
         }
     }
 
-    fn quantity(&self, text: &str) -> Result<String, String> {
+    fn quantity(&self, text: &str) -> Result<String, SchemaError> {
         match Quantity::parse(text) {
             Ok(quantity) => Ok(quantity.to_string()),
-            Err(error) => Err(format!("{}: {error}", self.full_path())),
+            Err(error) => Err(SchemaError::InvalidQuantity {
+                path: self.full_path(),
+                error,
+            }),
         }
     }
 
-    fn time(&self, text: &str) -> Result<jiff::Timestamp, String> {
-        text.parse().map_err(|_| {
-            format!(
-                "{}: parsing time {text:?} as \"2006-01-02T15:04:05Z07:00\": cannot parse {text:?} as \"2006\"",
-                self.full_path()
-            )
+    fn time(&self, text: &str) -> Result<jiff::Timestamp, SchemaError> {
+        text.parse().map_err(|_| SchemaError::InvalidTime {
+            path: self.full_path(),
+            text: text.to_owned(),
         })
     }
 
-    fn bytes(&self, text: &mut String) -> Result<(), String> {
+    fn bytes(&self, text: &mut String) -> Result<(), SchemaError> {
         // Go's base64 decoder ignores line breaks, which YAML block scalars introduce.
         if text.contains(['\r', '\n']) {
             text.retain(|character| !matches!(character, '\r' | '\n'));
@@ -309,10 +318,10 @@ impl Walk {
                 text.len()
             }
         };
-        Err(format!(
-            "{}: illegal base64 data at input byte {position}",
-            self.full_path()
-        ))
+        Err(SchemaError::InvalidBase64 {
+            path: self.full_path(),
+            position,
+        })
     }
 }
 
@@ -321,111 +330,4 @@ fn push_name(path: &mut String, name: &str) {
         path.push('.');
     }
     path.push_str(name);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::{FieldValidation, check, check_type};
-    use crate::kinds;
-    use serde_json::json;
-
-    fn rejection(kind: &kinds::Kind, mut object: serde_json::Value) -> String {
-        let status = check(kind, &mut object, FieldValidation::Strict).unwrap_err();
-        assert_eq!((status.code, status.reason.as_str()), (400, "BadRequest"));
-        let prefix = format!(
-            "{0} in version \"v1\" cannot be handled as a {0}: ",
-            kind.kind()
-        );
-        status
-            .message
-            .strip_prefix(&prefix)
-            .expect("the message has the standard prefix")
-            .to_owned()
-    }
-
-    #[test]
-    fn unknown_fields_are_reported_with_their_path() {
-        let object = json!({"spec": {"foo": 1, "template": {"spec": {"containers": [{"name": "a", "imagee": "x"}]}}}});
-        assert_eq!(
-            rejection(kinds::DEPLOYMENT, object.clone()),
-            "strict decoding error: unknown field \"spec.foo\", unknown field \"spec.template.spec.containers[0].imagee\""
-        );
-        let mut pruned = object;
-        let warnings = check(kinds::DEPLOYMENT, &mut pruned, FieldValidation::Warn).unwrap();
-        assert_eq!(warnings[0], "unknown field \"spec.foo\"");
-        assert_eq!(
-            pruned,
-            json!({"spec": {"template": {"spec": {"containers": [{"name": "a"}]}}}})
-        );
-    }
-
-    #[test]
-    fn wrong_types_are_rejected_with_go_decoder_messages() {
-        for (object, message) in [
-            (
-                json!({"spec": {"replicas": "three"}}),
-                "json: cannot unmarshal string into Go struct field DeploymentSpec.spec.replicas of type int32",
-            ),
-            (
-                json!({"spec": {"replicas": 1.5}}),
-                "json: cannot unmarshal number 1.5 into Go struct field DeploymentSpec.spec.replicas of type int32",
-            ),
-            (
-                json!({"spec": {"template": {"spec": {"containers": {"name": "a"}}}}}),
-                "json: cannot unmarshal object into Go struct field PodSpec.spec.template.spec.containers of type []v1.Container",
-            ),
-            (
-                json!({"spec": {"template": {"spec": {"containers": [{"image": 3}]}}}}),
-                "json: cannot unmarshal number into Go struct field Container.spec.template.spec.containers.image of type string",
-            ),
-            (
-                json!({"metadata": {"labels": {"a": 1}}}),
-                "json: cannot unmarshal number into Go struct field ObjectMeta.metadata.labels of type string",
-            ),
-            (
-                json!({"spec": []}),
-                "json: cannot unmarshal array into Go struct field Deployment.spec of type v1.DeploymentSpec",
-            ),
-            (
-                json!([]),
-                "json: cannot unmarshal array into Go value of type v1.Deployment",
-            ),
-        ] {
-            assert_eq!(rejection(kinds::DEPLOYMENT, object), message);
-        }
-
-        assert_eq!(
-            rejection(kinds::SECRET, json!({"data": {"a": "###"}})),
-            "data.a: illegal base64 data at input byte 0"
-        );
-    }
-
-    #[test]
-    fn values_are_canonicalized() {
-        let mut pod = json!({"metadata": {"creationTimestamp": null, "labels": {"a": null}}, "spec": {"containers": [
-            {"name": "a", "resources": {"requests": {"cpu": 1, "memory": "0.5Gi"}, "limits": {"cpu": "1500m"}}}, null]}});
-        check(kinds::POD, &mut pod, FieldValidation::Strict).unwrap();
-        assert_eq!(
-            pod,
-            json!({"metadata": {"labels": {"a": ""}}, "spec": {"containers": [
-                {"name": "a", "resources": {"requests": {"cpu": "1", "memory": "512Mi"}, "limits": {"cpu": "1500m"}}}, {}]}})
-        );
-        let mut eviction = json!({"deleteOptions": {"apiVersion": "v1", "kind": "DeleteOptions"}});
-        let definition = "io.k8s.api.policy.v1.Eviction";
-        check_type(
-            definition,
-            "v1",
-            &mut eviction,
-            Vec::new(),
-            FieldValidation::Strict,
-        )
-        .unwrap();
-        assert_eq!(eviction["deleteOptions"]["kind"], "DeleteOptions");
-        let mut lease =
-            json!({"spec": {"renewTime": "2026-01-02T03:04:05Z", "leaseDurationSeconds": 40}});
-        check(kinds::LEASE, &mut lease, FieldValidation::Strict).unwrap();
-        assert_eq!(lease["spec"]["renewTime"], "2026-01-02T03:04:05.000000Z");
-        let mut service = json!({"spec": {"ports": [{"port": 80, "targetPort": "http"}, {"port": 81, "targetPort": 8081}]}});
-        check(kinds::SERVICE, &mut service, FieldValidation::Strict).unwrap();
-    }
 }

@@ -1,4 +1,4 @@
-//! Field selectors. Each kind's rules define its selectable fields and their values.
+//! Field selectors. [`Kind::selectable_fields`] lists the fields that they can use.
 
 use std::fmt;
 
@@ -33,7 +33,7 @@ impl FieldSelector {
 
     /// Parses a selector such as `spec.nodeName=a,status.phase!=Failed`. Unsupported fields are errors.
     pub fn parse(kind: &Kind, text: &str) -> Result<FieldSelector, SelectorError> {
-        check_length(text).map_err(SelectorError)?;
+        check_length(text)?;
         let mut requirements = Vec::new();
         for term in split_terms(text) {
             if term.is_empty() {
@@ -46,10 +46,10 @@ impl FieldSelector {
             };
 
             let value = unescape(value)?;
-            let field = kind.rules().field_name(field);
+            let field = kind.current_field_name(field);
             // Kubernetes has two messages for an unsupported field: one for kinds that define their own selectable
             // fields, and one for all other kinds.
-            let error = match kind.rules().fields() {
+            let error = match kind.selectable_fields() {
                 Some(fields) if fields.contains(&field) => None,
                 Some(_) => Some(format!("field label not supported: {field}")),
                 None if METADATA.contains(&field) => None,
@@ -168,7 +168,7 @@ fn unescape(value: &str) -> Result<String, SelectorError> {
 
 /// Returns a selectable field's value as a string, which is empty if the field is absent.
 fn field_value(kind: &Kind, object: &Value, field: &str) -> String {
-    if let Some(value) = kind.rules().field(object, field) {
+    if let Some(value) = kind.computed_field(object, field) {
         return value;
     }
     let value = field.split('.').fold(object, |value, part| {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Operator, Requirement, check_key, requirement};
+use super::{InvalidRequirement, Operator, Requirement, check_key, requirement};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Token {
@@ -49,18 +49,40 @@ fn is_blank(c: char) -> bool {
 /// the server builds for one request.
 const SELECTOR_MAX_BYTES: usize = 16 * 1024;
 
+/// The reason that a selector string cannot be parsed, with the same text as Kubernetes.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SyntaxError {
+    #[error("selector is {bytes} bytes long, more than {SELECTOR_MAX_BYTES}")]
+    TooLong { bytes: usize },
+    #[error("found '{found}', expected: {expected}")]
+    UnexpectedToken {
+        found: String,
+        expected: &'static str,
+    },
+    #[error("found '{found}' expected: '('")]
+    MissingParenthesis { found: String },
+    #[error(transparent)]
+    InvalidRequirement(#[from] InvalidRequirement),
+    #[error("unable to parse requirement: {0}")]
+    InRequirement(Box<SyntaxError>),
+}
+
+fn unexpected(found: &str, expected: &'static str) -> SyntaxError {
+    SyntaxError::UnexpectedToken {
+        found: found.to_owned(),
+        expected,
+    }
+}
+
 /// Checks the length of a label or field selector.
-pub(super) fn check_length(text: &str) -> Result<(), String> {
+pub(super) fn check_length(text: &str) -> Result<(), SyntaxError> {
     if text.len() > SELECTOR_MAX_BYTES {
-        return Err(format!(
-            "selector is {} bytes long, more than {SELECTOR_MAX_BYTES}",
-            text.len()
-        ));
+        return Err(SyntaxError::TooLong { bytes: text.len() });
     }
     Ok(())
 }
 
-fn scan(text: &str) -> Result<Vec<(Token, String)>, String> {
+fn scan(text: &str) -> Result<Vec<(Token, String)>, SyntaxError> {
     check_length(text)?;
     let mut tokens = Vec::new();
     let mut rest = text.trim_start_matches(is_blank);
@@ -91,7 +113,7 @@ fn scan(text: &str) -> Result<Vec<(Token, String)>, String> {
 }
 
 /// Parses a selector into its requirements, in source order.
-pub(super) fn parse(text: &str) -> Result<Vec<Requirement>, String> {
+pub(super) fn parse(text: &str) -> Result<Vec<Requirement>, SyntaxError> {
     let mut parser = Parser {
         tokens: scan(text)?,
         position: 0,
@@ -128,7 +150,7 @@ impl Parser {
         next
     }
 
-    fn parse(&mut self) -> Result<Vec<Requirement>, String> {
+    fn parse(&mut self) -> Result<Vec<Requirement>, SyntaxError> {
         let mut requirements = Vec::new();
         loop {
             let (token, text) = self.peek();
@@ -136,14 +158,12 @@ impl Parser {
                 Token::Identifier | Token::Not => {}
                 Token::End => return Ok(requirements),
                 _ => {
-                    return Err(format!(
-                        "found '{text}', expected: !, identifier, or 'end of string'"
-                    ));
+                    return Err(unexpected(text, "!, identifier, or 'end of string'"));
                 }
             }
             let requirement = self
                 .requirement()
-                .map_err(|e| format!("unable to parse requirement: {e}"))?;
+                .map_err(|error| SyntaxError::InRequirement(Box::new(error)))?;
             requirements.push(requirement);
             let (token, text) = self.take();
             match token {
@@ -151,30 +171,30 @@ impl Parser {
                 Token::Comma => {
                     let (token, text) = self.peek();
                     if token != Token::Identifier && token != Token::Not {
-                        return Err(format!("found '{text}', expected: identifier after ','"));
+                        return Err(unexpected(text, "identifier after ','"));
                     }
                 }
-                _ => return Err(format!("found '{text}', expected: ',' or 'end of string'")),
+                _ => return Err(unexpected(&text, "',' or 'end of string'")),
             }
         }
     }
 
-    fn requirement(&mut self) -> Result<Requirement, String> {
+    fn requirement(&mut self) -> Result<Requirement, SyntaxError> {
         let (mut token, mut key) = self.take();
         let negated = token == Token::Not;
         if negated {
             (token, key) = self.take();
         }
         if token != Token::Identifier {
-            return Err(format!("found '{key}', expected: identifier"));
+            return Err(unexpected(&key, "identifier"));
         }
 
         check_key(&key)?;
         if negated {
-            return requirement(key, Operator::DoesNotExist, BTreeSet::new());
+            return Ok(requirement(key, Operator::DoesNotExist, BTreeSet::new())?);
         }
         if matches!(self.peek().0, Token::End | Token::Comma) {
-            return requirement(key, Operator::Exists, BTreeSet::new());
+            return Ok(requirement(key, Operator::Exists, BTreeSet::new())?);
         }
 
         let (token, text) = self.peek_operator();
@@ -187,9 +207,7 @@ impl Parser {
             Token::Greater => Operator::GreaterThan,
             Token::Less => Operator::LessThan,
             _ => {
-                return Err(format!(
-                    "found '{text}', expected: in, notin, =, ==, !=, gt, lt"
-                ));
+                return Err(unexpected(text, "in, notin, =, ==, !=, gt, lt"));
             }
         };
         self.position += 1;
@@ -198,13 +216,13 @@ impl Parser {
             Operator::In | Operator::NotIn => self.values()?,
             _ => BTreeSet::from([self.exact_value()?]),
         };
-        requirement(key, operator, values)
+        Ok(requirement(key, operator, values)?)
     }
 
-    fn values(&mut self) -> Result<BTreeSet<String>, String> {
+    fn values(&mut self) -> Result<BTreeSet<String>, SyntaxError> {
         let (token, text) = self.take();
         if token != Token::Open {
-            return Err(format!("found '{text}' expected: '('"));
+            return Err(SyntaxError::MissingParenthesis { found: text });
         }
         let (token, text) = self.peek();
         match token {
@@ -213,18 +231,18 @@ impl Parser {
                 self.position += 1;
                 return Ok(BTreeSet::from([String::new()]));
             }
-            _ => return Err(format!("found '{text}', expected: ',', ')' or identifier")),
+            _ => return Err(unexpected(text, "',', ')' or identifier")),
         }
         let values = self.identifiers()?;
         let (token, text) = self.take();
         if token != Token::Close {
-            return Err(format!("found '{text}', expected: ')'"));
+            return Err(unexpected(&text, "')'"));
         }
         Ok(values)
     }
 
     /// Parses a list of possibly empty identifiers, stopping before the closing parenthesis.
-    fn identifiers(&mut self) -> Result<BTreeSet<String>, String> {
+    fn identifiers(&mut self) -> Result<BTreeSet<String>, SyntaxError> {
         let mut values = BTreeSet::new();
         loop {
             let (token, text) = self.take();
@@ -234,7 +252,7 @@ impl Parser {
                     match self.peek() {
                         (Token::Comma, _) => {}
                         (Token::Close, _) => return Ok(values),
-                        (_, text) => return Err(format!("found '{text}', expected: ',' or ')'")),
+                        (_, text) => return Err(unexpected(text, "',' or ')'")),
                     }
                 }
                 Token::Comma => {
@@ -253,18 +271,18 @@ impl Parser {
                         _ => {}
                     }
                 }
-                _ => return Err(format!("found '{text}', expected: ',', or identifier")),
+                _ => return Err(unexpected(&text, "',', or identifier")),
             }
         }
     }
 
-    fn exact_value(&mut self) -> Result<String, String> {
+    fn exact_value(&mut self) -> Result<String, SyntaxError> {
         if matches!(self.peek().0, Token::End | Token::Comma) {
             return Ok(String::new());
         }
         match self.take() {
             (Token::Identifier, text) => Ok(text),
-            (_, text) => Err(format!("found '{text}', expected: identifier")),
+            (_, text) => Err(unexpected(&text, "identifier")),
         }
     }
 }

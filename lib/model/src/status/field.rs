@@ -58,6 +58,9 @@ impl FieldErrorKind {
     }
 }
 
+/// A list of validation errors, each with its field path.
+pub type Errors = Vec<FieldError>;
+
 /// A validation error: the field path (`spec.containers[0].image`), the error type, the offending value and an
 /// explanation.
 #[derive(Debug, Clone, PartialEq)]

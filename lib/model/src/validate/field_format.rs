@@ -3,8 +3,9 @@
 
 use serde_json::Value;
 
-use super::{Errors, claim, items, metadata, name, one_of, resources, text};
-use crate::status::FieldError;
+use super::{metadata, name, one_of};
+use crate::json::{items, text};
+use crate::status::{Errors, FieldError};
 
 /// Field paths and their formats. `[]` in a path means every item of a list. Absent fields are not checked.
 pub type FieldFormats = &'static [(&'static str, FieldFormat)];
@@ -37,12 +38,10 @@ impl FieldFormat {
     pub const ADDRESS: FieldFormat = FieldFormat::Name(name::address);
     pub const LABELS: FieldFormat = FieldFormat::Custom(metadata::labels);
     pub const ANNOTATIONS: FieldFormat = FieldFormat::Custom(metadata::annotations);
-    pub const RESOURCE_LIST: FieldFormat = FieldFormat::Custom(resources::list);
-    pub const CLAIM: FieldFormat = FieldFormat::Custom(claim::spec);
     /// A list of `metav1.Condition`.
     pub const CONDITIONS: FieldFormat = FieldFormat::Custom(conditions);
 
-    pub(crate) fn check(self, value: &Value, path: &str, errors: &mut Errors) {
+    pub fn check(self, value: &Value, path: &str, errors: &mut Errors) {
         let string = value.as_str().unwrap_or_default();
         match self {
             FieldFormat::Name(_) if string.is_empty() => {}
@@ -69,12 +68,6 @@ impl FieldFormat {
             FieldFormat::OneOf(_) | FieldFormat::RequiredField(_) | FieldFormat::NotNegative => {}
         }
     }
-
-    #[deprecated(since = "0.2.0", note = "renamed to `NON_EMPTY_SUBDOMAIN`")]
-    pub const FILLED_SUBDOMAIN: FieldFormat = Self::NON_EMPTY_SUBDOMAIN;
-
-    #[deprecated(since = "0.2.0", note = "renamed to `RESOURCE_LIST`")]
-    pub const AMOUNTS: FieldFormat = Self::RESOURCE_LIST;
 }
 
 fn check_duplicates<'a>(
@@ -132,7 +125,7 @@ fn conditions(list: &Value, path: &str, errors: &mut Errors) {
 
 /// Checks the fields below `value` against their formats. `path` is the path of `value`, and is empty for a whole
 /// object.
-pub(crate) fn check<'a>(
+pub fn check<'a>(
     formats: impl IntoIterator<Item = &'a (&'static str, FieldFormat)>,
     value: &Value,
     path: &str,
@@ -171,41 +164,5 @@ fn check_path(
             &format!("{path}[{index}]"),
             errors,
         );
-    }
-}
-
-#[deprecated(since = "0.2.0", note = "renamed to `FieldFormats`")]
-pub type Forms = FieldFormats;
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "renamed to `FieldFormat`")]
-pub use self::FieldFormat as Form;
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use crate::kinds::{ENDPOINTS, POD};
-    use crate::validate::{status_update, update};
-
-    #[test]
-    fn existing_errors_are_ratcheted_and_new_ones_rejected() {
-        let endpoints = |hostname: &str, label: &str| {
-            json!({"metadata": {"name": "a", "namespace": "b", "labels": {"c": label}},
-                "subsets": [{"addresses": [{"ip": "10.0.0.1", "hostname": hostname}]}]})
-        };
-        let problems = |new, old| update(ENDPOINTS, &new, &old).len();
-        assert_eq!(problems(endpoints("A", "new"), endpoints("A", "old")), 0);
-        assert_eq!(problems(endpoints("B", "old"), endpoints("A", "old")), 1);
-        assert_eq!(problems(endpoints("A", "old"), endpoints("a", "old")), 1);
-    }
-
-    #[test]
-    fn status_field_formats_are_checked() {
-        let at = |address: &str| json!({"metadata": {"name": "a", "namespace": "b"}, "status": {"podIP": address}});
-        let problems = status_update(POD, &at("10.0.0"), &at("10.0.0.1"));
-        let fields: Vec<&str> = problems.iter().map(|it| it.field.as_str()).collect();
-        assert_eq!(fields, ["status.podIP"]);
-        assert_eq!(status_update(POD, &at("10.0.0"), &at("10.0.0")), []);
     }
 }

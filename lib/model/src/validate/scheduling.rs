@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{Errors, FieldFormat, field_format, items, metadata, name, one_of, text};
-use crate::status::FieldError;
+use super::{FieldFormat, field_format, metadata, name, one_of};
+use crate::json::{items, text};
+use crate::status::{Errors, FieldError};
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 

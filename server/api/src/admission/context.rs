@@ -3,8 +3,7 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use super::plugins::service::ServiceNetwork;
-use super::{Chain, DynamicConfig};
+use super::{Chain, DynamicConfig, ServiceNetwork};
 use crate::auth::authorize::Authorizer;
 use crate::egress::Egress;
 use crate::metrics::Metrics;

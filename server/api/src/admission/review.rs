@@ -6,7 +6,8 @@ use rand::rngs::SmallRng;
 use serde_json::json;
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
-use trireme_model::{Value, apply, defaults, meta, resize, strategy};
+use trireme_model::{Value, meta};
+use trireme_rules::{apply, defaults, resize, strategy};
 use trireme_state::{Compare, Revision, Txn};
 
 use super::decision::{Decisions, Halt};

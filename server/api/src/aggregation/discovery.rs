@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use serde_json::json;
 use tokio::time::Instant;
 use trireme_model::Value;
-use trireme_model::aggregation::documents::{RemoteGroupVersion, extract_openapi};
+use trireme_rules::aggregation::documents::{RemoteGroupVersion, extract_openapi};
 
 use super::{Aggregation, Remote, fetch};
 
@@ -57,7 +57,9 @@ async fn cached_document(
         path => path,
     };
     let result = match remote.is_available {
-        true => fetch(aggregator, remote, path).await,
+        true => fetch(aggregator, remote, path)
+            .await
+            .map_err(|error| error.to_string()),
         false => Err("the APIService is not available".to_owned()),
     };
     let result = result.and_then(|bytes| {

@@ -11,8 +11,9 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tokio::time::Instant;
-use trireme_identity::{CertificateAuthority, ReloadableCertificate, Subject};
+use trireme_identity::{AuthorityError, CertificateAuthority, ReloadableCertificate, Subject};
 use trireme_model::kinds::SECRET;
+use trireme_model::status::Status;
 use trireme_state::Revision;
 
 use crate::storage::store::{Store, Stored};
@@ -24,6 +25,23 @@ pub(crate) const CA_SECRET: &str = "front-proxy-ca";
 pub(crate) const CLIENT_NAME: &str = "front-proxy-client";
 /// How often the client certificate is reissued. Each certificate is valid for a year.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// The reason that the front-proxy CA cannot be loaded or cannot issue the client certificate.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CertificateError {
+    #[error(transparent)]
+    Read(#[from] Status),
+    #[error("front-proxy CA secret {NAMESPACE}/{CA_SECRET} does not exist yet")]
+    NoSecret,
+    #[error(transparent)]
+    NotBase64(#[from] base64::DecodeError),
+    #[error(transparent)]
+    NotUtf8(#[from] std::string::FromUtf8Error),
+    #[error("invalid front-proxy CA in secret {NAMESPACE}/{CA_SECRET}: {0}")]
+    InvalidCa(AuthorityError),
+    #[error(transparent)]
+    Issue(#[from] AuthorityError),
+}
 
 /// The front-proxy client certificate, issued on first use.
 #[derive(Default)]
@@ -38,13 +56,10 @@ struct Issued {
 }
 
 impl Certificate {
-    pub fn get(&self, store: &Store) -> Result<Arc<ReloadableCertificate>, String> {
+    pub fn get(&self, store: &Store) -> Result<Arc<ReloadableCertificate>, CertificateError> {
         let stored = store
-            .read(&SECRET.key(NAMESPACE, CA_SECRET))
-            .map_err(|status| status.message)?
-            .ok_or_else(|| {
-                format!("front-proxy CA secret {NAMESPACE}/{CA_SECRET} does not exist yet")
-            })?;
+            .read(&SECRET.key(NAMESPACE, CA_SECRET))?
+            .ok_or(CertificateError::NoSecret)?;
         let mut issued = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(cached) = issued.as_ref()
             && cached.revision == stored.mod_revision
@@ -56,9 +71,8 @@ impl Certificate {
             common_name: CLIENT_NAME.to_owned(),
             ..Subject::default()
         };
-        let credential = load_ca(&stored)?.issue(&subject);
-        let credential = credential.map_err(|error| error.to_string())?;
-        let live = ReloadableCertificate::new(&credential).map_err(|error| error.to_string())?;
+        let credential = load_ca(&stored)?.issue(&subject)?;
+        let live = ReloadableCertificate::new(&credential)?;
         *issued = Some(Issued {
             revision: stored.mod_revision,
             issued_at: Instant::now(),
@@ -68,15 +82,12 @@ impl Certificate {
     }
 }
 
-pub(crate) fn load_ca(stored: &Stored) -> Result<CertificateAuthority, String> {
-    let secret = stored.value().map_err(|status| status.message)?;
-    let part = |name: &str| {
+pub(crate) fn load_ca(stored: &Stored) -> Result<CertificateAuthority, CertificateError> {
+    let secret = stored.value()?;
+    let part = |name: &str| -> Result<String, CertificateError> {
         let text = secret["data"][name].as_str().unwrap_or_default();
-        let bytes = STANDARD.decode(text).map_err(|error| error.to_string());
-        bytes.and_then(|bytes| String::from_utf8(bytes).map_err(|error| error.to_string()))
+        Ok(String::from_utf8(STANDARD.decode(text)?)?)
     };
     let parsed = CertificateAuthority::from_pem(&part("tls.crt")?, &part("tls.key")?);
-    parsed.map_err(|error| {
-        format!("invalid front-proxy CA in secret {NAMESPACE}/{CA_SECRET}: {error}")
-    })
+    parsed.map_err(CertificateError::InvalidCa)
 }

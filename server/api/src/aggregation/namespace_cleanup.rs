@@ -7,11 +7,25 @@ use trireme_model::kinds::NAMESPACE;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use super::{Aggregation, PATH_ESCAPES, Remote, call, fetch};
+use super::{Aggregation, FetchError, PATH_ESCAPES, Remote, call, fetch};
 
 /// Maximum number of an extension API server's objects of one kind that are deleted individually in one attempt to
 /// finalize a namespace. The namespace controller repeats the attempt until no objects remain.
 const PAGE_SIZE: usize = 100;
+
+/// The reason that an extension API server's objects may remain in a namespace.
+#[derive(Debug, thiserror::Error)]
+enum CleanupError {
+    #[error(transparent)]
+    Request(#[from] FetchError),
+    #[error("{path}: {error}")]
+    InvalidList {
+        path: String,
+        error: serde_json::Error,
+    },
+    #[error("{resource} {name:?} still exists")]
+    ObjectRemains { resource: String, name: String },
+}
 
 /// Deletes the objects that extension API servers store in the namespace. Fails as long as any such objects remain. An
 /// extension API server is skipped if it is unavailable or if its Service is in the namespace that is being deleted.
@@ -40,7 +54,7 @@ async fn delete_from_server(
     aggregator: &Aggregation,
     remote: &Remote,
     namespace: &str,
-) -> Result<(), String> {
+) -> Result<(), CleanupError> {
     let root = remote.root();
     let mut result = Ok(());
     for resource in list(aggregator, remote, &root, "resources").await? {
@@ -80,11 +94,10 @@ async fn delete_from_server(
         }
 
         if let Some(remaining) = list(aggregator, remote, &page, "items").await?.first() {
-            result = Err(format!(
-                "{plural}.{} {:?} still exists",
-                remote.group,
-                meta::name(remaining)
-            ));
+            result = Err(CleanupError::ObjectRemains {
+                resource: format!("{plural}.{}", remote.group),
+                name: meta::name(remaining).to_owned(),
+            });
         }
     }
     result
@@ -95,8 +108,13 @@ async fn list(
     remote: &Remote,
     path: &str,
     field: &str,
-) -> Result<Vec<Value>, String> {
-    let response: Value = serde_json::from_slice(&fetch(aggregator, remote, path).await?)
-        .map_err(|error| format!("{path}: {error}"))?;
+) -> Result<Vec<Value>, CleanupError> {
+    let response: Value =
+        serde_json::from_slice(&fetch(aggregator, remote, path).await?).map_err(|error| {
+            CleanupError::InvalidList {
+                path: path.to_owned(),
+                error,
+            }
+        })?;
     Ok(response[field].as_array().cloned().unwrap_or_default())
 }

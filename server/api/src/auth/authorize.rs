@@ -143,10 +143,8 @@ impl Authorizer {
 impl WatchCache for watch::Sender<Rules> {
     const DESCRIPTION: &'static str = "RBAC rules";
 
-    fn reload(&mut self, store: &Store) -> Result<Revision, String> {
-        let (kvs, revision) = store
-            .read_prefix(RBAC_PREFIX)
-            .map_err(|status| status.message)?;
+    fn reload(&mut self, store: &Store) -> Result<Revision, Status> {
+        let (kvs, revision) = store.read_prefix(RBAC_PREFIX)?;
         let mut policy = Policy::default();
         for kv in &kvs {
             policy.insert(&kv.key, &kv.value);
@@ -163,7 +161,7 @@ impl WatchCache for watch::Sender<Rules> {
         _: &Store,
         events: &[Arc<Event>],
         revision: Revision,
-    ) -> Result<(), String> {
+    ) -> Result<(), Status> {
         let mut policy = self.borrow().policy.clone();
         if !events.is_empty() {
             let mut changed = Policy::clone(&policy);

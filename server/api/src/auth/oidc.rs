@@ -1,7 +1,7 @@
 //! OIDC authentication, configured by an AuthenticationConfiguration.
 //!
 //! A separate task fetches and caches each issuer's JWKS (`jwks`). An unreachable issuer therefore delays only the
-//! requests whose token comes from that issuer and has a key ID that is not cached. `trireme_model::authentication`
+//! requests whose token comes from that issuer and has a key ID that is not cached. `trireme_rules::authentication`
 //! maps claims to users.
 
 mod discovery;
@@ -12,10 +12,11 @@ mod token;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use trireme_jwt::Token;
-use trireme_model::authentication::{Anonymous, Configuration, InvalidConfiguration, Issuer, User};
+use trireme_rules::authentication::{Anonymous, Configuration, InvalidConfiguration, Issuer, User};
 
 use crate::request::identity::Identity;
 use jwks::{JwksCache, JwksSource};
+use token::TokenError;
 
 /// The API server's current AuthenticationConfiguration: the trusted OIDC issuers, and the paths for which anonymous
 /// requests are allowed.
@@ -94,7 +95,7 @@ impl Issuers {
         let user = user.inspect_err(|error| {
             tracing::debug!(
                 issuer = provider.issuer.url,
-                error,
+                error = error.to_string(),
                 "rejected an OIDC token"
             );
         });
@@ -103,15 +104,13 @@ impl Issuers {
 }
 
 impl Provider {
-    async fn user(&self, token: &Token, now: jiff::Timestamp) -> Result<User, String> {
+    async fn user(&self, token: &Token, now: jiff::Timestamp) -> Result<User, TokenError> {
         token::check(token, &self.issuer.audiences, now)?;
         let cached = self.keys.keys_for(token).await;
         if token.verify(&cached).is_err() {
-            return Err("the signature matches none of the issuer's keys".to_owned());
+            return Err(TokenError::Signature);
         }
-        self.issuer
-            .user(token.claims())
-            .map_err(|error| error.to_string())
+        Ok(self.issuer.user(token.claims())?)
     }
 }
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use trireme_metrics::Labels;
-use trireme_model::aggregation::{self, AVAILABLE, AvailableCondition};
 use trireme_model::kinds::{API_SERVICE, ENDPOINT_SLICE, SERVICE, set_definition_condition};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
+use trireme_rules::aggregation::{self, AVAILABLE, AvailableCondition};
 
 use super::front_proxy;
 use crate::aggregation::{Aggregation, Remote, fetch};

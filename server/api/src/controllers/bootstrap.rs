@@ -15,12 +15,13 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use trireme_model::components::Component;
 use trireme_model::istio::host_ownership::{ENFORCE, MODE_ANNOTATION, SETTINGS_NAMESPACE};
-use trireme_model::kinds::{self, Kind};
+use trireme_model::kinds::{CLUSTER_ROLE, ENDPOINT_SLICE, ENDPOINTS, Kind, NAMESPACE, SERVICE};
 use trireme_model::status::Status;
 use trireme_model::{flowcontrol, meta};
+use trireme_rules::kinds;
 
+use crate::admission::ServiceNetwork;
 use crate::admission::plugins::namespace_lifecycle::PERMANENT;
-use crate::admission::plugins::service::ServiceNetwork;
 use crate::registry::Registry;
 use crate::registry::verb::Caller;
 use crate::registry::verb::create::ensure as ensure_object;
@@ -119,7 +120,7 @@ pub(crate) async fn ensure(
                     meta::kind(&object)
                 ))
             })?;
-        if *kind == *kinds::SERVICE && meta::name(&object) == API_SERVICE {
+        if *kind == *SERVICE && meta::name(&object) == API_SERVICE {
             object["spec"]["clusterIP"] = config.service_network.api_address().to_string().into();
             let port = config
                 .server_addresses
@@ -128,14 +129,14 @@ pub(crate) async fn ensure(
             object["spec"]["ports"][0]["targetPort"] = port.into();
         }
 
-        if *kind == *kinds::NAMESPACE && meta::name(&object) == SETTINGS_NAMESPACE {
+        if *kind == *NAMESPACE && meta::name(&object) == SETTINGS_NAMESPACE {
             // Make new clusters enforce hostname ownership between namespaces, by annotating the `kube-system`
             // Namespace. The annotation is stored only if this call creates the Namespace. An upgraded or restored
             // cluster already has the Namespace, and so keeps its existing setting.
             meta::set_annotation(&mut object, MODE_ANNOTATION, ENFORCE);
         }
 
-        let role = (*kind == *kinds::CLUSTER_ROLE).then(|| object.clone());
+        let role = (*kind == *CLUSTER_ROLE).then(|| object.clone());
         if !ensure_object(&caller, kind, object).await?
             && let Some(role) = role
         {
@@ -167,8 +168,7 @@ pub(crate) fn is_api_service_missing(store: &Store, published: &[SocketAddr]) ->
         matches!(store.read(&target.key()), Ok(None))
     };
     let has_endpoints = published.iter().any(is_endpoint);
-    is_missing(kinds::SERVICE)
-        || has_endpoints && (is_missing(kinds::ENDPOINTS) || is_missing(kinds::ENDPOINT_SLICE))
+    is_missing(SERVICE) || has_endpoints && (is_missing(ENDPOINTS) || is_missing(ENDPOINT_SLICE))
 }
 
 /// Returns true if pods can reach a server at this address.
@@ -227,8 +227,8 @@ pub(crate) async fn publish_servers(
             .collect::<Vec<_>>(),
         "ports": ports,
     });
-    put(&caller, kinds::ENDPOINTS, endpoints).await?;
-    put(&caller, kinds::ENDPOINT_SLICE, slice).await
+    put(&caller, ENDPOINTS, endpoints).await?;
+    put(&caller, ENDPOINT_SLICE, slice).await
 }
 
 /// Creates the object, or replaces it if it exists.

@@ -40,7 +40,7 @@ pub(super) async fn ensure(caller: &Caller<'_>, client_ca: &str) -> Result<(), S
 
     let stored = store.read(&key)?;
     let stored = stored.ok_or_else(|| Status::not_found(SECRET, CA_SECRET))?;
-    let ca = load_ca(&stored).map_err(Status::internal)?;
+    let ca = load_ca(&stored).map_err(|error| Status::internal(error.to_string()))?;
     let configuration = configuration(client_ca, ca.certificate_pem());
     let existing = store.read_value(&CONFIG_MAP.key(NAMESPACE, CONFIGURATION))?;
     if existing.is_none_or(|existing| existing["data"] != configuration["data"]) {

@@ -4,6 +4,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::ClientConfig;
 
+use super::error::ConnectError;
+
 /// Paths of the system CA bundle, used when `caBundle` is empty.
 const SYSTEM_CA_PATHS: [&str; 2] = [
     "/etc/ssl/certs/ca-certificates.crt",
@@ -12,28 +14,28 @@ const SYSTEM_CA_PATHS: [&str; 2] = [
 
 /// Returns a TLS configuration that trusts the certificates in `bundle` (base64-encoded PEM) and any certificate that
 /// one of them has signed.
-pub(crate) fn config(bundle: &str) -> Result<ClientConfig, String> {
+pub(crate) fn config(bundle: &str) -> Result<ClientConfig, ConnectError> {
     let pem = STANDARD
         .decode(bundle)
-        .map_err(|error| format!("caBundle: {error}"))?;
+        .map_err(ConnectError::CaBundleEncoding)?;
     let pem = match pem.trim_ascii().is_empty() {
         false => pem,
         true => system_ca_bundle()?,
     };
-    let mut config = trireme_http::trusting(&pem).map_err(|error| format!("caBundle: {error}"))?;
+    let mut config = trireme_http::trusting(&pem).map_err(ConnectError::InvalidCaBundle)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(config)
 }
 
-fn system_ca_bundle() -> Result<Vec<u8>, String> {
+fn system_ca_bundle() -> Result<Vec<u8>, ConnectError> {
     if let Some(path) = std::env::var_os("SSL_CERT_FILE").filter(|it| !it.is_empty()) {
-        return std::fs::read(&path)
-            .map_err(|error| format!("SSL_CERT_FILE {}: {error}", path.display()));
+        return std::fs::read(&path).map_err(|error| ConnectError::CertificateFile {
+            path: path.into(),
+            error,
+        });
     }
     let mut found = SYSTEM_CA_PATHS
         .iter()
         .filter_map(|path| std::fs::read(path).ok());
-    found.next().ok_or_else(|| {
-        "no caBundle is set and no system CA bundle is installed on this server".to_owned()
-    })
+    found.next().ok_or(ConnectError::NoCaBundle)
 }

@@ -1,18 +1,14 @@
 //! Opens raw connections to Service endpoints for the API server's own outbound calls.
 
-use tokio::io::{AsyncRead, AsyncWrite};
 use trireme_model::Value;
 use trireme_model::kinds::{ENDPOINT_SLICE, SERVICE};
 use trireme_model::status::Status;
 
 use super::Egress;
 use super::backend::{Address, Backend, check_host, for_service, unreachable_error};
-use super::node_client::{self, DIAL_TIMEOUT, NodeClient};
+use super::error::ConnectError;
+use super::node_client::{self, DIAL_TIMEOUT, Duplex, NodeClient};
 use crate::storage::store::Stored;
-
-/// A bidirectional byte stream.
-pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
 /// Connects to one of the Service's ready endpoints, or to the external host of an ExternalName Service.
 pub(crate) async fn dial(
@@ -66,7 +62,7 @@ async fn direct(address: &str, port: u16) -> Result<Box<dyn Duplex>, Status> {
     check_host(address)?;
     let dialled = tokio::time::timeout(DIAL_TIMEOUT, node_client::tcp(address, port)).await;
     let stream = dialled
-        .unwrap_or_else(|_| Err("timed out".to_owned()))
+        .unwrap_or(Err(ConnectError::Timeout))
         .map_err(|error| unreachable_error(format!("dial tcp {address}:{port}: {error}")))?;
-    Ok(Box::new(stream))
+    Ok(stream)
 }

@@ -14,12 +14,13 @@ use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
+
 use trireme_model::kinds::NODE;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
 use super::Egress;
+use super::error::ConnectError;
 use crate::request::respond::{self, Body, BodyError};
 
 /// Timeout for connecting to a node. It is short so that the error reaches the API client before that client gives up.
@@ -28,6 +29,11 @@ pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFAULT_NODE_PORT: u16 = 10250;
 /// Maximum size of a node's error response that is forwarded to the client.
 const MAX_ERROR_BYTES: usize = 64 * 1024;
+
+/// A bidirectional byte stream. Connections use it as a trait object, so that the TLS and HTTP clients are compiled
+/// once and not for each transport.
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
 /// A connection to one node agent, for a single request.
 pub(crate) struct NodeClient {
@@ -50,15 +56,13 @@ impl NodeClient {
         };
         let description = format!("node {node_name} at {host}");
         let connecting = async {
-            let stream = (egress.node_dialer)(host.clone())
-                .await
-                .map_err(|error| error.to_string())?;
-            let stream = tls(&egress.node_tls, &address, stream).await?;
+            let stream = (egress.node_dialer)(host.clone()).await?;
+            let stream = tls(&egress.node_tls, &address, Box::new(stream)).await?;
             handshake(stream).await
         };
         let sender = tokio::time::timeout(DIAL_TIMEOUT, connecting)
             .await
-            .unwrap_or_else(|_| Err("timed out".to_owned()))
+            .unwrap_or(Err(ConnectError::Timeout))
             .map_err(|error| dial_error(&description, &error))?;
         let host =
             HeaderValue::from_str(&host).map_err(|error| dial_error(&description, &error))?;
@@ -117,36 +121,27 @@ fn dial_error(description: &str, error: &dyn std::fmt::Display) -> Status {
     Status::internal(format!("error dialing {description}: {error}"))
 }
 
-pub(crate) async fn tcp(address: &str, port: u16) -> Result<TcpStream, String> {
-    let stream = TcpStream::connect((address, port))
-        .await
-        .map_err(|error| error.to_string())?;
-    stream
-        .set_nodelay(true)
-        .map_err(|error| error.to_string())?;
-    Ok(stream)
+pub(crate) async fn tcp(address: &str, port: u16) -> Result<Box<dyn Duplex>, ConnectError> {
+    let stream = TcpStream::connect((address, port)).await?;
+    stream.set_nodelay(true)?;
+    Ok(Box::new(stream))
 }
 
-pub(crate) async fn tls<Io: AsyncRead + AsyncWrite + Unpin>(
+pub(crate) async fn tls(
     config: &Arc<rustls::ClientConfig>,
     name: &str,
-    stream: Io,
-) -> Result<TlsStream<Io>, String> {
-    let name = ServerName::try_from(name.to_owned()).map_err(|error| error.to_string())?;
-    TlsConnector::from(config.clone())
-        .connect(name, stream)
-        .await
-        .map_err(|error| error.to_string())
+    stream: Box<dyn Duplex>,
+) -> Result<Box<dyn Duplex>, ConnectError> {
+    let name = ServerName::try_from(name.to_owned())?;
+    let connector = TlsConnector::from(config.clone());
+    Ok(Box::new(connector.connect(name, stream).await?))
 }
 
 /// Performs the HTTP/1.1 client handshake on a stream.
-pub(crate) async fn handshake<Io>(stream: Io) -> Result<SendRequest<Full<Bytes>>, String>
-where
-    Io: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(|error| error.to_string())?;
+pub(crate) async fn handshake(
+    stream: Box<dyn Duplex>,
+) -> Result<SendRequest<Full<Bytes>>, ConnectError> {
+    let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // Drive the HTTP connection in a background task. The task ends when either side closes the connection or the
     // client drops the response.
     tokio::spawn(async move {

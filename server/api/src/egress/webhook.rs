@@ -7,11 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::uri::InvalidUri;
 use http::{HeaderValue, Method, Request, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
 use trireme_model::Value;
 
 use super::dial::dial;
+use super::error::{ConnectError, ExchangeError};
 use super::{Egress, ca_bundle, node_client};
 use crate::request::offload;
 
@@ -21,6 +23,21 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// The webhook port if the configuration specifies none.
 const DEFAULT_PORT: u16 = 443;
+
+/// The reason that a call to a webhook failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CallError {
+    #[error("url {url:?}: {error}")]
+    InvalidUrl { url: String, error: InvalidUri },
+    #[error("url {url:?}: must use https and have a host")]
+    NotHttps { url: String },
+    #[error("Post \"https://{host}{path}\": {error}")]
+    Post {
+        host: String,
+        path: String,
+        error: ExchangeError,
+    },
+}
 
 /// The host or Service that serves a webhook.
 #[derive(Debug, PartialEq, Eq)]
@@ -40,7 +57,7 @@ struct Address {
 
 impl Address {
     /// Parses a webhook's `clientConfig`, which specifies either a Service or a URL.
-    fn of(config: &Value) -> Result<Address, String> {
+    fn of(config: &Value) -> Result<Address, CallError> {
         let text = |value: &Value, field: &str| value[field].as_str().unwrap_or("").to_owned();
         let service = &config["service"];
         if service.is_object() {
@@ -59,12 +76,13 @@ impl Address {
         }
 
         let url = text(config, "url");
-        let uri: Uri = url
-            .parse()
-            .map_err(|error| format!("url {url:?}: {error}"))?;
+        let uri: Uri = url.parse().map_err(|error| CallError::InvalidUrl {
+            url: url.clone(),
+            error,
+        })?;
         let host = uri.host().unwrap_or("").trim_matches(['[', ']']);
         if host.is_empty() || uri.scheme_str() != Some("https") {
-            return Err(format!("url {url:?}: must use https and have a host"));
+            return Err(CallError::NotHttps { url });
         }
 
         Ok(Address {
@@ -89,7 +107,7 @@ pub(crate) async fn call(
     egress: &Egress,
     config: &Value,
     payload: &Value,
-) -> Result<Value, String> {
+) -> Result<Value, CallError> {
     post_with_timeout(egress, config, &Address::of(config)?, payload, TIMEOUT).await
 }
 
@@ -99,7 +117,7 @@ pub(crate) async fn call_with_timeout(
     config: &Value,
     payload: &Value,
     limit: Duration,
-) -> Result<Value, String> {
+) -> Result<Value, CallError> {
     let mut address = Address::of(config)?;
     address.path = format!("{}?timeout={}s", address.path, limit.as_secs());
     post_with_timeout(egress, config, &address, payload, limit).await
@@ -111,14 +129,16 @@ async fn post_with_timeout(
     address: &Address,
     payload: &Value,
     limit: Duration,
-) -> Result<Value, String> {
+) -> Result<Value, CallError> {
     let pending = post(egress, config, address, payload);
     let response = tokio::time::timeout(limit, pending)
         .await
-        .unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
-    let host = address.host();
-    let path = &address.path;
-    response.map_err(|error| format!("Post \"https://{host}{path}\": {error}"))
+        .unwrap_or(Err(ExchangeError::DeadlineExceeded));
+    response.map_err(|error| CallError::Post {
+        host: address.host(),
+        path: address.path.clone(),
+        error,
+    })
 }
 
 async fn post(
@@ -126,53 +146,42 @@ async fn post(
     config: &Value,
     address: &Address,
     payload: &Value,
-) -> Result<Value, String> {
+) -> Result<Value, ExchangeError> {
     let bundle = config["caBundle"].as_str().unwrap_or("");
     let tls = Arc::new(ca_bundle::config(bundle)?);
-    let mut sender = match &address.location {
-        Location::Host(host) => {
-            let stream = node_client::tcp(host, address.port).await?;
-            node_client::handshake(node_client::tls(&tls, &address.name, stream).await?).await?
-        }
-        Location::Service { namespace, name } => {
-            let stream = dial(egress, namespace, name, address.port)
-                .await
-                .map_err(|status| status.message)?;
-            node_client::handshake(node_client::tls(&tls, &address.name, stream).await?).await?
-        }
+    let stream = match &address.location {
+        Location::Host(host) => node_client::tcp(host, address.port).await?,
+        Location::Service { namespace, name } => dial(egress, namespace, name, address.port)
+            .await
+            .map_err(ConnectError::Service)?,
     };
+    let stream = node_client::tls(&tls, &address.name, stream).await?;
+    let mut sender = node_client::handshake(stream).await?;
 
     let mut request = Request::new(Full::new(Bytes::from(payload.to_string())));
     *request.method_mut() = Method::POST;
-    *request.uri_mut() = address
-        .path
-        .parse()
-        .map_err(|error| format!("path: {error}"))?;
+    *request.uri_mut() = address.path.parse().map_err(ExchangeError::InvalidPath)?;
 
     let headers = request.headers_mut();
     let json = HeaderValue::from_static("application/json");
     headers.insert(header::ACCEPT, json.clone());
     headers.insert(header::CONTENT_TYPE, json);
-    let host = HeaderValue::from_str(&address.host()).map_err(|error| error.to_string())?;
+    let host = HeaderValue::from_str(&address.host())?;
     headers.insert(header::HOST, host);
 
-    let response = sender
-        .send_request(request)
-        .await
-        .map_err(|error| error.to_string())?;
+    let response = sender.send_request(request).await?;
     let code = response.status();
     let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
         .collect()
         .await
-        .map_err(|error| format!("failed to read the response: {error}"))?
+        .map_err(ExchangeError::Body)?
         .to_bytes();
     if !code.is_success() {
-        return Err(format!("the server responded with {code}"));
+        return Err(ExchangeError::Status(code));
     }
 
     offload::if_large(body.len()).await;
-    serde_json::from_slice(&body)
-        .map_err(|error| format!("the response is not valid JSON: {error}"))
+    serde_json::from_slice(&body).map_err(ExchangeError::InvalidJson)
 }
 
 #[cfg(test)]

@@ -7,12 +7,11 @@ pub(super) mod text;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use http::{HeaderValue, Request, Response, StatusCode, header};
-use trireme_model::protobuf::MEDIA_TYPE;
 use trireme_model::status::Status;
+use trireme_rules::protobuf::MEDIA_TYPE;
 
-use super::Handler;
 use super::streaming::{Parts, Streaming};
-use super::transform;
+use super::{Handler, transform};
 use crate::filters::flowcontrol::Permit;
 use crate::registry::verb::list::{Cursor, Listed, Listing};
 use crate::request::respond::{self, Accepted, Body, Encoding, StreamedList};

@@ -4,12 +4,12 @@ use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use serde_json::{Value, json};
 use trireme_metrics::{Encoder, Labels, MetricType};
-use trireme_model::aggregation::documents;
 use trireme_model::daemon::Maintenance;
 use trireme_model::kinds::Kinds;
 use trireme_model::status::Status;
-use trireme_model::{discovery, openapi};
 use trireme_raft::{Check, Health, Severity};
+use trireme_rules::aggregation::documents;
+use trireme_rules::{discovery, openapi};
 
 use super::Handler;
 use crate::aggregation::discovery as others;

@@ -11,7 +11,7 @@ use hyper::body::{Frame, Incoming};
 use hyper::client::conn::http1::SendRequest;
 use hyper::upgrade::OnUpgrade;
 use serde_json::json;
-use tokio::io::{AsyncRead, AsyncWrite};
+
 use trireme_model::Value;
 use trireme_model::kinds::{ENDPOINT_SLICE, NODE, POD};
 use trireme_model::status::Status;
@@ -19,8 +19,9 @@ use trireme_model::status::Status;
 use crate::egress::backend::{
     Address, Backend, check_host, for_pod, for_service, unreachable_error,
 };
+use crate::egress::error::ConnectError;
 use crate::egress::headers::{HOP_BY_HOP, rewrite_response_headers};
-use crate::egress::node_client::{self, DIAL_TIMEOUT, NodeClient};
+use crate::egress::node_client::{self, DIAL_TIMEOUT, Duplex, NodeClient};
 use crate::egress::{Egress, link_rewrite};
 use crate::registry::subresource;
 use crate::registry::verb::Caller;
@@ -177,14 +178,14 @@ async fn open(
             let failed = |status: Status| unreachable_error(status.message);
             let agent = NodeClient::connect(egress, node).await.map_err(failed)?;
             let tunnel = agent.tunnel(namespace, name, *port).await;
-            http_handshake(tunnel.map_err(failed)?, tls).await
+            http_handshake(Box::new(tunnel.map_err(failed)?), tls).await
         }
         Backend::Host { address, port } => {
             check_host(address)?;
             let dialled =
                 tokio::time::timeout(DIAL_TIMEOUT, node_client::tcp(address, *port)).await;
             let stream = dialled
-                .unwrap_or_else(|_| Err("timed out".to_owned()))
+                .unwrap_or(Err(ConnectError::Timeout))
                 .map_err(|error| {
                     unreachable_error(format!("dial tcp {address}:{port}: {error}"))
                 })?;
@@ -193,10 +194,10 @@ async fn open(
     }
 }
 
-async fn http_handshake<Io>(stream: Io, tls: bool) -> Result<SendRequest<Full<Bytes>>, Status>
-where
-    Io: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+async fn http_handshake(
+    stream: Box<dyn Duplex>,
+    tls: bool,
+) -> Result<SendRequest<Full<Bytes>>, Status> {
     if !tls {
         return node_client::handshake(stream)
             .await
@@ -210,7 +211,7 @@ where
     let secured = node_client::tls(&config, "localhost", stream);
     let secured = tokio::time::timeout(DIAL_TIMEOUT, secured)
         .await
-        .unwrap_or_else(|_| Err("TLS handshake timed out".to_owned()));
+        .unwrap_or(Err(ConnectError::TlsTimeout));
     node_client::handshake(secured.map_err(unreachable_error)?)
         .await
         .map_err(unreachable_error)

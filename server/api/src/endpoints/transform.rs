@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
-use trireme_model::table::{IncludeObject, Table, write_partial};
+use trireme_rules::table::{IncludeObject, Table, write_partial};
 
 use crate::registry::verb::list::Listing;
 use crate::request::respond::{Accepted, Shape};

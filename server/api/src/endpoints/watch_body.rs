@@ -3,9 +3,9 @@
 use bytes::{Bytes, BytesMut};
 use http::{HeaderValue, Response, header};
 use serde_json::{Value, json};
-use trireme_model::protobuf;
 use trireme_model::status::Status;
-use trireme_model::table::write;
+use trireme_rules::protobuf;
+use trireme_rules::table::write;
 
 use crate::endpoints::streaming::Streaming;
 use crate::endpoints::transform;

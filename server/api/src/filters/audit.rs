@@ -1,6 +1,6 @@
 //! Audit logging: records each request's user, authorization decision and result as audit.k8s.io/v1 JSON lines.
 //!
-//! The [audit policy](trireme_model::audit) selects what is recorded. An [`Entry`] accompanies a request from
+//! The [audit policy](trireme_rules::audit) selects what is recorded. An [`Entry`] accompanies a request from
 //! authentication to the end of its response. Auditing never blocks: the [`AuditLog`] drops lines that it cannot
 //! buffer.
 
@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 use trireme_metrics::{Encoder, Labels, MetricType};
-use trireme_model::audit::Policy;
+use trireme_rules::audit::Policy;
 
 use crate::auth::authenticate::Authenticator;
 use crate::auth::authorize::Authorizer;

@@ -293,8 +293,8 @@ pub(crate) fn add_classification_headers(headers: &mut HeaderMap, classification
 impl WatchCache for Arc<WaitQueues> {
     const DESCRIPTION: &'static str = "flow schemas and priority levels";
 
-    fn reload(&mut self, store: &Store) -> Result<Revision, String> {
-        let (kvs, revision) = store.read_prefix(PREFIX).map_err(|status| status.message)?;
+    fn reload(&mut self, store: &Store) -> Result<Revision, Status> {
+        let (kvs, revision) = store.read_prefix(PREFIX)?;
         self.configure(configuration::configuration(&kvs));
         Ok(revision)
     }
@@ -304,7 +304,7 @@ impl WatchCache for Arc<WaitQueues> {
         store: &Store,
         events: &[Arc<Event>],
         _: Revision,
-    ) -> Result<(), String> {
+    ) -> Result<(), Status> {
         // There are only about twenty FlowSchemas and PriorityLevelConfigurations, and they rarely change, so reload
         // all of them on any change.
         if !events.is_empty() {

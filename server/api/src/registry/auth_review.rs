@@ -3,8 +3,9 @@
 
 use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind};
+use trireme_model::meta;
 use trireme_model::status::{FieldError, Status};
-use trireme_model::{meta, schema, validate};
+use trireme_rules::{schema, validate};
 
 use crate::auth::authenticate;
 use crate::registry::verb::Caller;

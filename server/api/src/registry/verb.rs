@@ -18,7 +18,8 @@ use trireme_model::istio::host_ownership::CLAIMING_KINDS;
 use trireme_model::kinds::{Kind, NAMESPACE, POD, RESOURCE_QUOTA, SERVICE};
 use trireme_model::selector::{FieldSelector, LabelSelector};
 use trireme_model::status::Status;
-use trireme_model::{Value, complexity, meta};
+use trireme_model::{Value, meta};
+use trireme_rules::expression_cost;
 
 use super::Registry;
 use crate::admission::{Operation, Options, Write};
@@ -61,7 +62,7 @@ impl<'a> Caller<'a> {
         // If the kind contains CEL expressions, which are expensive to validate, move the write off the async runtime.
         // Writes by system components are exempt. Controllers update status often, and those updates contain only
         // expressions that were already validated.
-        if !self.identity.is_system_component() && complexity::has_expressions(&target.kind) {
+        if !self.identity.is_system_component() && expression_cost::has_expressions(&target.kind) {
             offload::leave_runtime().await;
         }
         if admission_scans_namespace(verb, target) {

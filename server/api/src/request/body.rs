@@ -4,7 +4,8 @@ use bytes::Bytes;
 use http::{HeaderMap, header};
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
-use trireme_model::{Value, complexity, protobuf, schema};
+use trireme_model::{Value, complexity, schema};
+use trireme_rules::protobuf;
 
 use crate::request::offload;
 

@@ -7,8 +7,9 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full};
+use trireme_model::Value;
 use trireme_model::status::Status;
-use trireme_model::{Value, protobuf};
+use trireme_rules::protobuf;
 
 /// An error while streaming a body. It closes the connection, so the client sees a truncated body.
 pub type BodyError = Box<dyn std::error::Error + Send + Sync>;

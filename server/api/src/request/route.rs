@@ -230,7 +230,7 @@ pub(crate) fn crd_candidate(path: &str) -> Option<(&str, &str)> {
 /// names it.
 pub(crate) fn not_found(kinds: &Kinds, path: &str) -> Status {
     let hint = group_version_resource(path).and_then(|(group, version, plural)| {
-        trireme_model::kinds::alternative_for(kinds, group, version, plural)
+        trireme_rules::kinds::alternative_for(kinds, group, version, plural)
     });
     hint.map_or_else(Status::path_not_found, |hint| Status::not_served(&hint))
 }

@@ -12,7 +12,7 @@ use trireme_model::Value;
 use trireme_model::kinds::Kinds;
 
 use super::config::ApiConfig;
-use crate::admission::plugins::service::ServiceNetwork;
+use crate::admission::ServiceNetwork;
 use crate::admission::{AdmissionContext, Chain, DynamicConfig, ExternalPlugins};
 use crate::aggregation::{self, Aggregation};
 use crate::auth::authenticate::Authenticator;
@@ -188,7 +188,7 @@ impl Api {
     pub fn set_authentication_config(
         &self,
         file: &str,
-    ) -> Result<(), trireme_model::authentication::InvalidConfiguration> {
+    ) -> Result<(), trireme_rules::authentication::InvalidConfiguration> {
         self.handler
             .authenticator
             .issuers

@@ -147,10 +147,8 @@ impl WatchCache for CrdWatcher {
     /// Even a change to a small CRD rebuilds the served kinds from all CRDs.
     const OFFLOAD_BYTES: usize = 1;
 
-    fn reload(&mut self, store: &Store) -> Result<Revision, String> {
-        let (kvs, revision) = store
-            .read_prefix(&CUSTOM_RESOURCE_DEFINITION.prefix(None))
-            .map_err(|status| status.message)?;
+    fn reload(&mut self, store: &Store) -> Result<Revision, Status> {
+        let (kvs, revision) = store.read_prefix(&CUSTOM_RESOURCE_DEFINITION.prefix(None))?;
         let removed: Vec<Bytes> = self
             .crds
             .keys()
@@ -173,7 +171,7 @@ impl WatchCache for CrdWatcher {
         _: &Store,
         events: &[Arc<Event>],
         revision: Revision,
-    ) -> Result<(), String> {
+    ) -> Result<(), Status> {
         let mut changed = false;
         for event in events {
             changed |= match event.kind {

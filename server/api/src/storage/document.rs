@@ -5,7 +5,9 @@ use std::borrow::Cow;
 
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
-use trireme_model::{Value, meta, table};
+use trireme_model::{Value, meta};
+use trireme_rules::kinds::KindRules;
+use trireme_rules::table;
 
 use crate::storage::store::Stored;
 

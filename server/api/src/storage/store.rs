@@ -11,8 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use trireme_model::status::Status;
-use trireme_model::{Value, meta, table};
+use trireme_model::{Value, meta};
 use trireme_raft::{Health, ProposeError, Replica};
+use trireme_rules::table;
 use trireme_state::{
     Command, Event, KeyValue, RangeError, RangeReply, RangeRequest, Reply, Revision, Txn, TxnReply,
 };

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::Request;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use trireme_model::protobuf;
+use trireme_rules::protobuf;
 
 use crate::cluster::{
     CONFIG_MAPS, Cluster, DEPLOYMENTS, PODS, TEST_TIMEOUT, admin, config_map, deployment, pod,

@@ -5,7 +5,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
 use trireme_model::kinds::Kinds;
-use trireme_model::protobuf;
+use trireme_rules::protobuf;
 
 use crate::cluster::{Cluster, DEPLOYMENTS, PODS, admin, deployment, pod};
 

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
 use trireme_api::{Audit, AuditLog, Identity};
-use trireme_model::audit::Policy;
+use trireme_rules::audit::Policy;
 
 use crate::cluster::{CONFIG_MAPS, Cluster, admin, config_map};
 

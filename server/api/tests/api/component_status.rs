@@ -1,7 +1,7 @@
 //! Tests for ComponentStatus, legacy bindings, unserved APIs and protobuf-only clients.
 
 use serde_json::json;
-use trireme_model::protobuf;
+use trireme_rules::protobuf;
 
 use crate::cluster::{CONFIG_MAPS, Cluster, PODS, admin, config_map, pod};
 

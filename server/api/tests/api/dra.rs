@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use trireme_api::Identity;
+use trireme_device_selector::{DeviceProperties, Selector};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::{dra, meta, patch};
 
@@ -314,7 +315,7 @@ async fn validation_errors_name_their_fields() {
 #[test]
 fn selectors_see_attributes_and_capacities_by_domain() {
     let attributes = json!({"model": {"string": "a100"}, "v": {"version": "1.2.3"}, "other.io/numa": {"int": 1}});
-    let device = dra::DeviceProperties::of(
+    let device = DeviceProperties::of(
         "a.io",
         &json!({"attributes": attributes, "capacity": {"memory": {"value": "80Gi"}}}),
     );
@@ -349,7 +350,7 @@ fn selectors_see_attributes_and_capacities_by_domain() {
             Err("no such key: model"),
         ),
     ] {
-        let selector = dra::Selector::compile(expression).unwrap();
+        let selector = Selector::compile(expression).unwrap();
         assert!(!selector.exceeds_cost_limit(), "{expression}");
         assert_eq!(
             selector

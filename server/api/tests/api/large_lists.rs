@@ -7,9 +7,9 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use trireme_api::Body;
-use trireme_model::protobuf;
 use trireme_proto::v1;
 use trireme_proto::v1::resources_client::ResourcesClient;
+use trireme_rules::protobuf;
 use trireme_state::Command;
 
 use crate::cluster::{CONFIG_MAPS, Cluster, admin, config_map};

@@ -8,6 +8,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use super::MeshConfig;
+use super::MeshConfigError;
 use crate::istio::Duration;
 
 /// Names of the built-in telemetry providers. `trireme` sends trace spans to the Trireme servers, which store them.
@@ -124,7 +125,7 @@ impl Provider {
     }
 }
 
-pub(super) fn check(config: &MeshConfig) -> Result<(), String> {
+pub(super) fn check(config: &MeshConfig) -> Result<(), MeshConfigError> {
     let mut names = BTreeSet::new();
     for (index, provider) in config.extension_providers.iter().enumerate() {
         let is_invalid_address =
@@ -144,16 +145,14 @@ pub(super) fn check(config: &MeshConfig) -> Result<(), String> {
         } else {
             continue;
         };
-        return Err(format!("extensionProviders[{index}]: {problem}"));
+        return Err(MeshConfigError::Provider { index, problem });
     }
 
     let defaults = &config.default_providers;
     names.extend([BUILT_IN_TRACING, BUILT_IN_ACCESS_LOG]);
     let mut referenced = defaults.tracing.iter().chain(&defaults.access_logging);
     match referenced.find(|name| !names.contains(name.as_str())) {
-        Some(name) => Err(format!(
-            "defaultProviders: {name:?} is not defined in extensionProviders"
-        )),
+        Some(name) => Err(MeshConfigError::UndefinedProvider(name.clone())),
         None => Ok(()),
     }
 }

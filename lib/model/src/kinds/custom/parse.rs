@@ -1,17 +1,16 @@
 //! Parses a CRD into the kinds that it defines.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use serde_json::Value;
+use trireme_formats::name;
 
-use super::columns::PrinterColumn;
-use super::scale::Scale;
 use super::version::priority;
-use super::{Common, Custom, InvalidCrd, ParsedCrd, Version};
-use crate::kinds::Kind;
+use super::{Common, Custom, InvalidCrd, ParsedCrd, ScalePaths, Version};
+use crate::json::{items, text};
 use crate::kinds::row::{SCALE, STATUS};
+use crate::kinds::{Kind, Memo};
 use crate::meta;
-use crate::validate::{items, name, text};
 
 impl ParsedCrd {
     /// Parses a CRD, which was already validated when it was written. A CRD that is not established defines no kinds.
@@ -27,7 +26,7 @@ impl ParsedCrd {
             false => Vec::new(),
         };
         Ok(ParsedCrd {
-            is_experimental: crate::istio::gateway_api::is_experimental_crd(object),
+            is_experimental: crate::kinds::gateway_api::is_experimental_crd(object),
             name: definition.to_owned(),
             kinds,
         })
@@ -155,10 +154,11 @@ impl Version {
             raw_schema: version["schema"]["openAPIV3Schema"]
                 .to_string()
                 .into_boxed_str(),
-            schema: OnceLock::new(),
-            columns: PrinterColumn::read(&version["additionalPrinterColumns"]),
+            parsed_schema: Memo::default(),
+            printer_columns: version["additionalPrinterColumns"].clone(),
+            parsed_columns: Memo::default(),
             fields: common.chain(selectable).map(str::to_owned).collect(),
-            scale: Scale::read(&subresources["scale"]),
+            scale: ScalePaths::read(&subresources["scale"]),
             deprecation: (version["deprecated"] == true).then(
                 || match version["deprecationWarning"].as_str() {
                     Some(value) => value.to_owned(),

@@ -2,10 +2,12 @@
 //! and the objects in the request are converted to that version.
 
 use serde_json::{Value, json};
-use trireme_model::admission::{Constraints, Request};
 use trireme_model::kinds::{Kind, NAMESPACE};
 use trireme_model::status::Status;
-use trireme_model::{defaults, meta, schema, strategy};
+use trireme_model::{meta, scale};
+use trireme_rules::admission::{Constraints, InvalidSelector, Request};
+use trireme_rules::kinds::KindRules;
+use trireme_rules::{defaults, schema};
 
 use crate::admission::review::{Operation, Review};
 use crate::conversion;
@@ -94,16 +96,12 @@ pub(super) fn matching_kind<'a>(
     review: &Review<'_>,
     kinds: &'a [Kind],
     namespace: Option<&Value>,
-) -> Result<Option<&'a Kind>, String> {
+) -> Result<Option<&'a Kind>, InvalidSelector> {
     let Some(kind) = constraints.matching_kind(&request(review), kinds) else {
         return Ok(None);
     };
-    let selected = constraints
-        .selects_namespace(namespace)
-        .map_err(|error| error.to_string())?
-        && constraints
-            .selects_object(review.object(), review.old())
-            .map_err(|error| error.to_string())?;
+    let selected = constraints.selects_namespace(namespace)?
+        && constraints.selects_object(review.object(), review.old())?;
     Ok(selected.then_some(kind))
 }
 
@@ -148,7 +146,7 @@ impl AdmissionSubject {
         if has_own_type(review) {
             let is_scale = review.subresource() == "scale";
             match is_scale {
-                true => strategy::merge_scale(&review.write.kind, &mut review.object, &object),
+                true => scale::merge_scale(&review.write.kind, &mut review.object, &object),
                 false => review.object = object,
             }
             return Ok(());
@@ -182,7 +180,7 @@ async fn convert_for_admission(
     }
     if has_own_type(review) {
         return Ok(match review.subresource() {
-            "scale" => strategy::scale_of(working_kind, object),
+            "scale" => scale::scale_of(working_kind, object),
             _ => with_type_meta(review, object.clone()),
         });
     }

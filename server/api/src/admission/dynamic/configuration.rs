@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
-use trireme_model::admission::{Constraints, Mutating, Validating, fails_closed};
 use trireme_model::kinds::{
     Kind, MUTATING_ADMISSION_POLICY, MUTATING_ADMISSION_POLICY_BINDING,
     MUTATING_WEBHOOK_CONFIGURATION, VALIDATING_ADMISSION_POLICY,
@@ -16,6 +15,7 @@ use trireme_model::kinds::{
 };
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
+use trireme_rules::admission::{Constraints, Mutating, Validating, fails_closed};
 use trireme_state::{Event, EventKind, KeyValue, Revision};
 
 use super::webhook::Webhook;
@@ -277,8 +277,8 @@ impl store::WatchCache for ConfigWatcher {
 
     /// Reloads all admission webhook configurations, policies and bindings from the store. Unchanged objects keep their
     /// runtime state, such as whether a webhook is failing.
-    fn reload(&mut self, store: &Store) -> Result<Revision, String> {
-        let (kvs, revision) = store.read_prefix(PREFIX).map_err(|status| status.message)?;
+    fn reload(&mut self, store: &Store) -> Result<Revision, Status> {
+        let (kvs, revision) = store.read_prefix(PREFIX)?;
         self.entries
             .retain(|key, _| kvs.iter().any(|kv| kv.key == *key));
         for kv in &kvs {
@@ -293,7 +293,7 @@ impl store::WatchCache for ConfigWatcher {
         _: &Store,
         events: &[Arc<Event>],
         revision: Revision,
-    ) -> Result<(), String> {
+    ) -> Result<(), Status> {
         for event in events {
             match event.kind {
                 EventKind::Put => self.put(&event.kv),

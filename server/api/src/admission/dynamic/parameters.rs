@@ -1,13 +1,33 @@
 //! Resolves a policy binding's `paramRef` to the objects that the policy receives as `params`.
 
 use trireme_model::kinds::{Kind, NAMESPACE};
-use trireme_model::selector::LabelSelector;
+use trireme_model::selector::{LabelSelector, SelectorError};
+use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
 use super::configuration::Binding;
 use crate::admission::review::Review;
 use crate::conversion;
 use crate::storage::store::{Freshness, Store, Stored};
+
+/// The reason that a binding's `paramRef` cannot be resolved.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ParamError {
+    #[error("paramKind kind `&ParamKind{{APIVersion:{api_version},Kind:{kind},}}` not known")]
+    UnknownKind { api_version: String, kind: String },
+    #[error("paramRef.namespace must not be provided for a cluster-scoped `paramKind`")]
+    ForbiddenNamespace,
+    #[error(
+        "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources"
+    )]
+    MissingNamespace,
+    #[error("no params found for policy binding with `Deny` parameterNotFoundAction")]
+    NotFound,
+    #[error(transparent)]
+    Selector(#[from] SelectorError),
+    #[error(transparent)]
+    Read(#[from] Status),
+}
 
 /// Returns the objects that the `paramRef` of an admission policy binding selects. The policy is evaluated once for
 /// each of them. Returns a single null if the policy has no parameters. An error means that the policy or binding is
@@ -16,7 +36,7 @@ pub(super) async fn resolve(
     review: &Review<'_>,
     param_kind: &Value,
     binding: &Binding,
-) -> Result<Vec<Value>, String> {
+) -> Result<Vec<Value>, ParamError> {
     let reference = &binding.param_ref;
     if param_kind.is_null() || reference.is_null() {
         return Ok(vec![Value::Null]);
@@ -26,23 +46,23 @@ pub(super) async fn resolve(
     let version = text(param_kind, "apiVersion");
     let name = text(param_kind, "kind");
     let kinds = context.crds.kinds();
-    let kind = kinds.find_kind(&version, &name).ok_or_else(|| {
-        format!("paramKind kind `&ParamKind{{APIVersion:{version},Kind:{name},}}` not known")
-    })?;
+    let kind = kinds
+        .find_kind(&version, &name)
+        .ok_or_else(|| ParamError::UnknownKind {
+            api_version: version.clone(),
+            kind: name.clone(),
+        })?;
     let namespace = match (kind.is_namespaced(), text(reference, "namespace")) {
         (true, specified) if !specified.is_empty() => specified,
         (true, _) if *review.kind() == *NAMESPACE => review.name().to_owned(),
         (true, _) => review.namespace().to_owned(),
         (false, specified) if !specified.is_empty() => {
-            let message =
-                "paramRef.namespace must not be provided for a cluster-scoped `paramKind`";
-            return Err(message.to_owned());
+            return Err(ParamError::ForbiddenNamespace);
         }
         (false, specified) => specified,
     };
     if kind.is_namespaced() && namespace.is_empty() {
-        let message = "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources";
-        return Err(message.to_owned());
+        return Err(ParamError::MissingNamespace);
     }
 
     let found = match text(reference, "name").as_str() {
@@ -50,28 +70,24 @@ pub(super) async fn resolve(
         name => get_by_name(&context.store, &kind.key(&namespace, name)).await?,
     };
     if found.is_empty() && reference["parameterNotFoundAction"] == "Deny" {
-        let message = "no params found for policy binding with `Deny` parameterNotFoundAction";
-        return Err(message.to_owned());
+        return Err(ParamError::NotFound);
     }
 
     let mut params = Vec::with_capacity(found.len());
     for stored in found {
-        let converted = conversion::document(&context.egress, kind, stored).await;
-        let converted = converted.and_then(|document| document.into_value());
-        params.push(converted.map_err(|status| status.message)?);
+        let converted = conversion::document(&context.egress, kind, stored).await?;
+        params.push(converted.into_value()?);
     }
     Ok(params)
 }
 
-async fn get_by_name(store: &Store, key: &str) -> Result<Vec<Stored>, String> {
-    let read = || store.read(key).map_err(|status| status.message);
-    let mut found = read()?;
+async fn get_by_name(store: &Store, key: &str) -> Result<Vec<Stored>, ParamError> {
+    let mut found = store.read(key)?;
     if found.is_none() {
         // The parameter object may just have been created through another server, so catch up with the cluster and read
         // again.
-        let caught_up = store.ensure_fresh(Freshness::Linearizable).await;
-        caught_up.map_err(|status| status.message)?;
-        found = read()?;
+        store.ensure_fresh(Freshness::Linearizable).await?;
+        found = store.read(key)?;
     }
     Ok(found.into_iter().collect())
 }
@@ -81,16 +97,14 @@ fn list_by_selector(
     kind: &Kind,
     namespace: &str,
     selector: &Value,
-) -> Result<Vec<Stored>, String> {
-    let selector = LabelSelector::from_json(selector).map_err(|error| error.to_string())?;
+) -> Result<Vec<Stored>, ParamError> {
+    let selector = LabelSelector::from_json(selector)?;
     let prefix = kind.prefix(Some(namespace));
-    let (kvs, _) = store
-        .read_prefix(&prefix)
-        .map_err(|status| status.message)?;
+    let (kvs, _) = store.read_prefix(&prefix)?;
     let mut found = Vec::new();
     for kv in &kvs {
         let stored = Stored::new(kv);
-        let object = stored.value().map_err(|status| status.message)?;
+        let object = stored.value()?;
         if selector.matches(&meta::labels(&object)) {
             found.push(stored);
         }

@@ -1,9 +1,9 @@
 //! Evaluates MutatingAdmissionPolicies and ValidatingAdmissionPolicies against a write.
 
 use serde_json::{Value, json};
-use trireme_model::admission::{AdmissionInput, Match, Mutating, PolicyOutcome, Validating};
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
+use trireme_rules::admission::{AdmissionInput, Match, Mutating, PolicyOutcome, Validating};
 
 use super::admission_request::{AdmissionSubject, display_name, matching_kind};
 use super::cel_authorizer::RequestAuthorizer;
@@ -56,7 +56,9 @@ async fn plan_evaluations<'a, Rules>(
         Ok(Some(kind)) => evaluations.kind = Some(kind.clone()),
         Ok(None) => return evaluations,
         Err(error) => {
-            evaluations.denials.push(misconfigured(None, &error));
+            evaluations
+                .denials
+                .push(misconfigured(None, &error.to_string()));
             return evaluations;
         }
     }
@@ -68,7 +70,7 @@ async fn plan_evaluations<'a, Rules>(
             Err(error) => {
                 evaluations
                     .denials
-                    .push(misconfigured(Some(binding), &error));
+                    .push(misconfigured(Some(binding), &error.to_string()));
                 continue;
             }
         }
@@ -88,7 +90,7 @@ async fn plan_evaluations<'a, Rules>(
             }
             Err(error) => evaluations
                 .denials
-                .push(misconfigured(Some(binding), &error)),
+                .push(misconfigured(Some(binding), &error.to_string())),
         }
     }
     evaluations

@@ -3,10 +3,10 @@
 //! policy is written.
 
 use serde_json::json;
-use trireme_model::admission::check_types;
 use trireme_model::kinds::VALIDATING_ADMISSION_POLICY;
 use trireme_model::meta;
 use trireme_model::status::Status;
+use trireme_rules::admission::check_types;
 
 use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;

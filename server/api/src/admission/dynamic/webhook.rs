@@ -7,10 +7,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use trireme_model::admission::{AdmissionInput, Conditions, Constraints, Match, fails_closed};
 use trireme_model::kinds::Kind;
+use trireme_model::meta;
 use trireme_model::status::Status;
-use trireme_model::{meta, patch};
+use trireme_rules::admission::{AdmissionInput, Conditions, Constraints, Match, fails_closed};
+use trireme_rules::patch;
 
 use super::admission_request::{AdmissionSubject, display_name, matching_kind};
 use super::cel_authorizer::RequestAuthorizer;
@@ -58,6 +59,48 @@ pub(super) struct WebhookResponse {
     pub verdict: Result<Option<Value>, Status>,
 }
 
+/// The reason that a call to an admission webhook yielded no verdict.
+#[derive(Debug, thiserror::Error)]
+enum CallError {
+    #[error("skipped because a recent call to the webhook timed out")]
+    Skipped,
+    #[error("failed to call webhook: {0}")]
+    Request(#[from] webhook::CallError),
+    #[error("received invalid webhook response: {0}")]
+    Response(#[from] InvalidResponse),
+}
+
+/// The reason that an AdmissionReview is not a valid response to the request.
+#[derive(Debug, thiserror::Error)]
+enum InvalidResponse {
+    #[error(
+        "expected webhook response of {expected}, Kind={REVIEW}, got {api_version}, Kind={kind}"
+    )]
+    WrongType {
+        expected: String,
+        api_version: String,
+        kind: String,
+    },
+    #[error("webhook response was absent")]
+    Absent,
+    #[error("expected response.uid={expected:?}, got {actual:?}")]
+    WrongUid { expected: String, actual: String },
+    #[error("validating webhook may not return response.patch")]
+    ForbiddenPatch,
+    #[error("validating webhook may not return response.patchType")]
+    ForbiddenPatchType,
+    #[error("webhook returned response.patch but not response.patchType")]
+    MissingPatchType,
+    #[error("webhook returned response.patchType but not response.patch")]
+    MissingPatch,
+    #[error("webhook returned invalid response.patchType of {0:?}")]
+    UnknownPatchType(String),
+    #[error("response.patch: {0}")]
+    PatchEncoding(#[from] base64::DecodeError),
+    #[error("response.patch: {0}")]
+    PatchSyntax(#[from] serde_json::Error),
+}
+
 impl Webhook {
     pub fn read(webhook: &Value) -> Webhook {
         let text = |field: &str| webhook[field].as_str().unwrap_or_default();
@@ -97,8 +140,8 @@ impl Webhook {
     ) -> Result<Option<(AdmissionSubject, WebhookResponse)>, Status> {
         let target = &review.write.target.kind;
         let forbidden = |error: String| Status::forbidden(target, display_name(review), &error);
-        let matched =
-            matching_kind(&self.constraints, review, kinds, namespace).map_err(Status::internal)?;
+        let matched = matching_kind(&self.constraints, review, kinds, namespace)
+            .map_err(|error| Status::internal(error.to_string()))?;
         let Some(kind) = matched else {
             return Ok(None);
         };
@@ -122,7 +165,7 @@ impl Webhook {
         }
         let reply = match self.call(review, &subject, mutating).await {
             Ok(reply) => reply,
-            Err(error) => return self.handle_failure(review, error).map(|()| None),
+            Err(error) => return self.handle_failure(review, &error).map(|()| None),
         };
         let reply = self.parse_response(reply, &subject);
         Ok(Some((subject, reply)))
@@ -151,9 +194,9 @@ impl Webhook {
         review: &Review<'_>,
         subject: &AdmissionSubject,
         mutating: bool,
-    ) -> Result<Value, String> {
+    ) -> Result<Value, CallError> {
         if review.identity().is_system_component() && self.recently_hung() {
-            return Err("skipped because a recent call to the webhook timed out".to_owned());
+            return Err(CallError::Skipped);
         }
         let uid = crate::request::uid::generate();
         let mut request = subject.request.clone();
@@ -171,11 +214,8 @@ impl Webhook {
         let started = Instant::now();
         let reply = webhook::call_with_timeout(&context.egress, &self.client, &body, timeout).await;
         let read = reply
-            .map_err(|error| format!("failed to call webhook: {error}"))
-            .and_then(|reply| {
-                response(reply, self.version, &uid, mutating)
-                    .map_err(|error| format!("received invalid webhook response: {error}"))
-            });
+            .map_err(CallError::Request)
+            .and_then(|reply| Ok(response(reply, self.version, &uid, mutating)?));
 
         let elapsed = started.elapsed();
         context
@@ -192,7 +232,7 @@ impl Webhook {
     }
 
     /// Records the outcome of a call, and logs when the webhook starts failing or recovers.
-    fn record_outcome(&self, error: Option<&String>, elapsed: Duration) {
+    fn record_outcome(&self, error: Option<&CallError>, elapsed: Duration) {
         let Ok(mut health) = self.health.lock() else {
             return;
         };
@@ -200,7 +240,7 @@ impl Webhook {
             (false, Some(error)) => {
                 tracing::warn!(
                     webhook = self.name,
-                    error,
+                    error = error.to_string(),
                     "failed to call admission webhook"
                 );
             }
@@ -215,7 +255,7 @@ impl Webhook {
     /// Decides whether a request is admitted after the call to this webhook failed. It is rejected if the webhook's
     /// `failurePolicy` is `Fail`, unless it is an essential write by a system component or creates one of the webhook's
     /// own pods, or the webhook belongs to an istiod that is not installed.
-    fn handle_failure(&self, review: &Review<'_>, error: String) -> Result<(), Status> {
+    fn handle_failure(&self, review: &Review<'_>, error: &CallError) -> Result<(), Status> {
         let exempt = exemptions::is_essential_write(review)
             || exemptions::creates_webhook_pod(review, &self.client)
             || exemptions::is_absent_istiod(review, &self.name, &self.client);
@@ -227,7 +267,7 @@ impl Webhook {
             false => {
                 tracing::debug!(
                     webhook = self.name,
-                    error,
+                    error = error.to_string(),
                     "admitted the request although the webhook call failed"
                 );
                 Ok(())
@@ -298,7 +338,12 @@ fn rejection_status(name: &str, result: &Value) -> Status {
 
 /// Validates the AdmissionReview that a webhook returned against the `version` (v1 or v1beta1) and `uid` that were
 /// sent. Returns its `response` field, with `patch` decoded into JSON Patch operations.
-fn response(mut reply: Value, version: &str, uid: &str, mutating: bool) -> Result<Value, String> {
+fn response(
+    mut reply: Value,
+    version: &str,
+    uid: &str,
+    mutating: bool,
+) -> Result<Value, InvalidResponse> {
     let strict = version == "v1";
     let api_version = meta::api_version(&reply);
     let kind = meta::kind(&reply);
@@ -307,55 +352,48 @@ fn response(mut reply: Value, version: &str, uid: &str, mutating: bool) -> Resul
     // v1beta1 webhooks may omit `apiVersion` and `kind`.
     let untyped = !strict && api_version.is_empty() && kind.is_empty();
     if !untyped && (api_version != expected || kind != REVIEW) {
-        return Err(format!(
-            "expected webhook response of {expected}, Kind={REVIEW}, got {api_version}, Kind={kind}"
-        ));
+        return Err(InvalidResponse::WrongType {
+            expected,
+            api_version: api_version.to_owned(),
+            kind: kind.to_owned(),
+        });
     }
 
     let mut response = reply["response"].take();
     if !response.is_object() {
-        return Err("webhook response was absent".to_owned());
+        return Err(InvalidResponse::Absent);
     }
     let actual = response["uid"].as_str().unwrap_or_default();
     if strict && actual != uid {
-        return Err(format!("expected response.uid={uid:?}, got {actual:?}"));
+        return Err(InvalidResponse::WrongUid {
+            expected: uid.to_owned(),
+            actual: actual.to_owned(),
+        });
     }
 
     let encoded = response["patch"].as_str().unwrap_or_default().to_owned();
     let patch_type = response["patchType"].as_str();
     if strict && !mutating {
         if !encoded.is_empty() {
-            return Err("validating webhook may not return response.patch".to_owned());
+            return Err(InvalidResponse::ForbiddenPatch);
         }
         if patch_type.is_some() {
-            return Err("validating webhook may not return response.patchType".to_owned());
+            return Err(InvalidResponse::ForbiddenPatchType);
         }
     }
 
     let patch_type = match (encoded.is_empty(), patch_type) {
-        (false, None) if strict => {
-            let message = "webhook returned response.patch but not response.patchType";
-            return Err(message.to_owned());
-        }
-        (true, Some(_)) if strict => {
-            let message = "webhook returned response.patchType but not response.patch";
-            return Err(message.to_owned());
-        }
+        (false, None) if strict => return Err(InvalidResponse::MissingPatchType),
+        (true, Some(_)) if strict => return Err(InvalidResponse::MissingPatch),
         (_, actual) => actual.unwrap_or("JSONPatch"),
     };
     if patch_type != "JSONPatch" {
-        return Err(format!(
-            "webhook returned invalid response.patchType of {patch_type:?}"
-        ));
+        return Err(InvalidResponse::UnknownPatchType(patch_type.to_owned()));
     }
 
     let operations = match encoded.is_empty() || !mutating {
         true => Value::Null,
-        false => {
-            let decoded = STANDARD.decode(&encoded);
-            let decoded = decoded.map_err(|error| format!("response.patch: {error}"))?;
-            serde_json::from_slice(&decoded).map_err(|error| format!("response.patch: {error}"))?
-        }
+        false => serde_json::from_slice(&STANDARD.decode(&encoded)?)?,
     };
     response["patch"] = operations;
     Ok(response)

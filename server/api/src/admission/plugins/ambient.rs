@@ -180,7 +180,7 @@ fn invalid_label_warning(path: &str, object: &Value) -> Option<String> {
 fn waypoint_warnings(path: &str, object: &Value) -> impl Iterator<Item = String> {
     let present = WAYPOINT_LABELS
         .into_iter()
-        .filter(|it| meta::label(object, it).is_some());
+        .filter(|key| meta::label(object, key).is_some());
     present.map(move |label| {
         format!(
             "{path}metadata.labels[{label}]: has no effect; waypoint proxies are not used because the node proxy \

@@ -5,20 +5,19 @@
 
 use std::collections::BTreeSet;
 
-use serde::de::DeserializeOwned;
 use trireme_model::Value;
 use trireme_model::istio::proxy_config::ProxySettings;
-use trireme_model::istio::qualify_gateway;
 use trireme_model::istio::{
     Destination, DestinationRule, DestinationRuleSpec, HttpRoute, Object, ServiceEntry,
-    ServiceEntrySpec, VirtualService, VirtualServiceSpec,
+    ServiceEntrySpec, VirtualService, VirtualServiceSpec, qualify_gateway,
 };
 use trireme_model::kinds::{
     CUSTOM_RESOURCE_DEFINITION, DESTINATION_RULE, GATEWAY, Kind, SERVICE, SERVICE_ENTRY,
     VIRTUAL_SERVICE,
 };
 use trireme_model::status::Status;
-use trireme_model::validate;
+use trireme_model::typed::Typed;
+use trireme_rules::validate;
 
 use crate::admission::review::Review;
 use crate::admission::{AdmissionContext, BuiltinPlugin};
@@ -88,11 +87,11 @@ fn warnings(context: &AdmissionContext, kind: &Kind, object: &Value) -> Vec<Stri
     let lookup = Lookup { context };
     let mut found = Vec::new();
     if *kind == *VIRTUAL_SERVICE {
-        if let Ok(object) = Object::read(object) {
+        if let Ok(object) = VirtualService::read(object.clone()) {
             check_virtual_service(&lookup, &object, &mut found);
         }
     } else if *kind == *DESTINATION_RULE
-        && let Ok(object) = Object::read(object)
+        && let Ok(object) = DestinationRule::read(object.clone())
     {
         check_destination_rule(&lookup, &object, &mut found);
     }
@@ -291,18 +290,20 @@ impl Lookup<'_> {
 
     /// Returns the objects of `kind` that may refer to `host`: those whose JSON contains the first DNS label of `host`.
     /// The label is used because an object may refer to the host by its short name.
-    fn mentioning<S: Default + DeserializeOwned>(&self, kind: &Kind, host: &str) -> Vec<Object<S>> {
+    fn mentioning<S: Default>(&self, kind: &Kind, host: &str) -> Vec<Object<S>>
+    where
+        Object<S>: Typed,
+    {
         let label = host.trim_start_matches("*.").split('.').next();
         self.scan(kind, label.unwrap_or(host)).unwrap_or_default()
     }
 
     /// Returns the objects of a kind whose JSON contains `needle`. Searching the raw JSON first avoids parsing the
     /// objects that do not contain `needle`. Returns `None` if there are too many objects or the read fails.
-    fn scan<S: Default + DeserializeOwned>(
-        &self,
-        kind: &Kind,
-        needle: &str,
-    ) -> Option<Vec<Object<S>>> {
+    fn scan<S: Default>(&self, kind: &Kind, needle: &str) -> Option<Vec<Object<S>>>
+    where
+        Object<S>: Typed,
+    {
         let (kvs, _) = self.context.store.read_prefix(&kind.prefix(None)).ok()?;
         if kvs.len() > MAX_SCANNED_OBJECTS {
             return None;
@@ -312,7 +313,7 @@ impl Lookup<'_> {
             if !text.contains(needle) {
                 return None;
             }
-            Object::read(&serde_json::from_str(text).ok()?).ok()
+            Typed::read(serde_json::from_str(text).ok()?).ok()
         });
         Some(objects.collect())
     }

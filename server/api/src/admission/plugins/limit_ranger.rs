@@ -1,10 +1,11 @@
 //! LimitRanger admission plugin: applies LimitRange defaults and enforces LimitRange constraints.
 
 use trireme_model::kinds::{LIMIT_RANGE, PERSISTENT_VOLUME_CLAIM, POD};
-use trireme_model::limit_range::{self, Range};
+use trireme_model::meta;
 use trireme_model::status::Status;
 use trireme_model::typed::Typed;
-use trireme_model::{meta, strategy};
+use trireme_rules::limit_range::{self, Range};
+use trireme_rules::qos;
 
 use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
@@ -33,7 +34,7 @@ impl BuiltinPlugin for Defaults {
             limit_range::apply_defaults(pod, &range);
             // The QoS class cannot change after the pod is created, so recompute it now that the default requests and
             // limits are set.
-            pod["status"]["qosClass"] = strategy::quality_of_service(pod).into();
+            pod["status"]["qosClass"] = qos::quality_of_service(pod).into();
         }
         Ok(())
     }

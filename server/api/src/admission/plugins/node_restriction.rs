@@ -81,11 +81,12 @@ impl BuiltinPlugin for NodeRestriction {
 
         if review.operation() == Operation::Create && *review.kind() == *POD {
             return check_mirror(node, &review.object)
-                .map_err(|message| Status::forbidden(POD, &target.name, &message));
+                .map_err(|error| Status::forbidden(POD, &target.name, &error.to_string()));
         }
         if review.operation() == Operation::Create {
-            return check_create(node, review.kind(), &target.name)
-                .map_err(|message| Status::forbidden(&target.kind, &target.name, &message));
+            return check_create(node, review.kind(), &target.name).map_err(|error| {
+                Status::forbidden(&target.kind, &target.name, &error.to_string())
+            });
         }
 
         // If a node could remove its own taints, more pods could be scheduled onto it, and the node would gain access
@@ -163,44 +164,67 @@ fn taints(node: &Value) -> Option<&Value> {
     node.get("spec")?.get("taints")
 }
 
+/// The reason that a node may not create an object.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum ForbiddenCreate {
+    #[error(
+        "pod does not have {:?} annotation, node {node:?} can only create mirror pods",
+        mirror_pod::MIRROR
+    )]
+    NotMirrorPod { node: String },
+    #[error("node {node:?} can only create pods with spec.nodeName set to itself")]
+    WrongNodeName { node: String },
+    #[error("node {node:?} can only create pods with an owner reference set to itself")]
+    WrongOwner { node: String },
+    #[error("node {node:?} can not create pods that reference {subject}")]
+    Reference { node: String, subject: &'static str },
+    #[error("node {node:?} is not allowed to create {singular} {name:?}")]
+    OtherNode {
+        node: String,
+        singular: String,
+        name: String,
+    },
+}
+
 /// Checks a pod that a node wants to create. A node may create only mirror pods, which represent its static pods in the
 /// API. The pod must not reference objects such as service accounts or Secrets, because the node would gain access to
 /// them.
-fn check_mirror(node: &str, pod: &Value) -> Result<(), String> {
+fn check_mirror(node: &str, pod: &Value) -> Result<(), ForbiddenCreate> {
     if !mirror_pod::is_mirror(pod) {
-        return Err(format!(
-            "pod does not have {:?} annotation, node {node:?} can only create mirror pods",
-            mirror_pod::MIRROR
-        ));
+        return Err(ForbiddenCreate::NotMirrorPod {
+            node: node.to_owned(),
+        });
     }
     if pod["spec"]["nodeName"] != node {
-        return Err(format!(
-            "node {node:?} can only create pods with spec.nodeName set to itself"
-        ));
+        return Err(ForbiddenCreate::WrongNodeName {
+            node: node.to_owned(),
+        });
     }
     let owners = meta::owner_references(pod);
     if owners.len() != 1 || owners[0]["kind"] != "Node" || owners[0]["name"] != node {
-        return Err(format!(
-            "node {node:?} can only create pods with an owner reference set to itself"
-        ));
+        return Err(ForbiddenCreate::WrongOwner {
+            node: node.to_owned(),
+        });
     }
     match mirror_pod::referenced_resource(pod) {
-        Some(subject) => Err(format!(
-            "node {node:?} can not create pods that reference {subject}"
-        )),
+        Some(subject) => Err(ForbiddenCreate::Reference {
+            node: node.to_owned(),
+            subject,
+        }),
         None => Ok(()),
     }
 }
 
 /// Checks that a node creates only its own Node, Lease and CSINode. The authorizer cannot check this, because the name
 /// is in the request body.
-fn check_create(node: &str, kind: &Kind, name: &str) -> Result<(), String> {
+fn check_create(node: &str, kind: &Kind, name: &str) -> Result<(), ForbiddenCreate> {
     let is_per_node_kind = *kind == *NODE || *kind == *LEASE || *kind == *CSI_NODE;
     if is_per_node_kind && name != node {
-        return Err(format!(
-            "node {node:?} is not allowed to create {} {name:?}",
-            kind.singular()
-        ));
+        return Err(ForbiddenCreate::OtherNode {
+            node: node.to_owned(),
+            singular: kind.singular().to_owned(),
+            name: name.to_owned(),
+        });
     }
     Ok(())
 }
@@ -254,7 +278,7 @@ mod tests {
         let assert_rejected = |change: &dyn Fn(&mut Value), expected: &str| {
             let mut pod = mirror.clone();
             change(&mut pod);
-            let message = check_mirror("a", &pod).unwrap_err();
+            let message = check_mirror("a", &pod).unwrap_err().to_string();
             assert!(message.contains(expected), "{message}");
         };
         assert_rejected(

@@ -1,8 +1,9 @@
 //! Priority admission plugin: resolves a new pod's priority from its PriorityClass, and validates PriorityClass writes.
 
-use trireme_model::kinds::{POD, PRIORITY_CLASS, SYSTEM_CLASSES};
+use trireme_model::kinds::{POD, PRIORITY_CLASS};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
+use trireme_rules::kinds::SYSTEM_CLASSES;
 
 use crate::admission::BuiltinPlugin;
 use crate::admission::review::{Operation, Review};

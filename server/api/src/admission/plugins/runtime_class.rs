@@ -34,7 +34,8 @@ impl BuiltinPlugin for RuntimeClass {
             Some(message) => Some(message),
             None => {
                 let class = class(store, &review.object["spec"])?;
-                apply_class(&mut review.object["spec"], &class.unwrap_or_default()).err()
+                let applied = apply_class(&mut review.object["spec"], &class.unwrap_or_default());
+                applied.err().map(|conflict| conflict.to_string())
             }
         };
         match rejection {
@@ -73,23 +74,34 @@ fn missing_class_error(store: &Store, spec: &Value) -> Result<Option<String>, St
     Ok((!exists).then(|| format!("pod rejected: RuntimeClass {name:?} not found")))
 }
 
+/// A value in a pod spec that conflicts with the RuntimeClass.
+#[derive(Debug, thiserror::Error)]
+enum Conflict {
+    #[error("pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead")]
+    UndefinedOverhead,
+    #[error("pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead")]
+    DifferentOverhead,
+    #[error(
+        "pod rejected: conflict: runtimeClass.scheduling.nodeSelector[{key}] = {class_value}; \
+         pod.spec.nodeSelector[{key}] = {pod_value}"
+    )]
+    NodeSelector {
+        key: String,
+        class_value: String,
+        pod_value: String,
+    },
+}
+
 /// Merges the RuntimeClass into the pod spec. `class` is null if the pod has no RuntimeClass. Fails if the pod
 /// specifies conflicting values.
-fn apply_class(spec: &mut Value, class: &Value) -> Result<(), String> {
+fn apply_class(spec: &mut Value, class: &Value) -> Result<(), Conflict> {
     let overhead = &class["overhead"]["podFixed"];
     match (&spec["overhead"], overhead) {
         (Value::Null, Value::Null) => {}
         (Value::Null, overhead) => spec["overhead"] = overhead.clone(),
-        (_, Value::Null) => {
-            let message = "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";
-            return Err(message.to_owned());
-        }
+        (_, Value::Null) => return Err(Conflict::UndefinedOverhead),
         (specified, overhead) if specified == overhead => {}
-        _ => {
-            let message =
-                "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
-            return Err(message.to_owned());
-        }
+        _ => return Err(Conflict::DifferentOverhead),
     }
 
     let none = Map::new();
@@ -100,10 +112,11 @@ fn apply_class(spec: &mut Value, class: &Value) -> Result<(), String> {
         let specified = spec["nodeSelector"][key].as_str();
         let value = value.as_str().unwrap_or_default();
         if let Some(specified) = specified.filter(|specified| *specified != value) {
-            return Err(format!(
-                "pod rejected: conflict: runtimeClass.scheduling.nodeSelector[{key}] = {value}; \
-                 pod.spec.nodeSelector[{key}] = {specified}"
-            ));
+            return Err(Conflict::NodeSelector {
+                key: key.clone(),
+                class_value: value.to_owned(),
+                pod_value: specified.to_owned(),
+            });
         }
         if spec["nodeSelector"].is_null() {
             spec["nodeSelector"] = json!({});

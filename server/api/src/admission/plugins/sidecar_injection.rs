@@ -21,8 +21,9 @@ use serde_json::{Value, json};
 use trireme_model::cidr::IpRange;
 use trireme_model::kinds::{NAMESPACE, POD};
 use trireme_model::meta::{self, map_mut};
+use trireme_model::mirror_pod;
 use trireme_model::status::{FieldError, Status};
-use trireme_model::{defaults, mirror_pod, strategy};
+use trireme_rules::{defaults, qos};
 
 use crate::admission::review::Review;
 use crate::admission::{AdmissionContext, BuiltinPlugin};
@@ -217,7 +218,7 @@ fn merge_overrides(template: Value, overrides: Option<&Value>) -> Result<Value, 
         return Ok(template);
     };
     let in_pod = |container: &Value| json!({ "spec": { "containers": [container] } });
-    let mut pod = trireme_model::patch::strategic(POD, &in_pod(&template), &in_pod(overrides))?;
+    let mut pod = trireme_rules::patch::strategic(POD, &in_pod(&template), &in_pod(overrides))?;
     Ok(pod["spec"]["containers"][0].take())
 }
 
@@ -368,7 +369,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
     }
 
     defaults::apply(POD, pod);
-    pod["status"]["qosClass"] = strategy::quality_of_service(pod).into();
+    pod["status"]["qosClass"] = qos::quality_of_service(pod).into();
     Ok(())
 }
 

@@ -1,7 +1,8 @@
 //! Runs the kind's own validation rules as a step of the admission chain.
 
 use trireme_model::status::{FieldError, Status};
-use trireme_model::{resize, validate};
+use trireme_rules::kinds::KindRules;
+use trireme_rules::{resize, validate};
 
 use crate::admission::BuiltinPlugin;
 use crate::admission::review::{Operation, Review};

@@ -12,6 +12,8 @@ use hyper::client::conn::http1::SendRequest;
 use serde_json::Value;
 
 use super::jwks::JwksSource;
+use crate::egress::error::{ConnectError, ExchangeError};
+use crate::egress::node_client::Duplex;
 use crate::egress::{ca_bundle, node_client};
 
 /// Combined timeout for fetching the discovery document and the JWKS.
@@ -20,42 +22,66 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 const DEFAULT_PORT: u16 = 443;
 
-/// Fetches the issuer's JWKS through OIDC discovery.
-pub(super) async fn fetch_jwks(source: &JwksSource) -> Result<Value, String> {
-    let fetched = tokio::time::timeout(TIMEOUT, discover(source));
-    let timed_out = || Err(format!("timed out after {} s", TIMEOUT.as_secs()));
-    fetched.await.unwrap_or_else(|_| timed_out())
+/// The reason that an issuer's JWKS cannot be fetched.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DiscoveryError {
+    #[error("timed out after {} s", TIMEOUT.as_secs())]
+    Timeout,
+    #[error(transparent)]
+    CaBundle(#[from] ConnectError),
+    #[error("Get {url:?}: {error}")]
+    Get { url: String, error: ExchangeError },
+    #[error("the discovery document at {url} has issuer {actual:?}, expected {expected:?}")]
+    WrongIssuer {
+        url: String,
+        actual: String,
+        expected: String,
+    },
+    #[error("the discovery document has no jwks_uri")]
+    NoJwksUri,
 }
 
-async fn discover(source: &JwksSource) -> Result<Value, String> {
+/// Fetches the issuer's JWKS through OIDC discovery.
+pub(super) async fn fetch_jwks(source: &JwksSource) -> Result<Value, DiscoveryError> {
+    let fetched = tokio::time::timeout(TIMEOUT, discover(source));
+    fetched.await.unwrap_or(Err(DiscoveryError::Timeout))
+}
+
+async fn discover(source: &JwksSource) -> Result<Value, DiscoveryError> {
     let ca = STANDARD.encode(&source.certificate_authority);
     let tls = Arc::new(ca_bundle::config(&ca)?);
     let metadata = get(&tls, &source.discovery_url).await?;
     let issuer = metadata["issuer"].as_str().unwrap_or_default();
     if issuer != source.issuer {
-        let expected = &source.issuer;
-        let url = &source.discovery_url;
-        return Err(format!(
-            "the discovery document at {url} has issuer {issuer:?}, expected {expected:?}"
-        ));
+        return Err(DiscoveryError::WrongIssuer {
+            url: source.discovery_url.clone(),
+            actual: issuer.to_owned(),
+            expected: source.issuer.clone(),
+        });
     }
     let keys = metadata["jwks_uri"].as_str();
-    get(&tls, keys.ok_or("the discovery document has no jwks_uri")?).await
+    get(&tls, keys.ok_or(DiscoveryError::NoJwksUri)?).await
 }
 
-async fn get(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<Value, String> {
+async fn get(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<Value, DiscoveryError> {
     let result = connect_and_get(tls, url).await;
-    result.map_err(|error| format!("Get {url:?}: {error}"))
+    result.map_err(|error| DiscoveryError::Get {
+        url: url.to_owned(),
+        error,
+    })
 }
 
-async fn connect_and_get(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<Value, String> {
-    let uri: Uri = url.parse().map_err(|error| format!("{error}"))?;
+async fn connect_and_get(
+    tls: &Arc<rustls::ClientConfig>,
+    url: &str,
+) -> Result<Value, ExchangeError> {
+    let uri: Uri = url.parse()?;
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     if host.is_empty() || uri.scheme_str() != Some("https") {
-        return Err("the URL must use https and have a host".to_owned());
+        return Err(ExchangeError::NotHttps);
     }
-    let stream = match trireme_http::connect_through_proxy(&uri).await {
-        Some(tunnel) => tunnel.map_err(|error| error.to_string())?,
+    let stream: Box<dyn Duplex> = match trireme_http::connect_through_proxy(&uri).await {
+        Some(tunnel) => Box::new(tunnel.map_err(ConnectError::Io)?),
         None => node_client::tcp(host, uri.port_u16().unwrap_or(DEFAULT_PORT)).await?,
     };
     let sender = node_client::handshake(node_client::tls(tls, host, stream).await?).await?;
@@ -66,23 +92,20 @@ async fn connect_and_get(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<V
 pub(super) async fn get_json(
     mut sender: SendRequest<Full<Bytes>>,
     uri: &Uri,
-) -> Result<(Value, Option<Duration>), String> {
+) -> Result<(Value, Option<Duration>), ExchangeError> {
     let mut request = Request::new(Full::<Bytes>::default());
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    *request.uri_mut() = path.parse().map_err(|error| format!("{error}"))?;
+    *request.uri_mut() = path.parse()?;
     let authority = uri.authority().map_or("", |authority| authority.as_str());
-    let authority = HeaderValue::from_str(authority).map_err(|error| error.to_string())?;
+    let authority = HeaderValue::from_str(authority)?;
     let headers = request.headers_mut();
     headers.insert(header::HOST, authority);
     headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
 
-    let response = sender
-        .send_request(request)
-        .await
-        .map_err(|error| error.to_string())?;
+    let response = sender.send_request(request).await?;
     let code = response.status();
     if !code.is_success() {
-        return Err(format!("the server responded with {code}"));
+        return Err(ExchangeError::Status(code));
     }
 
     let caching = response
@@ -96,9 +119,8 @@ pub(super) async fn get_json(
     let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
         .collect()
         .await
-        .map_err(|error| format!("failed to read the response: {error}"))?
+        .map_err(ExchangeError::Body)?
         .to_bytes();
-    let read = serde_json::from_slice(&body)
-        .map_err(|error| format!("the response is not valid JSON: {error}"))?;
+    let read = serde_json::from_slice(&body).map_err(ExchangeError::InvalidJson)?;
     Ok((read, seconds.filter(|it| *it > 0).map(Duration::from_secs)))
 }

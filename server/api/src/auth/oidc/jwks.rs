@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 use trireme_jwt::{Dialect, Key, Token, parse_jwks};
-use trireme_model::authentication::Issuer;
+use trireme_rules::authentication::Issuer;
 
 use super::discovery;
 
@@ -116,7 +116,7 @@ async fn refresh_loop(source: JwksSource, sender: watch::Sender<CachedKeys>, ref
             Err(error) => {
                 tracing::warn!(
                     issuer = source.issuer,
-                    error,
+                    error = error.to_string(),
                     "failed to fetch the JWKS of an OIDC issuer; cached keys remain valid"
                 );
                 backoff = (2 * backoff).min(MAX_BACKOFF);

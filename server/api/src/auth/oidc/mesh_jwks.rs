@@ -9,15 +9,32 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use http::Uri;
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWrite};
+
 use trireme_model::kinds::SERVICE;
 
 use super::discovery::get_json;
 use crate::egress::dial::dial;
+use crate::egress::error::{ConnectError, ExchangeError};
+use crate::egress::node_client::Duplex;
 use crate::egress::{Egress, ca_bundle, node_client};
 use crate::storage::store::Store;
 
 pub(crate) type FetchResult = Result<(Value, Option<Duration>), String>;
+
+/// The reason that a RequestAuthentication policy's document cannot be fetched.
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error(transparent)]
+    InvalidUrl(#[from] http::uri::InvalidUri),
+    #[error("lookup {host}: {error}")]
+    Lookup { host: String, error: std::io::Error },
+    #[error("refusing to fetch the JWKS: {host} resolves to a loopback or link-local address")]
+    LocalAddress { host: String },
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error(transparent)]
+    Exchange(#[from] ExchangeError),
+}
 
 /// Fetches JWKS and OIDC discovery documents for RequestAuthentication policies.
 pub(crate) struct MeshJwksClient {
@@ -30,45 +47,51 @@ impl MeshJwksClient {
     /// Fetches the JSON document at `url`. Also returns the response's `Cache-Control` max-age, if any. The URL's host
     /// may name a Kubernetes Service. The caller must apply a timeout.
     pub fn fetch_document<'a>(&'a self, url: &'a str) -> BoxFuture<'a, FetchResult> {
-        Box::pin(async move {
-            let uri: Uri = url.parse().map_err(|error| format!("{error}"))?;
-            let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-            let port = uri
-                .port_u16()
-                .unwrap_or(if uri.scheme_str() == Some("http") {
-                    80
-                } else {
-                    443
-                });
-            if let Some((name, namespace)) = self.service_of_host(host) {
-                let stream = dial(&self.egress, namespace, name, port)
-                    .await
-                    .map_err(|status| status.message.to_string())?;
-                return fetch_over(stream, host, &uri).await;
-            }
-            if !host.parse().is_ok_and(is_local_address)
-                && let Some(tunnel) = trireme_http::connect_through_proxy(&uri).await
-            {
-                return fetch_over(tunnel.map_err(|error| error.to_string())?, host, &uri).await;
-            }
-            let found: Vec<_> = tokio::net::lookup_host((host, port))
+        Box::pin(async move { self.fetch(url).await.map_err(|error| error.to_string()) })
+    }
+
+    async fn fetch(&self, url: &str) -> Result<(Value, Option<Duration>), FetchError> {
+        let uri: Uri = url.parse()?;
+        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+        let port = uri
+            .port_u16()
+            .unwrap_or(if uri.scheme_str() == Some("http") {
+                80
+            } else {
+                443
+            });
+        if let Some((name, namespace)) = self.service_of_host(host) {
+            let stream = dial(&self.egress, namespace, name, port)
                 .await
-                .map_err(|error| format!("lookup {host}: {error}"))?
-                .collect();
-            let mut failure = format!(
-                "refusing to fetch the JWKS: {host} resolves to a loopback or link-local address"
-            );
-            for address in found {
-                if is_local_address(address.ip()) {
-                    continue;
-                }
-                match node_client::tcp(&address.ip().to_string(), port).await {
-                    Ok(stream) => return fetch_over(stream, host, &uri).await,
-                    Err(error) => failure = error,
-                }
+                .map_err(ConnectError::Service)?;
+            return fetch_over(stream, host, &uri).await;
+        }
+        if !host.parse().is_ok_and(is_local_address)
+            && let Some(tunnel) = trireme_http::connect_through_proxy(&uri).await
+        {
+            let stream = tunnel.map_err(ConnectError::Io)?;
+            return fetch_over(Box::new(stream), host, &uri).await;
+        }
+        let found: Vec<_> = tokio::net::lookup_host((host, port))
+            .await
+            .map_err(|error| FetchError::Lookup {
+                host: host.to_owned(),
+                error,
+            })?
+            .collect();
+        let mut failure = FetchError::LocalAddress {
+            host: host.to_owned(),
+        };
+        for address in found {
+            if is_local_address(address.ip()) {
+                continue;
             }
-            Err(failure)
-        })
+            match node_client::tcp(&address.ip().to_string(), port).await {
+                Ok(stream) => return fetch_over(stream, host, &uri).await,
+                Err(error) => failure = error.into(),
+            }
+        }
+        Err(failure)
     }
 
     /// Returns the name and namespace of the Kubernetes Service that `host` refers to, if any. A host of the form
@@ -99,16 +122,16 @@ fn is_local_address(address: IpAddr) -> bool {
     is_link_local || address.is_loopback() || address.is_unspecified()
 }
 
-async fn fetch_over<Io: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
-    stream: Io,
+async fn fetch_over(
+    stream: Box<dyn Duplex>,
     host: &str,
     uri: &Uri,
-) -> FetchResult {
+) -> Result<(Value, Option<Duration>), FetchError> {
     let sender = if uri.scheme_str() == Some("http") {
         node_client::handshake(stream).await?
     } else {
         let tls = Arc::new(ca_bundle::config("")?);
         node_client::handshake(node_client::tls(&tls, host, stream).await?).await?
     };
-    get_json(sender, uri).await
+    Ok(get_json(sender, uri).await?)
 }

@@ -2,6 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 use trireme_jwt::{Algorithm, Dialect, Token};
+use trireme_rules::authentication::ClaimError;
 
 /// Allowed clock skew of an issuer when checking `nbf`.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(5);
@@ -18,25 +19,40 @@ const ALGORITHMS: &[Algorithm] = &[
     Algorithm::ES384,
 ];
 
+/// The reason that an OIDC token is rejected.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum TokenError {
+    #[error("the token matches none of the configured audiences")]
+    Audience,
+    #[error("the token has expired")]
+    Expired,
+    #[error("the token is not valid yet")]
+    NotYetValid,
+    #[error("the signature matches none of the issuer's keys")]
+    Signature,
+    #[error(transparent)]
+    Claims(#[from] ClaimError),
+}
+
 /// Parses an OIDC token without verifying it.
 pub(super) fn read(text: &str) -> Option<Token> {
     Token::parse(text, Dialect::Standard, ALGORITHMS).ok()
 }
 
 /// Validates the token's audience, expiry and not-before time.
-pub(super) fn check(token: &Token, audiences: &[String], now: Timestamp) -> Result<(), String> {
+pub(super) fn check(token: &Token, audiences: &[String], now: Timestamp) -> Result<(), TokenError> {
     let mut token_audiences = token.audiences();
     if !token_audiences.any(|audience| audiences.iter().any(|it| it == audience)) {
-        return Err("the token matches none of the configured audiences".to_owned());
+        return Err(TokenError::Audience);
     }
     // Read the `exp` and `nbf` claims as floating-point numbers, because some issuers use fractional seconds.
     let seconds = |claim: &str| token.claims()[claim].as_f64();
     let at = now.as_second() as f64;
     if seconds("exp").is_none_or(|expires| expires < at) {
-        return Err("the token has expired".to_owned());
+        return Err(TokenError::Expired);
     }
     if seconds("nbf").is_some_and(|not_before| not_before > at + MAX_CLOCK_SKEW.as_secs_f64()) {
-        return Err("the token is not valid yet".to_owned());
+        return Err(TokenError::NotYetValid);
     }
     Ok(())
 }
@@ -78,7 +94,7 @@ mod tests {
         assert!(token.verify(&keys).is_ok());
         let check = |audience: &str, at: i64| {
             let at = Timestamp::from_second(at).unwrap();
-            check(&token, &[audience.to_owned()], at)
+            check(&token, &[audience.to_owned()], at).map_err(|error| error.to_string())
         };
         assert_eq!(check("cluster", 100), Ok(()));
         assert!(check("other", 100).unwrap_err().contains("audiences"));

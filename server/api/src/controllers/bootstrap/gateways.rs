@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 use trireme_model::components::Component;
 
-use crate::admission::plugins::service::ServiceNetwork;
+use crate::admission::ServiceNetwork;
 use crate::admission::plugins::sidecar_injection::template::{
     self, CONTAINER, IMAGE, Proxy, Role, STATUS_PORT,
 };

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use trireme_model::kinds::{Grants, Kinds};
+use trireme_model::kinds::Kinds;
+use trireme_rules::kinds::{Grants, KindRules};
 
 use super::component_roles;
 

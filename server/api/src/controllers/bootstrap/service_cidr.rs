@@ -5,7 +5,7 @@ use trireme_model::cidr::DEFAULT_SERVICE_CIDR;
 use trireme_model::kinds::SERVICE_CIDR;
 use trireme_model::status::Status;
 
-use crate::admission::plugins::service::ServiceNetwork;
+use crate::admission::ServiceNetwork;
 use crate::registry::verb::Caller;
 
 /// Creates the default ServiceCIDR, or adds the secondary CIDR after a conversion to dual-stack.

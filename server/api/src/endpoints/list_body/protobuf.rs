@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use serde_json::Value;
-use trireme_model::protobuf;
 use trireme_model::status::Status;
+use trireme_rules::protobuf;
 
 use super::text::{JsonEncoder, Rendering};
 use super::{ChunkEncoder, encode};

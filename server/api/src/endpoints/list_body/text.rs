@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Map, Value};
 use trireme_model::status::Status;
-use trireme_model::table::write;
+use trireme_rules::table::write;
 
 use super::ChunkEncoder;
 use crate::endpoints::transform;

@@ -5,13 +5,11 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
-use trireme_model::audit::{Level, Request, RequestAuditConfig, Stage, Subject};
-
 use trireme_model::meta;
+use trireme_rules::audit::{Level, Request, RequestAuditConfig, Stage, Subject};
 
 use super::annotations::Annotations;
 use super::{Audit, Auditor};
-
 use crate::request::identity::Identity;
 use crate::request::route::RequestInfo;
 

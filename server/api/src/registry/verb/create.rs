@@ -4,7 +4,9 @@ use rand::Rng;
 use serde_json::json;
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
-use trireme_model::{Value, complexity, meta, schema};
+use trireme_model::{Value, complexity, meta};
+use trireme_rules::kinds::KindRules;
+use trireme_rules::schema;
 use trireme_state::Txn;
 
 use super::attempts::Attempts;

@@ -4,6 +4,7 @@ use jiff::{SignedDuration, Timestamp};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
+use trireme_rules::kinds::KindRules;
 
 use super::guaranteed_update::{Proposal, guaranteed_update};
 use super::update::{namespace_finalizers, outcome};

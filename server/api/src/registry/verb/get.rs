@@ -1,7 +1,7 @@
 //! The get verb.
 
+use trireme_model::scale;
 use trireme_model::status::Status;
-use trireme_model::strategy;
 
 use super::{Caller, parse_version};
 use crate::conversion;
@@ -39,8 +39,8 @@ pub(crate) async fn get(
         "" | "status" | "approval" | "ephemeralcontainers" | "resize" => Ok(document),
         "scale" => {
             let object = document.into_value()?;
-            strategy::check_scale(&target.kind, &object)?;
-            Ok(Document::Value(strategy::scale_of(&target.kind, &object)))
+            scale::check_scale(&target.kind, &object)?;
+            Ok(Document::Value(scale::scale_of(&target.kind, &object)))
         }
         _ => Err(Status::method_not_allowed_here()),
     }

@@ -3,7 +3,9 @@
 use std::borrow::Cow;
 
 use trireme_model::status::Status;
-use trireme_model::{Value, apply, complexity, defaults, meta, patch, schema, strategy};
+use trireme_model::{Value, complexity, meta, scale};
+use trireme_rules::kinds::KindRules;
+use trireme_rules::{apply, defaults, patch, schema};
 
 use super::attempts::backoff;
 use super::create::{
@@ -12,10 +14,9 @@ use super::create::{
 use super::guaranteed_update::guaranteed_update;
 use super::update::{Edit, SCALE_DEFINITION, check_scale, outcome, scale_outcome};
 use super::{Caller, Outcome};
-use crate::request::{clock, offload};
-
 use crate::request::params::WriteOptions;
 use crate::request::route::Target;
+use crate::request::{clock, offload};
 use crate::storage::store::Freshness;
 
 /// Maximum number of attempts for an apply that races with concurrent creates and deletes.
@@ -68,8 +69,7 @@ pub(crate) async fn patch(caller: &Caller<'_>, request: PatchRequest) -> Result<
     if target.subresource_name() == "scale" {
         let (changed, feedback) =
             guaranteed_update(caller.registry, &edit.write, |decisions, current| {
-                let mut scale =
-                    patched(kind, patch_type, &strategy::scale_of(kind, current), &patch)?;
+                let mut scale = patched(kind, patch_type, &scale::scale_of(kind, current), &patch)?;
                 // kube-apiserver ignores the type in a strategic merge patch. Ansible sends the kind of the scaled object.
                 if let (PatchType::Strategic, Some(fields)) = (patch_type, scale.as_object_mut()) {
                     fields.insert("apiVersion".to_owned(), "autoscaling/v1".into());
@@ -256,7 +256,7 @@ async fn apply_scale(
     let kind = &target.kind.working_version();
     let mut applied = serde_json::json!({"metadata": {"uid": meta::uid(&scale), "resourceVersion": meta::resource_version(&scale)}});
     if !scale["spec"]["replicas"].is_null() {
-        strategy::merge_scale(kind, &mut applied, &scale);
+        scale::merge_scale(kind, &mut applied, &scale);
     }
 
     let edit = Edit::new(caller, target, options, false);

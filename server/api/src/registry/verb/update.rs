@@ -1,8 +1,9 @@
 //! The update verb, for objects and their subresources.
 
-use trireme_model::kinds::{self};
 use trireme_model::status::{FieldError, Status};
-use trireme_model::{Value, meta, schema, strategy};
+use trireme_model::{Value, kinds, meta, scale};
+use trireme_rules::kinds::KindRules;
+use trireme_rules::{schema, strategy};
 use trireme_state::Txn;
 
 use super::attempts::backoff;
@@ -188,7 +189,7 @@ pub(crate) fn scale_outcome(
     };
     Ok(Outcome {
         warnings: feedback.into_warnings(target),
-        ..Outcome::of(Document::Value(strategy::scale_of(&target.kind, &value)))
+        ..Outcome::of(Document::Value(scale::scale_of(&target.kind, &value)))
     })
 }
 
@@ -253,7 +254,7 @@ impl<'a> Edit<'a> {
             return Err(Status::invalid_kind("autoscaling", "Scale", name, vec![error]).into());
         }
         self.check_not_modified(current, scale)?;
-        strategy::merge_scale(&self.write.target.kind, &mut new, scale);
+        scale::merge_scale(&self.write.target.kind, &mut new, scale);
         self.admit(decisions, current, new, warnings)
     }
 

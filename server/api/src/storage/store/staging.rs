@@ -88,7 +88,7 @@ pub(super) fn record(store: &Store, txn: Txn) -> Result<TxnReply, Status> {
     let revision_of = |key: &Bytes| {
         store
             .read(&String::from_utf8_lossy(key))
-            .map(|it| it.map_or(0, |it| it.mod_revision))
+            .map(|found| found.map_or(0, |stored| stored.mod_revision))
     };
     let mut reply = TxnReply {
         revision: store.revision(),
@@ -132,7 +132,7 @@ pub(super) fn record(store: &Store, txn: Txn) -> Result<TxnReply, Status> {
 
 impl Stage {
     fn write(&mut self, key: Bytes, value: Option<Stored>) -> Result<(), Status> {
-        let size = |it: &Option<Stored>| it.as_ref().map_or(0, |it| it.raw.len());
+        let size = |value: &Option<Stored>| value.as_ref().map_or(0, |stored| stored.raw.len());
         self.bytes += size(&value);
         match self.written.insert(key.clone(), value) {
             Some(old) => self.bytes -= size(&old),

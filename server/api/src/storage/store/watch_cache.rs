@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::task::AbortOnDropHandle;
+use trireme_model::status::Status;
 use trireme_state::{Event, Revision};
 
 use super::{Store, event_bytes, prefix_range};
@@ -23,7 +24,7 @@ pub(crate) trait WatchCache: Send + 'static {
     const OFFLOAD_BYTES: usize = offload::MIN_BYTES;
 
     /// Rebuilds the cache from the current objects and returns the revision of the read.
-    fn reload(&mut self, store: &Store) -> Result<Revision, String>;
+    fn reload(&mut self, store: &Store) -> Result<Revision, Status>;
 
     /// Updates the cache with a batch of watch events, which brings it up to `revision`. `events` may be empty. A cache
     /// that holds only a few rarely changing objects can simply reload all of them.
@@ -32,7 +33,7 @@ pub(crate) trait WatchCache: Send + 'static {
         store: &Store,
         events: &[Arc<Event>],
         revision: Revision,
-    ) -> Result<(), String>;
+    ) -> Result<(), Status>;
 }
 
 /// Loads the cache synchronously, then keeps it up to date until the returned handle is dropped.
@@ -43,7 +44,11 @@ pub(crate) fn spawn_watch_cache<F: WatchCache>(
 ) -> AbortOnDropHandle<()> {
     let mut loaded = cache.reload(&store);
     if let Err(error) = &loaded {
-        tracing::warn!(error, "failed to load the {}; retrying", F::DESCRIPTION);
+        tracing::warn!(
+            error = error.message,
+            "failed to load the {}; retrying",
+            F::DESCRIPTION
+        );
     }
     AbortOnDropHandle::new(tokio::spawn(async move {
         loop {
@@ -53,7 +58,7 @@ pub(crate) fn spawn_watch_cache<F: WatchCache>(
                     (cache, reason) = run_watch(&store, &prefix, cache, revision).await;
                     reason
                 }
-                Err(error) => error,
+                Err(status) => status.message,
             };
             tracing::debug!(
                 error = reason,
@@ -97,8 +102,8 @@ async fn run_watch<F: WatchCache>(
             };
             (cache, applied) = update(store, cache, apply).await;
         }
-        if let Err(error) = applied {
-            return (cache, error);
+        if let Err(status) = applied {
+            return (cache, status.message);
         }
     }
     (cache, "the local Raft replica has stopped".to_owned())

@@ -6,7 +6,7 @@ fn admission_review(version: &str, response: Value) -> Value {
     json!({"apiVersion": format!("admission.k8s.io/{version}"), "kind": REVIEW, "response": response})
 }
 
-fn read(version: &str, review: Value, mutating: bool) -> Result<Value, String> {
+fn read(version: &str, review: Value, mutating: bool) -> Result<Value, InvalidResponse> {
     response(review, version, "u", mutating)
 }
 
@@ -14,7 +14,8 @@ fn read(version: &str, review: Value, mutating: bool) -> Result<Value, String> {
 fn response_must_match_request() {
     let valid = json!({"uid": "u", "allowed": true});
     assert!(read("v1", admission_review("v1", valid.clone()), true).is_ok());
-    let error_for = |review: Value, mutating: bool| read("v1", review, mutating).unwrap_err();
+    let error_for =
+        |review: Value, mutating: bool| read("v1", review, mutating).unwrap_err().to_string();
     assert_eq!(
         error_for(
             admission_review("v1", json!({"uid": "x", "allowed": true})),

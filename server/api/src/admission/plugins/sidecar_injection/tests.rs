@@ -118,7 +118,7 @@ fn the_proxy_is_a_native_sidecar_and_starts_first() {
     assert_eq!(own["service.istio.io/canonical-name"], "web");
     assert_eq!(own["service.istio.io/canonical-revision"], "v2");
     assert_eq!(pod["status"]["qosClass"], "Burstable");
-    let errors = trireme_model::validate::create(POD, &{
+    let errors = trireme_rules::validate::create(POD, &{
         let mut stored = pod.clone();
         defaults::apply(POD, &mut stored);
         stored

@@ -10,10 +10,12 @@ use std::sync::{Arc, Mutex, PoisonError, TryLockError};
 use std::task::Poll;
 
 use bytes::Bytes;
+use trireme_model::status::Status;
 use trireme_model::volumes::ephemeral_claim;
 use trireme_model::{Value, kinds, meta};
 use trireme_raft::Watch;
 use trireme_state::EventKind;
+use trireme_state::RangeError;
 
 use crate::request::offload;
 use crate::storage::store::{Store, event_bytes, prefix_range};
@@ -96,7 +98,10 @@ impl Graph {
             return predicate(index);
         }
         let loaded = self.load().inspect_err(|error| {
-            tracing::warn!(error, "failed to load the node authorizer graph");
+            tracing::warn!(
+                error = error.to_string(),
+                "failed to load the node authorizer graph"
+            );
         });
         *state = loaded.ok();
         state.as_ref().is_some_and(|(_, index)| predicate(index))
@@ -104,18 +109,26 @@ impl Graph {
 
     /// Lists all pods and PersistentVolumes and starts a watch. The storage keys of the two kinds sort close to each
     /// other, so a single watch on one key range covers both kinds.
-    fn load(&self) -> Result<(Watch, Index), String> {
+    fn load(&self) -> Result<(Watch, Index), LoadError> {
         let (start, _) = prefix_range(&kinds::PERSISTENT_VOLUME.prefix(None));
         let (_, end) = prefix_range(&kinds::POD.prefix(None));
         let mut index = Index::default();
         let revision = self.store.scan((start.clone(), end.clone()), |kv| {
             index.put(&kv.key, &kv.value);
             Ok(())
-        });
-        let revision = revision.map_err(|status| status.message)?;
-        let watch = self.store.replica().watch(start, end, revision);
-        Ok((watch.map_err(|error| error.to_string())?, index))
+        })?;
+        let watch = self.store.replica().watch(start, end, revision)?;
+        Ok((watch, index))
     }
+}
+
+/// The reason that the index cannot be loaded from the store.
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error(transparent)]
+    List(#[from] Status),
+    #[error(transparent)]
+    Watch(#[from] RangeError),
 }
 
 impl Index {

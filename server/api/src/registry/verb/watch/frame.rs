@@ -7,7 +7,8 @@ use bytes::Bytes;
 use trireme_model::Value;
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
-use trireme_model::table::write_partial;
+use trireme_rules::kinds::KindRules;
+use trireme_rules::table::write_partial;
 use trireme_state::{Event, EventKind, Revision};
 
 use crate::conversion;

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use prost::Message;
 use trireme_model::kinds::Kinds;
 use trireme_model::status::Status;
-use trireme_model::{Value, meta, protobuf};
+use trireme_model::{Value, meta};
 use trireme_proto::v2::object::Content;
 use trireme_proto::{v1, v2};
+use trireme_rules::protobuf;
 
 use crate::request::{body, offload};
 

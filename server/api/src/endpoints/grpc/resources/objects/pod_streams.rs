@@ -88,7 +88,7 @@ pub async fn logs(call: &mut Call, request: v2::LogsRequest) -> Opened<v2::LogCh
             ("previous", request.previous),
             ("timestamps", request.timestamps),
         ]
-        .map(|it| (it.0, it.1.to_string())),
+        .map(|(name, value)| (name, value.to_string())),
     );
     query.extend(
         [
@@ -97,7 +97,7 @@ pub async fn logs(call: &mut Call, request: v2::LogsRequest) -> Opened<v2::LogCh
             ("limitBytes", request.limit_bytes),
         ]
         .iter()
-        .filter_map(|it| Some((it.0, it.1?.to_string()))),
+        .filter_map(|(name, value)| Some((*name, value.as_ref()?.to_string()))),
     );
 
     let (response, node) = open(
@@ -186,7 +186,7 @@ pub async fn exec(
             ("stderr", !start.tty),
             ("tty", start.tty),
         ]
-        .map(|it| (it.0, it.1.to_string())),
+        .map(|(name, value)| (name, value.to_string())),
     );
 
     let upgrade = http::Request::builder()

@@ -1,4 +1,0 @@
-//! Kinds of the group `authentication.k8s.io`: reviews that return a user's identity.
-
-pub(super) mod selfsubjectreview;
-pub(super) mod tokenreview;

@@ -1,9 +1,0 @@
-//! Kinds of the group `authorization.k8s.io`: access reviews.
-
-pub(super) mod localsubjectaccessreview;
-pub(super) mod selfsubjectaccessreview;
-pub(super) mod selfsubjectrulesreview;
-pub(super) mod subjectaccessreview;
-
-const GROUP: &str = "authorization.k8s.io";
-const PACKAGE: &str = "io.k8s.api.authorization.v1";

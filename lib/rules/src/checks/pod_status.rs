@@ -1,0 +1,124 @@
+//! Pod status validation.
+
+use serde_json::Value;
+use trireme_model::json::{items, text};
+use trireme_model::status::{Errors, FieldError};
+use trireme_model::validate::{FieldFormat, FieldFormats, field_format, name};
+
+use super::container;
+
+pub const FIELD_FORMATS: FieldFormats = &[
+    ("status.conditions[]", FieldFormat::RequiredField("type")),
+    (
+        "status.conditions[].type",
+        FieldFormat::Name(name::qualified),
+    ),
+    (
+        "status.conditions[].observedGeneration",
+        FieldFormat::NotNegative,
+    ),
+    ("status.observedGeneration", FieldFormat::NotNegative),
+    ("status.nominatedNodeName", FieldFormat::SUBDOMAIN),
+    ("status.podIP", FieldFormat::ADDRESS),
+    ("status.podIPs", FieldFormat::Set),
+    ("status.podIPs[]", FieldFormat::RequiredField("ip")),
+    ("status.podIPs[].ip", FieldFormat::ADDRESS),
+    ("status.hostIPs", FieldFormat::Set),
+    ("status.hostIPs[]", FieldFormat::RequiredField("ip")),
+    ("status.hostIPs[].ip", FieldFormat::ADDRESS),
+    (
+        "status.initContainerStatuses[].user.linux",
+        FieldFormat::Custom(user),
+    ),
+    (
+        "status.containerStatuses[].user.linux",
+        FieldFormat::Custom(user),
+    ),
+    (
+        "status.ephemeralContainerStatuses[].user.linux",
+        FieldFormat::Custom(user),
+    ),
+    ("status.resourceClaimStatuses", FieldFormat::Keyed("name")),
+];
+
+fn user(user: &Value, path: &str, errors: &mut Errors) {
+    let ids = ["uid", "gid", "supplementalGroups[]"].map(|field| (field, FieldFormat::NotNegative));
+    field_format::check(&ids, user, path, errors);
+}
+
+/// Validates `status.resourceClaimStatuses` against `spec.resourceClaims`.
+fn claims(pod: &Value, errors: &mut Errors) {
+    let entries = items(&pod["spec"]["resourceClaims"]);
+    for (index, claim_status) in items(&pod["status"]["resourceClaimStatuses"])
+        .iter()
+        .enumerate()
+    {
+        // Use the path of the entry's `name` field for both checks below, as Kubernetes does, even though the first one
+        // checks `resourceClaimName`.
+        let path = format!("status.resourceClaimStatuses[{index}].name");
+        if !claim_status["resourceClaimName"].is_null() {
+            FieldFormat::NON_EMPTY_SUBDOMAIN.check(
+                &claim_status["resourceClaimName"],
+                &path,
+                errors,
+            );
+        }
+        if entries
+            .iter()
+            .all(|entry| entry["name"] != claim_status["name"])
+        {
+            let detail = "must match the name of an entry in `spec.resourceClaims`";
+            errors.push(FieldError::invalid(
+                path,
+                text(claim_status, "name"),
+                detail,
+            ));
+        }
+    }
+}
+
+/// Validates a pod status update. A terminated container that cannot be restarted must stay terminated.
+pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
+    let first = &new["status"]["hostIPs"][0];
+    if !first.is_null() && text(first, "ip") != text(&new["status"], "hostIP") {
+        let field = "status.hostIPs[0].ip";
+        let detail = "must be equal to `hostIP`";
+        errors.push(FieldError::invalid(field, text(first, "ip"), detail));
+    }
+
+    claims(new, errors);
+    let before = &old["status"]["qosClass"];
+    if !before.is_null() && new["status"]["qosClass"] != *before {
+        let after = new["status"]["qosClass"].clone();
+        errors.push(FieldError::invalid(
+            "status.qosClass",
+            after,
+            "field is immutable",
+        ));
+    }
+
+    let statuses = super::index_by(&old["status"]["containerStatuses"], "name");
+    for (index, after) in items(&new["status"]["containerStatuses"])
+        .iter()
+        .enumerate()
+    {
+        let previous_termination = statuses
+            .get(trireme_model::json::text(after, "name"))
+            .map(|before| &before["state"]["terminated"])
+            .filter(|terminated| !terminated.is_null());
+        let Some(terminated) = previous_termination else {
+            continue;
+        };
+        let code = terminated["exitCode"].as_i64().unwrap_or(0);
+        if !after["state"]["terminated"].is_null()
+            || container::may_restart(&old["spec"], text(after, "name"), code)
+        {
+            continue;
+        }
+        let path = format!("status.containerStatuses[{index}].state");
+        errors.push(FieldError::forbidden(
+            path,
+            "may not be transitioned to non-terminated state",
+        ));
+    }
+}

@@ -1,0 +1,7 @@
+//! Integration tests of defaulting, validation, encoding and input limits.
+
+mod golden;
+mod istio_types;
+mod limits;
+mod odd_values;
+mod protobuf;
