@@ -77,10 +77,10 @@ pub fn is_excluded_namespace(namespace: &str) -> bool {
 
 /// Returns true if the node reports that the pod's traffic is redirected through the node proxy.
 pub fn is_redirected(pod: &Pod) -> bool {
-    let conditions = pod.status.iter().flat_map(|it| &it.conditions);
+    let conditions = pod.status.iter().flat_map(|status| &status.conditions);
     conditions
         .flatten()
-        .any(|it| it.type_ == CONDITION && it.status == "True")
+        .any(|condition| condition.type_ == CONDITION && condition.status == "True")
 }
 
 /// Returns the workload name that is used in metrics. For a pod of a Deployment, this is the Deployment's name. For a
@@ -93,7 +93,7 @@ pub fn workload_name(pod: &ObjectMeta) -> &str {
     let hash = pod
         .labels
         .as_ref()
-        .and_then(|it| it.get("pod-template-hash"));
+        .and_then(|labels| labels.get("pod-template-hash"));
     hash.filter(|_| kinds::REPLICA_SET.is_named_by(&owner.api_version, &owner.kind))
         .and_then(|hash| owner.name.strip_suffix(hash.as_str())?.strip_suffix('-'))
         .unwrap_or(&owner.name)
@@ -116,7 +116,7 @@ mod tests {
                 ..Candidate::default()
             };
             assert_eq!(
-                [false, true].map(|it| pod.is_enrolled(it)),
+                [false, true].map(|in_namespace| pod.is_enrolled(in_namespace)),
                 [in_plain, in_ambient],
                 "{label:?}"
             );

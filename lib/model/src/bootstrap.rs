@@ -33,7 +33,9 @@ macro_rules! matches_whole {
     ($pattern:expr, $text:expr) => {{
         static PATTERN: OnceLock<Option<Regex>> = OnceLock::new();
         let pattern = PATTERN.get_or_init(|| Regex::new($pattern).ok());
-        pattern.as_ref().is_some_and(|it| it.is_match($text))
+        pattern
+            .as_ref()
+            .is_some_and(|pattern| pattern.is_match($text))
     }};
 }
 
@@ -66,7 +68,7 @@ pub fn expiration(secret: &Value) -> Option<Timestamp> {
 /// object. Returns the user's groups, or `None` if the token is not valid for authentication at `now`.
 pub fn groups(secret: &Value, id: &str, presented: &str, now: Timestamp) -> Option<Vec<String>> {
     let has_entry =
-        |name: &str, expected: &str| entry(secret, name).is_some_and(|it| it == expected);
+        |name: &str, expected: &str| entry(secret, name).is_some_and(|value| value == expected);
     let stored = entry(secret, "token-secret")?;
     let is_valid = text(secret, "type") == SECRET_TYPE
         && secret["metadata"]["deletionTimestamp"].is_null()
@@ -87,7 +89,7 @@ pub fn groups(secret: &Value, id: &str, presented: &str, now: Timestamp) -> Opti
 /// Returns the ID and secret of a token that is enabled for signing `cluster-info`.
 pub fn signer(secret: &Value) -> Option<(String, String)> {
     let signs = text(secret, "type") == SECRET_TYPE
-        && entry(secret, "usage-bootstrap-signing").is_some_and(|it| it == "true");
+        && entry(secret, "usage-bootstrap-signing").is_some_and(|value| value == "true");
     let id = entry(secret, "token-id")?;
     let key = entry(secret, "token-secret")?;
     signs.then_some((id, key))

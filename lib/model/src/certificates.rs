@@ -73,7 +73,8 @@ pub fn conditions(request: &Value) -> &[Value] {
 
 pub fn has_condition(request: &Value, condition: &str) -> bool {
     let all = conditions(request).iter();
-    all.map(|it| text(it, "type")).any(|it| it == condition)
+    all.map(|entry| text(entry, "type"))
+        .any(|condition_type| condition_type == condition)
 }
 
 /// Validates the status conditions, for both the `status` and the `approval` subresource.
@@ -146,10 +147,13 @@ pub fn rejection_reason(
 fn check_client_usages(usages: &[String]) -> Option<String> {
     const REQUIRED_USAGE: &str = "client auth";
     let allowed = [REQUIRED_USAGE, "digital signature", "key encipherment"];
-    if let Some(other) = usages.iter().find(|it| !allowed.contains(&it.as_str())) {
+    if let Some(other) = usages
+        .iter()
+        .find(|usage| !allowed.contains(&usage.as_str()))
+    {
         return Some(format!("invalid usage for client certificate: {other}"));
     }
-    let has_required = usages.iter().any(|it| it == REQUIRED_USAGE);
+    let has_required = usages.iter().any(|usage| usage == REQUIRED_USAGE);
     (!has_required)
         .then(|| format!("missing required usage for client certificate: {REQUIRED_USAGE}"))
 }
@@ -183,7 +187,7 @@ fn check_kubelet_request(
         // `key encipherment` is optional because it only applies to RSA keys.
         let without_encipherment: Vec<&str> = expected
             .into_iter()
-            .filter(|it| *it != "key encipherment")
+            .filter(|usage| *usage != "key encipherment")
             .collect();
         if actual == expected || actual == without_encipherment {
             return None;
@@ -200,7 +204,7 @@ mod tests {
     use super::*;
 
     fn usages(of: &[&str]) -> Vec<String> {
-        of.iter().map(|it| (*it).to_owned()).collect()
+        of.iter().map(|usage| (*usage).to_owned()).collect()
     }
 
     #[test]

@@ -70,7 +70,7 @@ impl FromStr for Component {
             "metrics-server" => Ok(Component::MetricsApi),
             name => Component::ALL
                 .into_iter()
-                .find(|it| it.name() == name)
+                .find(|component| component.name() == name)
                 .ok_or(UnknownComponent),
         }
     }

@@ -43,7 +43,7 @@ pub fn claims_of(pod: &Pod) -> impl Iterator<Item = (&PodResourceClaim, Option<&
         let mut generated = pod
             .status
             .iter()
-            .flat_map(|it| it.resource_claim_statuses.iter().flatten());
+            .flat_map(|status| status.resource_claim_statuses.iter().flatten());
         match generated.find(|generated| generated.name == entry.name) {
             None => Some((entry, None)),
             Some(generated) => Some((entry, Some(generated.resource_claim_name.as_deref()?))),
@@ -55,20 +55,25 @@ pub fn is_reserved_for(claim: &ResourceClaim, pod: &Pod) -> bool {
     let mut consumers = claim
         .status
         .iter()
-        .flat_map(|it| it.reserved_for.iter().flatten());
+        .flat_map(|status| status.reserved_for.iter().flatten());
     consumers.any(|consumer| Some(&consumer.uid) == pod.metadata.uid.as_ref())
 }
 
 /// Returns true if the pod is the claim's controller, which is required for claims generated from a template.
 pub fn is_controlled_by(claim: &ResourceClaim, pod: &Pod) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
-    owners.any(|it| it.controller == Some(true) && Some(&it.uid) == pod.metadata.uid.as_ref())
+    owners.any(|owner| {
+        owner.controller == Some(true) && Some(&owner.uid) == pod.metadata.uid.as_ref()
+    })
 }
 
 /// Returns the devices allocated to a claim.
 pub fn results_of(claim: &ResourceClaim) -> &[DeviceRequestAllocationResult] {
-    let allocation = claim.status.as_ref().and_then(|it| it.allocation.as_ref());
-    let results = allocation.and_then(|it| it.devices.as_ref()?.results.as_deref());
+    let allocation = claim
+        .status
+        .as_ref()
+        .and_then(|status| status.allocation.as_ref());
+    let results = allocation.and_then(|allocation| allocation.devices.as_ref()?.results.as_deref());
     results.unwrap_or_default()
 }
 
@@ -77,8 +82,8 @@ pub fn results_of(claim: &ResourceClaim) -> &[DeviceRequestAllocationResult] {
 pub fn exclusive_devices(claim: &Value) -> BTreeSet<[&str; 3]> {
     let results = items(&claim["status"]["allocation"]["devices"]["results"]).iter();
     results
-        .filter(|it| it["adminAccess"] != true && it["shareID"].is_null())
-        .map(|it| ["driver", "pool", "device"].map(|field| text(it, field)))
+        .filter(|result| result["adminAccess"] != true && result["shareID"].is_null())
+        .map(|result| ["driver", "pool", "device"].map(|field| text(result, field)))
         .collect()
 }
 

@@ -64,7 +64,7 @@ pub fn objects() -> Vec<Value> {
 /// Returns this release's default object of the given kind and name, if there is one.
 pub fn default_object(kind: &Kind, name: &str) -> Option<Value> {
     let mut objects = objects().into_iter();
-    objects.find(|it| meta::kind(it) == kind.kind() && meta::name(it) == name)
+    objects.find(|object| meta::kind(object) == kind.kind() && meta::name(object) == name)
 }
 
 /// Returns true if the name is that of a mandatory object, which cannot be changed.

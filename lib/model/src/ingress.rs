@@ -210,7 +210,9 @@ mod tests {
     fn ssl_redirect_requires_certificate_unless_forced() {
         let plain = parse_annotations(&[("ssl-redirect", "true")]);
         let forced = parse_annotations(&[("force-ssl-redirect", "true")]);
-        let redirects = |it: Annotations<'_>| [it.redirects(false), it.redirects(true)];
+        let redirects = |annotations: Annotations<'_>| {
+            [annotations.redirects(false), annotations.redirects(true)]
+        };
         assert_eq!(redirects(parse_annotations(&[])), [false, false]);
         assert_eq!(redirects(plain), [false, true]);
         assert_eq!(redirects(forced), [true, true]);

@@ -103,7 +103,8 @@ static NO_LABELS: BTreeMap<String, String> = BTreeMap::new();
 /// Returns true if any selector matches the labels. An invalid selector matches nothing.
 fn any_selector_matches(selectors: &[Value], labels: Option<&BTreeMap<String, String>>) -> bool {
     let labels = labels.unwrap_or(&NO_LABELS);
-    let matches = |selector| LabelSelector::from_json(selector).is_ok_and(|it| it.matches(labels));
+    let matches =
+        |selector| LabelSelector::from_json(selector).is_ok_and(|parsed| parsed.matches(labels));
     selectors.iter().any(matches)
 }
 
@@ -145,7 +146,7 @@ impl IpAddressPool {
     /// come first, ordered by priority.
     pub fn rank(&self) -> (bool, bool, i64) {
         let allocation = self.spec.service_allocation.as_ref();
-        let priority = allocation.map_or(0, |it| it.priority);
+        let priority = allocation.map_or(0, |allocation| allocation.priority);
         (allocation.is_none(), priority <= 0, priority)
     }
 
@@ -162,7 +163,10 @@ impl IpAddressPool {
         let all_namespaces =
             allocation.namespaces.is_empty() && allocation.namespace_selectors.is_empty();
         let namespace_matches = all_namespaces
-            || allocation.namespaces.iter().any(|it| it == namespace)
+            || allocation
+                .namespaces
+                .iter()
+                .any(|allowed| allowed == namespace)
             || any_selector_matches(&allocation.namespace_selectors, namespace_labels);
         namespace_matches
             && (allocation.service_selectors.is_empty()
@@ -328,7 +332,9 @@ pub fn allocated_ips_typed(service: &Service) -> Vec<IpAddr> {
         return Vec::new();
     };
     let mut conditions = status.conditions.iter().flatten();
-    if !conditions.any(|it| it.type_ == ADDRESS_FROM_POOL && it.status == "True") {
+    if !conditions
+        .any(|condition| condition.type_ == ADDRESS_FROM_POOL && condition.status == "True")
+    {
         return Vec::new();
     }
     let ingress = status.load_balancer.iter();

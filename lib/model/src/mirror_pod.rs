@@ -29,11 +29,11 @@ pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
     let volumes = items(&spec["volumes"]);
     let sources = volumes
         .iter()
-        .flat_map(|it| items(&it["projected"]["sources"]));
+        .flat_map(|volume| items(&volume["projected"]["sources"]));
     let mounted: Vec<&Value> = volumes.iter().chain(sources).collect();
     let mounts = |fields: &[&str]| {
         let mut mounted = mounted.iter();
-        mounted.any(|it| fields.iter().any(|field| !it[*field].is_null()))
+        mounted.any(|volume| fields.iter().any(|field| !volume[*field].is_null()))
     };
     let lists = ["initContainers", "containers", "ephemeralContainers"];
     let containers: Vec<&Value> = lists.iter().flat_map(|list| items(&spec[*list])).collect();
@@ -41,8 +41,8 @@ pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
         containers.iter().any(|container| {
             let mut variables = items(&container["env"]).iter();
             let mut sources = items(&container["envFrom"]).iter();
-            variables.any(|it| !it["valueFrom"][variable].is_null())
-                || sources.any(|it| !it[all].is_null())
+            variables.any(|entry| !entry["valueFrom"][variable].is_null())
+                || sources.any(|entry| !entry[all].is_null())
         })
     };
 
@@ -140,10 +140,19 @@ mod tests {
             check(&mut errors);
             errors.len()
         };
-        assert_eq!(error_count(&|it| check_create(&plain, it)), 0);
-        assert_eq!(error_count(&|it| check_create(&mirror, it)), 1);
-        assert_eq!(error_count(&|it| check_update(&mirror, &mirror, it)), 0);
-        assert_eq!(error_count(&|it| check_update(&mirror, &plain, it)), 1);
-        assert_eq!(error_count(&|it| check_update(&plain, &mirror, it)), 1);
+        assert_eq!(error_count(&|errors| check_create(&plain, errors)), 0);
+        assert_eq!(error_count(&|errors| check_create(&mirror, errors)), 1);
+        assert_eq!(
+            error_count(&|errors| check_update(&mirror, &mirror, errors)),
+            0
+        );
+        assert_eq!(
+            error_count(&|errors| check_update(&mirror, &plain, errors)),
+            1
+        );
+        assert_eq!(
+            error_count(&|errors| check_update(&plain, &mirror, errors)),
+            1
+        );
     }
 }

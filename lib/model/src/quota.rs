@@ -248,8 +248,8 @@ fn add_device_usage(claim: &ResourceClaim, used: &mut Amounts) {
         // A request for all matching devices has no count, so it is charged for the maximum number of devices in an
         // allocation.
         let count = count
-            .and_then(|it| usize::try_from(it).ok())
-            .filter(|it| *it > 0);
+            .and_then(|count| usize::try_from(count).ok())
+            .filter(|count| *count > 0);
         Amounts::from([(
             format!("{class}{DEVICE_CLASS_SUFFIX}"),
             count_quantity(count.unwrap_or(MAX_ALLOCATION_RESULTS)),
@@ -259,11 +259,11 @@ fn add_device_usage(claim: &ResourceClaim, used: &mut Amounts) {
         .spec
         .devices
         .iter()
-        .flat_map(|it| it.requests.iter().flatten())
+        .flat_map(|devices| devices.requests.iter().flatten())
     {
         let exactly = request.exactly.as_ref();
-        let mut max = exactly.map_or_else(Amounts::new, |it| {
-            amounts_of(&it.device_class_name, it.count)
+        let mut max = exactly.map_or_else(Amounts::new, |exactly| {
+            amounts_of(&exactly.device_class_name, exactly.count)
         });
         for alternative in request.first_available.iter().flatten() {
             max_assign(

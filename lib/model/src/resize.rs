@@ -46,31 +46,34 @@ pub fn effective_resources<'a>(
     side: Side,
 ) -> Cow<'a, Amounts> {
     let status = status_of(pod, &container.name);
-    let allocated = status.and_then(|it| it.allocated_resources.as_ref());
-    let actual = status.and_then(|it| it.resources.as_ref());
+    let allocated = status.and_then(|status| status.allocated_resources.as_ref());
+    let actual = status.and_then(|status| status.resources.as_ref());
     max_resources(
         pod,
-        container.resources.as_ref().and_then(|it| side.of(it)),
+        container
+            .resources
+            .as_ref()
+            .and_then(|resources| side.of(resources)),
         allocated.filter(|_| side == Side::Requests),
-        actual.and_then(|it| side.of(it)),
+        actual.and_then(|resources| side.of(resources)),
     )
 }
 
 /// Returns the effective pod-level requests or limits: the maximum of the desired, allocated and actual values, as for
 /// a container. The result is empty if the pod spec sets none.
 pub fn effective_pod_resources(pod: &Pod, side: Side) -> Cow<'_, Amounts> {
-    let pod_level = pod.spec.as_ref().and_then(|it| it.resources.as_ref());
-    let Some(desired) = pod_level.and_then(|it| side.of(it)) else {
+    let pod_level = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+    let Some(desired) = pod_level.and_then(|resources| side.of(resources)) else {
         return Cow::Borrowed(&EMPTY);
     };
     let status = pod.status.as_ref();
-    let allocated = status.and_then(|it| it.allocated_resources.as_ref());
-    let actual = status.and_then(|it| it.resources.as_ref());
+    let allocated = status.and_then(|status| status.allocated_resources.as_ref());
+    let actual = status.and_then(|status| status.resources.as_ref());
     max_resources(
         pod,
         Some(desired),
         allocated.filter(|_| side == Side::Requests),
-        actual.and_then(|it| side.of(it)),
+        actual.and_then(|resources| side.of(resources)),
     )
 }
 
@@ -79,12 +82,18 @@ fn status_of<'a>(pod: &'a Pod, container: &str) -> Option<&'a ContainerStatus> {
     let of = |list: &'a Option<Vec<ContainerStatus>>| list.iter().flatten();
     of(&status.container_statuses)
         .chain(of(&status.init_container_statuses))
-        .find(|it| it.name == container)
+        .find(|status| status.name == container)
 }
 
 fn is_infeasible(pod: &Pod) -> bool {
-    let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
-    conditions.any(|it| it.type_ == PENDING && it.reason.as_deref() == Some(INFEASIBLE))
+    let mut conditions = pod
+        .status
+        .iter()
+        .flat_map(|status| &status.conditions)
+        .flatten();
+    conditions.any(|condition| {
+        condition.type_ == PENDING && condition.reason.as_deref() == Some(INFEASIBLE)
+    })
 }
 
 fn max_resources<'a>(

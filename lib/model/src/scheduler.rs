@@ -117,8 +117,8 @@ impl Fit {
     /// Returns true if the NodeResourcesFit filter is configured to ignore this extended resource.
     pub fn ignores(&self, resource: &str) -> bool {
         let group = resource.split_once('/').map_or("", |(group, _)| group);
-        self.ignored.iter().any(|it| it == resource)
-            || self.ignored_groups.iter().any(|it| it == group)
+        self.ignored.iter().any(|ignored| ignored == resource)
+            || self.ignored_groups.iter().any(|ignored| ignored == group)
     }
 }
 
@@ -189,7 +189,10 @@ impl Default for Schedulers {
 impl Schedulers {
     fn from_profiles(all: impl IntoIterator<Item = Scheduler>) -> Schedulers {
         let all = all.into_iter();
-        Schedulers(all.map(|it| (it.name.clone(), Arc::new(it))).collect())
+        Schedulers(
+            all.map(|scheduler| (scheduler.name.clone(), Arc::new(scheduler)))
+                .collect(),
+        )
     }
 
     /// Returns the profiles that apply when the cluster has no scheduler configuration.

@@ -185,7 +185,8 @@ impl LabelSelector {
             )
         };
         let mut requirements = self.requirements.iter();
-        let found = requirements.find(|it| it.key == key && equals(it.operator));
+        let found =
+            requirements.find(|requirement| requirement.key == key && equals(requirement.operator));
         let values = &found?.values;
         values
             .first()

@@ -34,7 +34,8 @@ pub enum Problem {
 impl Source {
     pub fn new(name: String, metadata: Option<&ObjectMeta>, spec: &PodSpec) -> Source {
         let sidecars = spec.init_containers.iter().flatten();
-        let sidecars = sidecars.filter(|it| it.restart_policy.as_deref() == Some("Always"));
+        let sidecars =
+            sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
         let ports = spec.containers.iter().chain(sidecars);
         let ports = ports.flat_map(|container| container.ports.iter().flatten());
         Source {
@@ -91,7 +92,10 @@ fn format_labels<'a>(labels: impl Iterator<Item = (&'a String, &'a String)>) -> 
 pub fn selector(service: &Service) -> Option<&Labels> {
     let spec = service.spec.as_ref()?;
     let is_external = spec.type_.as_deref() == Some("ExternalName");
-    let selector = spec.selector.as_ref().filter(|it| !it.is_empty());
+    let selector = spec
+        .selector
+        .as_ref()
+        .filter(|selector| !selector.is_empty());
     selector.filter(|_| !is_external)
 }
 
@@ -100,7 +104,7 @@ pub fn problems(service: &Service, sources: &[Source]) -> Vec<Problem> {
     let Some(selector) = selector(service) else {
         return Vec::new();
     };
-    let selected = sources.iter().filter(|it| it.is_selected(selector));
+    let selected = sources.iter().filter(|source| source.is_selected(selector));
     let selected: Vec<&Source> = selected.collect();
     if selected.is_empty() {
         let labels = format_labels(selector.iter());

@@ -180,7 +180,7 @@ mod tests {
         let conditions = service.status.unwrap().conditions.unwrap();
         let seconds = conditions
             .iter()
-            .map(|it| it.last_transition_time.0.as_second());
+            .map(|condition| condition.last_transition_time.0.as_second());
         assert_eq!(seconds.collect::<Vec<_>>(), [0, 0, 1_893_456_000]);
         let range = networking::v1::ServiceCIDR::read(object).unwrap();
         assert_eq!(range.status.unwrap().conditions, Some(conditions));

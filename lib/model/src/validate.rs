@@ -50,7 +50,7 @@ pub fn is_bundle(bundle: &str) -> bool {
     let text = engine
         .decode(bundle)
         .ok()
-        .and_then(|it| String::from_utf8(it).ok());
+        .and_then(|bytes| String::from_utf8(bytes).ok());
     let block = text.as_deref().and_then(|text| {
         let (_, rest) = text.split_once("-----BEGIN CERTIFICATE-----")?;
         let (block, _) = rest.split_once("-----END CERTIFICATE-----")?;

@@ -84,11 +84,11 @@ impl AvailableCondition {
     /// Returns true if the APIService's status already contains this condition.
     pub fn is_reported(&self, api_service: &Value) -> bool {
         let mut conditions = list(&api_service["status"], "conditions").iter();
-        conditions.any(|it| {
-            it["type"] == AVAILABLE
-                && string(it, "status") == self.status
-                && string(it, "reason") == self.reason
-                && string(it, "message") == self.message
+        conditions.any(|condition| {
+            condition["type"] == AVAILABLE
+                && string(condition, "status") == self.status
+                && string(condition, "reason") == self.reason
+                && string(condition, "message") == self.message
         })
     }
 }
@@ -96,7 +96,7 @@ impl AvailableCondition {
 /// Returns true if the APIService's last availability check succeeded.
 pub fn is_available(api_service: &Value) -> bool {
     let mut conditions = list(&api_service["status"], "conditions").iter();
-    conditions.any(|it| it["type"] == AVAILABLE && it["status"] == "True")
+    conditions.any(|condition| condition["type"] == AVAILABLE && condition["status"] == "True")
 }
 
 /// Checks whether requests can reach an extension API server through the Service that its APIService names, given that
@@ -119,7 +119,7 @@ pub fn check_service(
 
     let port = reference["port"].as_i64().unwrap_or(443);
     let mut ports = list(&service["spec"], "ports").iter();
-    let Some(found) = ports.find(|it| it["port"].as_i64() == Some(port)) else {
+    let Some(found) = ports.find(|entry| entry["port"].as_i64() == Some(port)) else {
         let message = format!("service/{name} in {namespace:?} is not listening on port {port}");
         return Some(AvailableCondition::unavailable("ServicePortError", message));
     };
@@ -135,8 +135,8 @@ pub fn check_service(
     let has_ready_endpoint = |slice: &Value| {
         let mut endpoints = list(slice, "endpoints").iter();
         let mut ports = list(slice, "ports").iter();
-        endpoints.any(|it| it["conditions"]["ready"] != false)
-            && ports.any(|it| text(it, "name") == port_name && it["port"].is_number())
+        endpoints.any(|endpoint| endpoint["conditions"]["ready"] != false)
+            && ports.any(|entry| text(entry, "name") == port_name && entry["port"].is_number())
     };
     (!slices.iter().any(has_ready_endpoint)).then(|| {
         let message = format!(
@@ -151,12 +151,12 @@ pub fn local(kinds: &Kinds) -> Vec<Value> {
     let built_in = Kinds::built_in();
     let built_in = built_in.groups();
     let make = |(group, version): (&str, &str)| {
-        let index = built_in.iter().position(|it| *it == (group, version));
+        let index = built_in.iter().position(|entry| *entry == (group, version));
         let (managed, priority, version_priority) = match index {
             Some(index) => {
                 let first = built_in
                     .iter()
-                    .position(|it| it.0 == group)
+                    .position(|entry| entry.0 == group)
                     .unwrap_or(index);
                 let offset = BUILT_IN_PRIORITY_STEP * first;
                 let priority = BUILT_IN_PRIORITY.saturating_sub(offset).max(CRD_PRIORITY);
@@ -197,8 +197,8 @@ pub fn is_orphaned(api_service: &Value, kinds: &Kinds) -> bool {
     let served = registered(kinds);
     let is_optional = Component::ALL
         .iter()
-        .any(|it| it.group() == Some(text(spec, "group")));
-    meta::label(api_service, AUTO_MANAGED).is_some_and(|it| it == "true" || is_optional)
+        .any(|component| component.group() == Some(text(spec, "group")));
+    meta::label(api_service, AUTO_MANAGED).is_some_and(|value| value == "true" || is_optional)
         && is_local(api_service)
         && !served.contains(&(text(spec, "group"), text(spec, "version")))
 }

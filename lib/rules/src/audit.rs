@@ -247,7 +247,7 @@ mod tests {
         };
         policy
             .config_for(&request)
-            .map_or(Level::None, |it| it.level)
+            .map_or(Level::None, |config| config.level)
     }
 
     fn of<'a>(group: &'a str, resource: &'a str, subresource: &'a str) -> Subject<'a> {

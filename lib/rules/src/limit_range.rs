@@ -143,7 +143,8 @@ fn check(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<Str
     }
     for (name, max) in read(item.max.as_ref()) {
         let message = format!("maximum {name} usage per {} is {max}", item.type_);
-        let exceeding = |amounts: &Amounts| amounts.get(&name).copied().filter(|it| *it > max);
+        let exceeding =
+            |amounts: &Amounts| amounts.get(&name).copied().filter(|amount| *amount > max);
         errors.extend(if !limits.contains_key(&name) {
             Some(format!("{message}.  No limit is specified"))
         } else if let Some(limit) = exceeding(limits) {
@@ -158,7 +159,12 @@ fn check(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<Str
             "{name} max limit to request ratio per {} is {ratio}",
             item.type_
         );
-        let non_zero = |amounts: &Amounts| amounts.get(&name).copied().filter(|it| !it.is_zero());
+        let non_zero = |amounts: &Amounts| {
+            amounts
+                .get(&name)
+                .copied()
+                .filter(|amount| !amount.is_zero())
+        };
         errors.extend(match (non_zero(requests), non_zero(limits)) {
             (None, _) => Some(format!(
                 "{message}, but no request is specified or request is 0"

@@ -154,7 +154,8 @@ impl Scope {
     fn check_with(&self, text: &str, variables: &VariableTypes) -> Result<Program, CompileError> {
         // Declare only the variables whose names occur in the expression. A policy can have thousands of variables and
         // thousands of expressions, so declaring every variable for every expression would take quadratic time.
-        let identifiers = text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
+        let identifiers =
+            text.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
         let identifiers: BTreeSet<&str> = identifiers.collect();
         let referenced = identifiers
             .into_iter()

@@ -34,7 +34,9 @@ pub fn prepare(new: &mut Value, old: &Value) {
 
     let names = |pod: &Value, list: &str| -> Vec<String> {
         let names = items(&pod["spec"][list]).iter();
-        names.map(|it| text(it, "name").to_owned()).collect()
+        names
+            .map(|container| text(container, "name").to_owned())
+            .collect()
     };
     if CONTAINER_LISTS
         .iter()
@@ -118,7 +120,7 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
             let mut policies = items(&old["resizePolicy"]).iter();
             if is_non_sidecar_init
                 && new != old
-                && policies.any(|it| it["restartPolicy"] == "RestartContainer")
+                && policies.any(|policy| policy["restartPolicy"] == "RestartContainer")
             {
                 let detail = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
                 errors.push(FieldError::forbidden("spec", detail));

@@ -189,7 +189,7 @@ async fn call_webhook(
         .find_map(|version| {
             version
                 .as_str()
-                .filter(|it| matches!(*it, "v1" | "v1beta1"))
+                .filter(|name| matches!(*name, "v1" | "v1beta1"))
         })
         .ok_or(ConversionError::NoSupportedVersion)?;
     let uid = crate::request::uid::generate();
@@ -231,7 +231,9 @@ fn parse_response(
         });
     }
 
-    let response = review.get_mut("response").filter(|it| it.is_object());
+    let response = review
+        .get_mut("response")
+        .filter(|response| response.is_object());
     let response = response.ok_or(ResponseError::Absent)?;
     let actual_uid = response["uid"].as_str().unwrap_or("");
     if strict && actual_uid != uid {
@@ -368,12 +370,12 @@ mod tests {
             json!({"name": "a", "uid": "u", "generation": 3, "annotations": {"was": "v1"}})
         );
         assert_eq!(
-            new(|it| it["metadata"]["name"] = json!("b"))
+            new(|object| object["metadata"]["name"] = json!("b"))
                 .unwrap_err()
                 .to_string(),
             "must have the same name: a != b"
         );
-        assert!(new(|it| it["apiVersion"] = json!("e/v3")).is_err());
-        assert!(new(|it| it["metadata"]["labels"] = json!({"a": 1})).is_err());
+        assert!(new(|object| object["apiVersion"] = json!("e/v3")).is_err());
+        assert!(new(|object| object["metadata"]["labels"] = json!({"a": 1})).is_err());
     }
 }

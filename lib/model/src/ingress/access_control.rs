@@ -103,12 +103,19 @@ pub fn is_access_control(name: &str, value: &str) -> bool {
     let value = value.trim().to_ascii_lowercase();
     // Traefik 1.x annotation names have no slash, so use the whole name as both prefix and key.
     let (prefix, key) = name.split_once('/').unwrap_or((&name, &name));
-    if !CONTROLLERS.iter().any(|it| prefix.contains(it)) {
+    if !CONTROLLERS
+        .iter()
+        .any(|controller| prefix.contains(controller))
+    {
         return false;
     }
 
     let compact: String = key.chars().filter(char::is_ascii_alphanumeric).collect();
-    let items = || value.split([',', ' ', '\n']).filter(|it| !it.is_empty());
+    let items = || {
+        value
+            .split([',', ' ', '\n'])
+            .filter(|item| !item.is_empty())
+    };
     // Pomerium denies by default, so any of its annotations may be part of the access policy.
     let is_opaque = prefix.contains("pomerium") || prefix.contains("ambassador") && key == "config";
     match compact.as_str() {
@@ -118,20 +125,20 @@ pub fn is_access_control(name: &str, value: &str) -> bool {
         // An annotation that lists Traefik entry points restricts access to the Ingress, unless the list includes an
         // HTTP or HTTPS entry point, which is public by convention.
         "routerentrypoints" => {
-            !items().any(|it| ["web", "websecure", "http", "https"].contains(&it))
+            !items().any(|entrypoint| ["web", "websecure", "http", "https"].contains(&entrypoint))
         }
-        _ if UNRELATED.iter().any(|it| compact.contains(it)) => false,
+        _ if UNRELATED.iter().any(|word| compact.contains(word)) => false,
         // An allow list that contains `0.0.0.0/0` admits every client, so it is not a restriction. cert-manager's
         // HTTP-01 solver sets such a list.
-        _ if is_allow_list(&compact) && items().any(|it| it == "0.0.0.0/0") => false,
+        _ if is_allow_list(&compact) && items().any(|item| item == "0.0.0.0/0") => false,
         _ => {
             key.split(['-', '.', '_']).any(|word| WORDS.contains(&word))
-                || FRAGMENTS.iter().any(|it| compact.contains(it))
+                || FRAGMENTS.iter().any(|fragment| compact.contains(fragment))
         }
     }
 }
 
 fn is_allow_list(compact: &str) -> bool {
     let words = ["allowlist", "whitelist", "inboundcidrs"];
-    words.iter().any(|it| compact.contains(it))
+    words.iter().any(|word| compact.contains(word))
 }

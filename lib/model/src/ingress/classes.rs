@@ -59,7 +59,7 @@ pub fn former_classes(
 impl Classes {
     /// Returns the controller of an Ingress with this class and creation time.
     pub fn assignment(&self, class: Option<&str>, created: Option<Timestamp>) -> Assignment<'_> {
-        let former = match class.filter(|it| !it.is_empty()) {
+        let former = match class.filter(|name| !name.is_empty()) {
             Some(class) => match self.present.get(class) {
                 Some(present) if present.controller == CONTROLLER => return Assignment::BuiltIn,
                 Some(_) => return Assignment::Other,
@@ -67,10 +67,10 @@ impl Classes {
             },
             None => {
                 let mut present = self.present.values();
-                if present.any(|it| it.is_default && it.controller != CONTROLLER) {
+                if present.any(|present| present.is_default && present.controller != CONTROLLER) {
                     return Assignment::Other;
                 }
-                let created = created.map_or(i64::MIN, |it| it.as_second());
+                let created = created.map_or(i64::MIN, |time| time.as_second());
                 let mut former = self.former.iter();
                 former.find(|(_, entry)| entry.default_until.is_some_and(|until| created <= until))
             }

@@ -163,7 +163,7 @@ impl HeaderLimits {
             let number = |max| {
                 u32::try_from(value.as_u64()?)
                     .ok()
-                    .filter(|it| (1..=max).contains(it))
+                    .filter(|number| (1..=max).contains(number))
             };
             match (parent, name.as_str()) {
                 ("", "name") => {}

@@ -56,7 +56,7 @@ pub fn check_label(text: &str) -> Result<(), UnsupportedLabel> {
     let text = text.trim();
     let converted = text
         .strip_prefix("string(")
-        .and_then(|it| it.strip_suffix(')'));
+        .and_then(|rest| rest.strip_suffix(')'));
     let text = converted.unwrap_or(text);
     let operand = quoted(text)
         .or(header(text, "request"))
@@ -97,7 +97,8 @@ fn parse_comparison(text: &str) -> Option<LogCondition> {
 
     const OPERATOR_CHARS: [char; 4] = ['=', '!', '<', '>'];
     let (left, rest) = text.split_at(text.find(OPERATOR_CHARS)?);
-    let (operator, right) = rest.split_at(rest.find(|it| !OPERATOR_CHARS.contains(&it))?);
+    let (operator, right) =
+        rest.split_at(rest.find(|character| !OPERATOR_CHARS.contains(&character))?);
     let left = left.trim();
     let right = right.trim();
     let equal = operator == "==";
@@ -138,6 +139,7 @@ fn quoted(text: &str) -> Option<&str> {
 fn header<'a>(text: &'a str, variable: &str) -> Option<&'a str> {
     let rest = text.strip_prefix(variable)?.strip_prefix(".headers[")?;
     let name = quoted(rest.strip_suffix(']')?)?;
-    let is_allowed = |it: char| it.is_ascii_alphanumeric() || "-_.".contains(it);
+    let is_allowed =
+        |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
     (!name.is_empty() && name.chars().all(is_allowed)).then_some(name)
 }

@@ -86,12 +86,12 @@ pub struct Record {
 /// revision at which it was made.
 pub fn recorded_claims(annotation: Option<&str>, resource_version: &str) -> BTreeMap<Claim, u64> {
     let records: Vec<Record> = annotation
-        .and_then(|it| serde_json::from_str(it).ok())
+        .and_then(|text| serde_json::from_str(text).ok())
         .unwrap_or_default();
     let last_write = resource_version.parse().unwrap_or(u64::MAX);
     let records = records.into_iter();
     records
-        .map(|it| (it.claim, it.revision.unwrap_or(last_write)))
+        .map(|record| (record.claim, record.revision.unwrap_or(last_write)))
         .collect()
 }
 
@@ -104,7 +104,7 @@ fn strings(list: &Value) -> impl Iterator<Item = &str> + Clone {
 }
 
 fn host_or_wildcard(host: &Value) -> &str {
-    host.as_str().filter(|it| !it.is_empty()).unwrap_or("*")
+    host.as_str().filter(|name| !name.is_empty()).unwrap_or("*")
 }
 
 /// Returns the class of an Ingress, from `spec.ingressClassName` or the legacy annotation.
@@ -143,8 +143,8 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
     };
     if kind == kinds::INGRESS {
         let class = ingress_class(object).unwrap_or_default();
-        let rules = items(&spec["rules"]).map(|it| host_or_wildcard(&it["host"]));
-        let tls = items(&spec["tls"]).flat_map(|it| strings(&it["hosts"]));
+        let rules = items(&spec["rules"]).map(|rule| host_or_wildcard(&rule["host"]));
+        let tls = items(&spec["tls"]).flat_map(|tls| strings(&tls["hosts"]));
         let default = spec["defaultBackend"].is_object().then_some("*");
         for host in rules.chain(default) {
             add(host, class, "")?;
@@ -159,10 +159,10 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
             )?;
         }
     } else if kind == kinds::VIRTUAL_SERVICE {
-        let matches = items(&spec["tls"]).flat_map(|it| items(&it["match"]));
-        let server_names = matches.flat_map(|it| strings(&it["sniHosts"]));
+        let matches = items(&spec["tls"]).flat_map(|route| items(&route["match"]));
+        let server_names = matches.flat_map(|rule| strings(&rule["sniHosts"]));
         let hosts: Vec<&str> = strings(&spec["hosts"]).chain(server_names).collect();
-        for gateway in strings(&spec["gateways"]).filter(|it| *it != "mesh") {
+        for gateway in strings(&spec["gateways"]).filter(|gateway| *gateway != "mesh") {
             let gateway = super::qualify_gateway(gateway, namespace);
             for host in &hosts {
                 add(host, &gateway, "")?;
@@ -186,14 +186,14 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
         }
     } else if kind == kinds::SERVICE_ENTRY {
         let mut export_to = strings(&spec["exportTo"]).peekable();
-        let is_private =
-            export_to.peek().is_some() && export_to.all(|it| [".", "~", namespace].contains(&it));
+        let is_private = export_to.peek().is_some()
+            && export_to.all(|target| [".", "~", namespace].contains(&target));
         for host in strings(&spec["hosts"]).chain(strings(&spec["addresses"])) {
             add(host, if is_private { "." } else { "" }, "")?;
         }
     } else if kind.storage() == kinds::KUBERNETES_GATEWAY.storage() {
-        let services = items(&spec["addresses"]).filter(|it| it["type"] == "Hostname");
-        let services: Vec<_> = services.map(|it| it["value"].as_str()).collect();
+        let services = items(&spec["addresses"]).filter(|address| address["type"] == "Hostname");
+        let services: Vec<_> = services.map(|address| address["value"].as_str()).collect();
         let proxies = digest(format!("{} {services:?}", spec["gatewayClassName"]));
         for it in items(&spec["listeners"]) {
             let port = listener(&it["port"], &it["protocol"]);
@@ -204,8 +204,8 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
         if hosts.is_empty() {
             hosts.push("*");
         }
-        for parent in items(&spec["parentRefs"]).filter(|it| it["kind"] != "Service") {
-            let parent_namespace = parent["namespace"].as_str().filter(|it| !it.is_empty());
+        for parent in items(&spec["parentRefs"]).filter(|parent| parent["kind"] != "Service") {
+            let parent_namespace = parent["namespace"].as_str().filter(|name| !name.is_empty());
             let name = parent["name"].as_str().unwrap_or_default();
             let gateway = format!("{}/{name}", parent_namespace.unwrap_or(namespace));
             for host in &hosts {
@@ -225,9 +225,18 @@ pub struct InvalidOwner(String);
 
 /// Parses the value of [`OWNERS_ANNOTATION`] into a map from each host to the namespaces that it is assigned to.
 pub fn owners(annotation: &str) -> Result<BTreeMap<String, BTreeSet<String>>, InvalidOwner> {
-    let is_label =
-        |it: &str| !it.is_empty() && it.chars().all(|it| it.is_ascii_alphanumeric() || it == '-');
-    let is_host = |it: &str| it.strip_prefix("*.").unwrap_or(it).split('.').all(is_label);
+    let is_label = |label: &str| {
+        !label.is_empty()
+            && label
+                .chars()
+                .all(|character| character.is_ascii_alphanumeric() || character == '-')
+    };
+    let is_host = |host: &str| {
+        host.strip_prefix("*.")
+            .unwrap_or(host)
+            .split('.')
+            .all(is_label)
+    };
     let mut owners: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for entry in list(annotation) {
         let pair = entry.split_once('=');
@@ -244,6 +253,6 @@ pub fn owners(annotation: &str) -> Result<BTreeMap<String, BTreeSet<String>>, In
 
 /// Splits an annotation value into items at commas and white space.
 pub fn list(annotation: &str) -> impl Iterator<Item = &str> {
-    let items = annotation.split(|it: char| it == ',' || it.is_whitespace());
-    items.filter(|it| !it.is_empty())
+    let items = annotation.split(|character: char| character == ',' || character.is_whitespace());
+    items.filter(|item| !item.is_empty())
 }

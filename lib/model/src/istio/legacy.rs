@@ -62,7 +62,7 @@ fn camel_case(value: &mut Value, path: &str, warnings: &mut Vec<String>) {
         let mut words = old.split('_');
         let mut new = words.next().unwrap_or_default().to_owned();
         for mut chars in words.map(str::chars) {
-            new.extend(chars.next().map(|it| it.to_ascii_uppercase()));
+            new.extend(chars.next().map(|character| character.to_ascii_uppercase()));
             new.extend(chars);
         }
         if new != old {

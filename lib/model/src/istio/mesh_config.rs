@@ -203,7 +203,7 @@ impl MeshConfig {
         let mut found = Vec::new();
         collect_unsupported(&document, "", &|value| value, &mut found);
         let metadata = document["defaultConfig"]["proxyMetadata"].as_object();
-        let names = metadata.into_iter().flat_map(|it| it.keys());
+        let names = metadata.into_iter().flat_map(|metadata| metadata.keys());
         let others = names.filter(|name| ![HTTP10, SECRET_TTL].contains(&name.as_str()));
         found.extend(others.map(|name| format!("defaultConfig.proxyMetadata.{name}")));
         // Admission applies further fields of `defaultConfig` to new pods.
@@ -219,7 +219,9 @@ impl MeshConfig {
     }
 
     pub fn provider(&self, name: &str) -> Option<&Provider> {
-        self.extension_providers.iter().find(|it| it.name == name)
+        self.extension_providers
+            .iter()
+            .find(|provider| provider.name == name)
     }
 
     /// Returns the lifetime of workload certificates. The default is 24 hours, as in Istio.
@@ -239,7 +241,7 @@ impl MeshConfig {
     /// Returns true if proxies accept HTTP/1.0 requests.
     pub fn accepts_http10(&self) -> bool {
         let configured = self.default_config.proxy_metadata.get(HTTP10);
-        configured.is_some_and(|it| it == "1" || it == "true")
+        configured.is_some_and(|value| value == "1" || value == "true")
     }
 
     /// Returns the connect timeout. The default is 10 s, as in Istio.
@@ -262,13 +264,13 @@ fn collect_unsupported(
         collect_unsupported(
             item,
             &format!("{path}[{index}]"),
-            &|it| wrap(json!([it])),
+            &|value| wrap(json!([value])),
             found,
         );
     }
     for (name, inner) in value.as_object().into_iter().flatten() {
-        let wrap = |it: Value| wrap(json!({ name: it }));
-        let accepts = |it: Value| MeshConfig::deserialize(wrap(it)).is_ok();
+        let wrap = |value: Value| wrap(json!({ name: value }));
+        let accepts = |value: Value| MeshConfig::deserialize(wrap(value)).is_ok();
         let path = format!("{path}.{name}");
         let path = path.trim_start_matches('.');
         if !accepts(true.into()) || !accepts("".into()) {

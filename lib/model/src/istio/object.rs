@@ -20,7 +20,7 @@ impl<S: Default, T: Default> Object<S, T> {
     /// Returns a sort key that orders the oldest object first. If two objects conflict, the older one wins.
     pub fn creation_order(&self) -> (Option<jiff::Timestamp>, &str, &str) {
         let created = self.metadata.creation_timestamp.as_ref();
-        (created.map(|it| it.0), self.namespace(), self.name())
+        (created.map(|time| time.0), self.namespace(), self.name())
     }
 
     pub fn name(&self) -> &str {

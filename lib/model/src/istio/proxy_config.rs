@@ -66,7 +66,7 @@ impl ProxySettings {
             .filter(|(name, _)| *name != "selector");
         fields
             .flat_map(|(name, value)| self.apply(name, value))
-            .map(|it| format!("spec.{it}"))
+            .map(|warning| format!("spec.{warning}"))
             .collect()
     }
 
@@ -84,7 +84,7 @@ impl ProxySettings {
         };
         warnings
             .iter()
-            .map(|it| format!("annotation {ANNOTATION}: {it}"))
+            .map(|warning| format!("annotation {ANNOTATION}: {warning}"))
             .collect()
     }
 

@@ -171,8 +171,8 @@ macro_rules! targeted {
     ($($spec:ty),*) => {$(
         impl Targeted for $spec {
             fn labels(&self) -> Option<&BTreeMap<String, String>> {
-                let labels = self.selector.as_ref().map(|it| &it.match_labels);
-                labels.filter(|it| !it.is_empty())
+                let labels = self.selector.as_ref().map(|selector| &selector.match_labels);
+                labels.filter(|labels| !labels.is_empty())
             }
 
             fn targets(&self) -> Vec<&PolicyTargetReference> {

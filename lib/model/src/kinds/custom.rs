@@ -44,10 +44,10 @@ impl ParsedCrd {
     pub fn extends(&self, built_in: &Kind) -> bool {
         self.is_experimental
             && built_in.is_gateway_api()
-            && self.kinds.iter().any(|it| {
-                *it == built_in.stored()
-                    && it.storage() == built_in.storage()
-                    && it.is_namespaced() == built_in.is_namespaced()
+            && self.kinds.iter().any(|kind| {
+                *kind == built_in.stored()
+                    && kind.storage() == built_in.storage()
+                    && kind.is_namespaced() == built_in.is_namespaced()
             })
     }
 }
@@ -179,7 +179,7 @@ impl Custom {
     /// Returns this kind in another version, whether or not that version is served.
     pub fn in_version(&self, version: &str) -> Option<Custom> {
         let mut versions = self.common.versions.iter();
-        let index = versions.position(|it| it.name == version)?;
+        let index = versions.position(|candidate| candidate.name == version)?;
         Some(Custom::new(&self.common, index))
     }
 

@@ -59,7 +59,11 @@ impl NameOwners {
     /// Returns the names that the built-in kinds own.
     fn built_in(kinds: &[Kind]) -> NameOwners {
         let claims = kinds.iter().flat_map(NameOwners::names_of);
-        NameOwners(claims.map(|it| (it, "Trireme itself".to_owned())).collect())
+        NameOwners(
+            claims
+                .map(|claim| (claim, "Trireme itself".to_owned()))
+                .collect(),
+        )
     }
 
     /// Reserves the names of a CRD and returns its kinds, or fails if a name is taken.
@@ -120,8 +124,12 @@ impl Kinds {
         let definitions: Vec<&ParsedCrd> = definitions.into_iter().collect();
         let mut all: Vec<Kind> = Kinds::built_in().all.clone();
         all.retain(|kind| {
-            !disabled.iter().any(|it| it.group() == Some(kind.group()))
-                && !definitions.iter().any(|it| it.extends(kind))
+            !disabled
+                .iter()
+                .any(|component| component.group() == Some(kind.group()))
+                && !definitions
+                    .iter()
+                    .any(|definition| definition.extends(kind))
         });
         let mut claims = NameOwners::built_in(&all);
         let mut rejected = Vec::new();
@@ -142,7 +150,10 @@ impl Kinds {
 
     /// Returns true if a resource is built in and its component is enabled, even if a CRD currently extends it.
     pub fn is_built_in(&self, group: &str, plural: &str) -> bool {
-        !self.disabled.iter().any(|it| it.group() == Some(group))
+        !self
+            .disabled
+            .iter()
+            .any(|component| component.group() == Some(group))
             && Kinds::built_in().find(group, "", plural).is_some()
     }
 

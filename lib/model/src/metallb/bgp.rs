@@ -89,14 +89,16 @@ impl Spec<'_> {
     }
 
     fn number(&self, field: &str, max: u32) -> Parsed<Option<u32>> {
-        self.optional(field, &format!("must be between 1 and {max}"), |it| {
-            u32::try_from(it.as_u64()?).ok().filter(|it| *it <= max)
+        self.optional(field, &format!("must be between 1 and {max}"), |value| {
+            u32::try_from(value.as_u64()?)
+                .ok()
+                .filter(|number| *number <= max)
         })
     }
 
     fn address(&self, field: &str) -> Parsed<Option<Ipv4Addr>> {
-        self.optional(field, "must be an IPv4 address", |it| {
-            it.as_str()?.parse().ok()
+        self.optional(field, "must be an IPv4 address", |value| {
+            value.as_str()?.parse().ok()
         })
     }
 
@@ -111,13 +113,16 @@ impl Spec<'_> {
             seconds.start(),
             seconds.end()
         );
-        let parsed = self.optional(field, &detail, |it| {
-            it.as_str()?
+        let parsed = self.optional(field, &detail, |value| {
+            value
+                .as_str()?
                 .parse::<jiff::SignedDuration>()
                 .ok()
-                .filter(|it| seconds.contains(&it.as_secs()))
+                .filter(|duration| seconds.contains(&duration.as_secs()))
         })?;
-        Ok(parsed.map_or(Duration::from_secs(default_s), |it| it.unsigned_abs()))
+        Ok(parsed.map_or(Duration::from_secs(default_s), |duration| {
+            duration.unsigned_abs()
+        }))
     }
 }
 
@@ -177,8 +182,8 @@ impl Peer {
 }
 
 fn community(text: &Value) -> Option<Vec<u8>> {
-    let short = |it: &str| it.parse().map(u16::to_be_bytes).ok();
-    let long = |it: &str| it.parse().map(u32::to_be_bytes).ok();
+    let short = |part: &str| part.parse().map(u16::to_be_bytes).ok();
+    let long = |part: &str| part.parse().map(u32::to_be_bytes).ok();
     match text.as_str()?.split(':').collect::<Vec<_>>()[..] {
         [asn, value] => Some([short(asn)?, short(value)?].concat()),
         ["large", asn, first, second] => Some([long(asn)?, long(first)?, long(second)?].concat()),
@@ -194,7 +199,7 @@ impl Advertisement {
         );
         let communities = spec.optional("communities", &detail, |list| {
             Some(items(list))
-                .filter(|it| it.len() <= MAX_COMMUNITIES)?
+                .filter(|communities| communities.len() <= MAX_COMMUNITIES)?
                 .iter()
                 .map(community)
                 .collect()

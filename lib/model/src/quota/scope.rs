@@ -30,9 +30,14 @@ pub(super) fn matches_pod(spec: &ResourceQuotaSpec, pod: &Pod) -> bool {
     };
     let exists = |scope: &String| in_scope(pod_spec, scope, "Exists", &[]);
     spec.scopes.iter().flatten().all(exists)
-        && selector_requirements(spec).all(|it| {
-            let values = it.values.as_deref().unwrap_or_default();
-            in_scope(pod_spec, &it.scope_name, &it.operator, values)
+        && selector_requirements(spec).all(|requirement| {
+            let values = requirement.values.as_deref().unwrap_or_default();
+            in_scope(
+                pod_spec,
+                &requirement.scope_name,
+                &requirement.operator,
+                values,
+            )
         })
 }
 
@@ -70,8 +75,8 @@ fn in_scope(pod: &PodSpec, scope: &str, operator: &str, values: &[String]) -> bo
 /// Returns true if the pod's QoS class is BestEffort: it has no CPU or memory requests or limits.
 fn is_best_effort(pod: &PodSpec) -> bool {
     let has_resources = |resources: Option<&k8s_openapi::api::core::v1::ResourceRequirements>| {
-        resources.is_some_and(|it| {
-            let lists = [it.requests.as_ref(), it.limits.as_ref()];
+        resources.is_some_and(|resources| {
+            let lists = [resources.requests.as_ref(), resources.limits.as_ref()];
             lists.into_iter().any(|list| {
                 let quantities = read(list);
                 ["cpu", "memory"].iter().any(|name| {
@@ -82,7 +87,7 @@ fn is_best_effort(pod: &PodSpec) -> bool {
             })
         })
     };
-    let container = |it: &Container| has_resources(it.resources.as_ref());
+    let container = |container: &Container| has_resources(container.resources.as_ref());
     !has_resources(pod.resources.as_ref())
         && !pod.containers.iter().any(container)
         && !pod.init_containers.iter().flatten().any(container)
@@ -91,23 +96,25 @@ fn is_best_effort(pod: &PodSpec) -> bool {
 /// Returns true if the pod has affinity or anti-affinity terms that refer to other namespaces.
 fn has_cross_namespace_affinity(pod: &PodSpec) -> bool {
     let is_cross_namespace = |term: &PodAffinityTerm| {
-        term.namespaces.as_ref().is_some_and(|it| !it.is_empty())
+        term.namespaces
+            .as_ref()
+            .is_some_and(|namespaces| !namespaces.is_empty())
             || term.namespace_selector.is_some()
     };
     let Some(affinity) = &pod.affinity else {
         return false;
     };
-    let affinity_terms = affinity.pod_affinity.as_ref().map(|it| {
+    let affinity_terms = affinity.pod_affinity.as_ref().map(|affinity| {
         (
-            &it.required_during_scheduling_ignored_during_execution,
-            &it.preferred_during_scheduling_ignored_during_execution,
+            &affinity.required_during_scheduling_ignored_during_execution,
+            &affinity.preferred_during_scheduling_ignored_during_execution,
         )
     });
 
-    let anti_affinity_terms = affinity.pod_anti_affinity.as_ref().map(|it| {
+    let anti_affinity_terms = affinity.pod_anti_affinity.as_ref().map(|affinity| {
         (
-            &it.required_during_scheduling_ignored_during_execution,
-            &it.preferred_during_scheduling_ignored_during_execution,
+            &affinity.required_during_scheduling_ignored_during_execution,
+            &affinity.preferred_during_scheduling_ignored_during_execution,
         )
     });
     affinity_terms
@@ -118,6 +125,6 @@ fn has_cross_namespace_affinity(pod: &PodSpec) -> bool {
                 || preferred
                     .iter()
                     .flatten()
-                    .any(|it| is_cross_namespace(&it.pod_affinity_term))
+                    .any(|weighted| is_cross_namespace(&weighted.pod_affinity_term))
         })
 }

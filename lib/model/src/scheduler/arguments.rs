@@ -114,7 +114,8 @@ fn apply(
             if !added.is_null() {
                 scheduling::node_affinity(added, &format!("{path}.addedAffinity"), errors);
                 let spec = to_pod_spec(json!({"affinity": {"nodeAffinity": added}}));
-                scheduler.added_affinity = spec.affinity.and_then(|it| it.node_affinity);
+                scheduler.added_affinity =
+                    spec.affinity.and_then(|affinity| affinity.node_affinity);
             }
         }
         _ => {

@@ -134,12 +134,12 @@ fn weight(plugins: &Value, point: &str, name: &str, default: i64) -> i64 {
     for point in [point, MULTI_POINT] {
         let set = &plugins[point];
         let mut enabled = items(&set["enabled"]).iter();
-        if let Some(plugin) = enabled.find(|it| text(it, "name") == name) {
+        if let Some(plugin) = enabled.find(|plugin| text(plugin, "name") == name) {
             let configured = plugin["weight"].as_i64().filter(|weight| *weight > 0);
             return configured.unwrap_or(1);
         }
         let mut disabled = items(&set["disabled"]).iter();
-        if disabled.any(|it| [name, "*"].contains(&text(it, "name"))) {
+        if disabled.any(|plugin| [name, "*"].contains(&text(plugin, "name"))) {
             return 0;
         }
     }

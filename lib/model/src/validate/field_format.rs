@@ -110,7 +110,7 @@ fn conditions(list: &Value, path: &str, errors: &mut Errors) {
             && !reason.ends_with([',', ':'])
             && reason
                 .chars()
-                .all(|it| it.is_ascii_alphanumeric() || "_,:".contains(it));
+                .all(|character| character.is_ascii_alphanumeric() || "_,:".contains(character));
         if !reason.is_empty() && !is_valid_reason {
             let detail = "a condition reason must start with alphabetic character, optionally followed by a string of \
                           alphanumeric characters or '_,:', and must end with an alphanumeric character or '_'";

@@ -145,7 +145,7 @@ fn apply_json_patch(object: &Value, operations: &Value) -> Result<Option<Value>,
             Err(_) if operation["op"] == "test" => return Ok(None),
             Err(status) => {
                 let details = status.details.as_ref();
-                let cause = details.and_then(|it| it["causes"][0]["message"].as_str());
+                let cause = details.and_then(|details| details["causes"][0]["message"].as_str());
                 let cause = cause.unwrap_or(&status.message);
                 return Err(format!("JSON Patch: {cause}"));
             }

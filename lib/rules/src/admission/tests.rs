@@ -69,7 +69,13 @@ fn policy_denies_request_that_fails_validation() {
     let denials: Vec<(usize, &str, &str)> = outcome
         .failures
         .iter()
-        .map(|it| (it.index, it.message.as_str(), it.reason.as_str()))
+        .map(|failure| {
+            (
+                failure.index,
+                failure.message.as_str(),
+                failure.reason.as_str(),
+            )
+        })
         .collect();
     let expression = "failed expression: object.metadata.namespace != 'n'";
     assert_eq!(
@@ -197,7 +203,11 @@ fn apply_configuration_is_merged_into_object() {
     );
     let containers = result["spec"]["containers"].as_array().unwrap();
     assert_eq!(containers.len(), 2);
-    assert!(containers.iter().any(|it| it["name"] == "side"));
+    assert!(
+        containers
+            .iter()
+            .any(|container| container["name"] == "side")
+    );
     // Replacing an atomic list is rejected, because it would drop the entries that other writers added.
     let list = "Object{spec: Object.spec{containers: [Object.spec.containers{name: 'main', command: ['a']}]}}";
     let error = applied(list).unwrap_err();
@@ -292,7 +302,10 @@ fn expressions_are_type_checked_against_matched_kinds() {
             {"expression": "object.spec.replicsa > 1"}, {"expression": "object.spec.replicas == 'many'"}],
     }});
     let warnings = check_types(&Kinds::built_in(), &policy);
-    let paths: Vec<&Value> = warnings.iter().map(|it| &it["fieldRef"]).collect();
+    let paths: Vec<&Value> = warnings
+        .iter()
+        .map(|warning| &warning["fieldRef"])
+        .collect();
     assert_eq!(
         paths,
         [

@@ -46,7 +46,9 @@ fn resources(resource_list: &Value) -> Vec<Value> {
             None => (string(entry, "name"), None),
             Some((name, part)) => (name, Some(part)),
         };
-        let existing = resources.iter().position(|it| it["resource"] == name);
+        let existing = resources
+            .iter()
+            .position(|resource| resource["resource"] == name);
         let index = existing.unwrap_or_else(|| {
             // If a subresource is listed without its parent resource, create a placeholder entry for the parent. This
             // happens with metrics APIs, whose parent resources are served by another API group.

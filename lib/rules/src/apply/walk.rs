@@ -107,7 +107,7 @@ pub(super) fn field_set(value: &Value, shape: Option<Shape<'_>>) -> Result<Field
                 let repeated = items
                     .iter()
                     .map(|item| element(item, list))
-                    .find(|it| !seen.insert(it.clone()));
+                    .find(|element| !seen.insert(element.clone()));
                 let key = display_element(&repeated.unwrap_or_default());
                 return Err(format!(": duplicate entries for key {key}"));
             }

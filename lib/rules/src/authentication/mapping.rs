@@ -123,7 +123,9 @@ impl Issuer {
             texts.ok_or(ClaimError::ResultNotStrings)
         };
         if matches!(&self.username, Source::Claim { name, .. } if name == "email")
-            && claims.get("email_verified").is_some_and(|it| *it != true)
+            && claims
+                .get("email_verified")
+                .is_some_and(|verified| *verified != true)
         {
             return Err(ClaimError::UnverifiedEmail);
         }

@@ -61,7 +61,10 @@ pub(super) fn configuration(
     let anonymous = match file.anonymous {
         None => Anonymous::AllPaths,
         Some(anonymous) => {
-            let paths = anonymous.conditions.into_iter().map(|it| it.path);
+            let paths = anonymous
+                .conditions
+                .into_iter()
+                .map(|condition| condition.path);
             let paths: Vec<String> = paths.collect();
             if !anonymous.enabled && !paths.is_empty() {
                 errors.push(FieldError::invalid(

@@ -183,7 +183,12 @@ fn versions(versions: &[Value], errors: &mut Errors) {
     if BTreeSet::from_iter(&names).len() < names.len() {
         invalid("must contain unique version names");
     }
-    if versions.iter().filter(|it| it["storage"] == true).count() != 1 {
+    if versions
+        .iter()
+        .filter(|version| version["storage"] == true)
+        .count()
+        != 1
+    {
         invalid("must have exactly one version marked as storage version");
     }
 }
@@ -265,7 +270,7 @@ fn conversion(conversion: &Value, errors: &mut Errors) {
     let supported = |version: &Value| {
         version
             .as_str()
-            .is_some_and(|it| REVIEW_VERSIONS.contains(&it))
+            .is_some_and(|name| REVIEW_VERSIONS.contains(&name))
     };
     if !reviews.iter().any(supported) {
         let detail = format!(
@@ -288,14 +293,21 @@ fn stored_versions(object: &Value, errors: &mut Errors) {
 
     // Check that `status.storedVersions` includes the storage version. Only the first two versions with `storage: true`
     // are checked, because a CRD with more than one is reported as a separate error.
-    for version in versions.iter().filter(|it| it["storage"] == true).take(2) {
+    for version in versions
+        .iter()
+        .filter(|version| version["storage"] == true)
+        .take(2)
+    {
         if !stored.contains(&version["name"]) {
             let detail = format!("must have the storage version {}", text(version, "name"));
             errors.push(FieldError::invalid(PATH, json!(stored), detail));
         }
     }
 
-    let version_names: BTreeSet<_> = versions.iter().map(|it| it["name"].as_str()).collect();
+    let version_names: BTreeSet<_> = versions
+        .iter()
+        .map(|version| version["name"].as_str())
+        .collect();
     for (index, version) in stored.iter().enumerate() {
         if version_names.contains(&version.as_str()) {
             continue;
@@ -318,7 +330,7 @@ fn stored_versions(object: &Value, errors: &mut Errors) {
 pub(crate) fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     let established = items(&old["status"]["conditions"])
         .iter()
-        .any(|it| it["type"] == "Established" && it["status"] == "True");
+        .any(|condition| condition["type"] == "Established" && condition["status"] == "True");
     let immutable_when_established = [("scope", ""), ("names", "kind")];
     let always_immutable = [("group", ""), ("names", "plural")];
     for (field, part) in immutable_when_established

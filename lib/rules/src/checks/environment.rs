@@ -260,7 +260,7 @@ pub fn resource_reference(reference: &Value, path: &str, in_volume: bool, errors
         Some((_, name)) => (name, &BYTE_UNITS[..]),
         None => return,
     };
-    let nanos = |text: &str| Quantity::parse(text).map_or(0, |it| it.nanos());
+    let nanos = |text: &str| Quantity::parse(text).map_or(0, |quantity| quantity.nanos());
     let divisor = nanos(text(reference, "divisor"));
     if divisor != 0 && !units.iter().any(|unit| nanos(unit) == divisor) {
         let units = units.join(if name == "cpu" { " and " } else { ", " });

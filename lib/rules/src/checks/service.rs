@@ -265,7 +265,7 @@ fn policies(spec: &Value, kind: &str, errors: &mut Errors) {
 
     let distribution = &spec["trafficDistribution"];
     let supported = ["PreferClose", "PreferSameNode", "PreferSameZone"];
-    if !distribution.is_null() && !supported.iter().any(|it| distribution == it) {
+    if !distribution.is_null() && !supported.iter().any(|value| distribution == value) {
         let path = "spec.trafficDistribution";
         errors.push(FieldError::not_supported(
             path,

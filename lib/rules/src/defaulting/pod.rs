@@ -46,7 +46,7 @@ pub fn pod(object: &mut Value) {
 /// resource, the default is the pod-level limit.
 fn default_pod_level_requests(spec: &mut Map<String, Value>) {
     let containers: Vec<Value> = each(Some(spec), "containers")
-        .map(|it| it.clone())
+        .map(|container| container.clone())
         .collect();
     let Some(Value::Object(pod_resources)) = spec.get_mut("resources") else {
         return;
@@ -54,7 +54,9 @@ fn default_pod_level_requests(spec: &mut Map<String, Value>) {
     for resource in ["cpu", "memory"] {
         let requested = |container: &Value| {
             let amount = container["resources"]["requests"][resource].as_str()?;
-            Quantity::parse(amount).ok().map(|it| it.milli())
+            Quantity::parse(amount)
+                .ok()
+                .map(|quantity| quantity.milli())
         };
         let requested: Vec<i128> = containers.iter().filter_map(requested).collect();
         let limit = pod_resources

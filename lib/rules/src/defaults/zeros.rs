@@ -44,7 +44,7 @@ fn read() -> Vec<Vec<Zero>> {
     let types = &tree().types;
     let mut all: Vec<_> = types
         .iter()
-        .map(|it| vec![Zero::Significant; it.fields.len()])
+        .map(|api_type| vec![Zero::Significant; api_type.fields.len()])
         .collect();
     for line in include_str!("zeros.txt").lines() {
         let mut words = line.split(' ');
@@ -99,11 +99,15 @@ fn normalize_struct(index: usize, new: &mut Map<String, Value>, stored: Option<&
             if field.inline {
                 normalize_struct(inner, new, stored);
             } else if let Some(value) = new.get_mut(field.name) {
-                let before = before.filter(|it| zero != Zero::Significant || !it.is_null());
+                let before = before.filter(|value| zero != Zero::Significant || !value.is_null());
                 normalize_nested(field.container, inner, value, before);
             }
         }
-        if zero == Zero::Significant || new.get(field.name).is_some_and(|it| !is_zero(field, it)) {
+        if zero == Zero::Significant
+            || new
+                .get(field.name)
+                .is_some_and(|current| !is_zero(field, current))
+        {
             continue;
         }
         match before {
@@ -125,10 +129,10 @@ fn normalize_nested(container: Container, index: usize, new: &mut Value, stored:
                 // reordered the list.
                 let all = stored.and_then(Value::as_array).into_iter().flatten();
                 let mut candidates = stored
-                    .and_then(|it| it.get(position))
+                    .and_then(|items| items.get(position))
                     .into_iter()
                     .chain(all.take(MAX_MOVED_ITEM_SEARCH));
-                let before = candidates.find(|it| it["name"] == item["name"]);
+                let before = candidates.find(|candidate| candidate["name"] == item["name"]);
                 normalize_nested(Container::One, index, item, before);
             }
         }
@@ -138,7 +142,7 @@ fn normalize_nested(container: Container, index: usize, new: &mut Value, stored:
                     Container::One,
                     index,
                     entry,
-                    stored.and_then(|it| it.get(key)),
+                    stored.and_then(|entries| entries.get(key)),
                 );
             }
         }

@@ -20,7 +20,7 @@ pub fn v2_with(kinds: &Kinds, others: &[Value]) -> Document {
     let middle = local
         .bytes
         .windows(DEFINITIONS.len())
-        .position(|it| it == DEFINITIONS);
+        .position(|window| window == DEFINITIONS);
     let Some(middle) = middle else {
         return local;
     };
@@ -59,7 +59,7 @@ fn without_built_in(other: &Value) -> Value {
     let built_in = BUILT_IN.get_or_init(|| {
         definitions::definitions()
             .into_iter()
-            .map(|it| it.0)
+            .map(|definition| definition.0)
             .collect()
     });
     let definitions = other["definitions"].as_object().into_iter().flatten();
@@ -95,6 +95,6 @@ mod tests {
         let protobuf = v2_protobuf_with(&kinds, &[other]);
         assert!(protobuf.starts_with(&v2_protobuf(&kinds)));
         let name = b"com.example.Tab";
-        assert!(protobuf.windows(name.len()).any(|it| it == name));
+        assert!(protobuf.windows(name.len()).any(|window| window == name));
     }
 }

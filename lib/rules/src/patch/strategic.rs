@@ -269,9 +269,14 @@ fn delete_primitives(
         .as_array()
         .ok_or_else(|| Status::bad_request("invalid patch format of primitive list"))?;
     if let Some(Value::Array(items)) = original.get_mut(list) {
-        let to_delete: BTreeSet<String> = to_delete.iter().map(|it| identity(it, None)).collect();
+        let to_delete: BTreeSet<String> =
+            to_delete.iter().map(|item| identity(item, None)).collect();
         let mut identities = budget.identities(items, None)?.into_iter();
-        items.retain(|_| identities.next().is_some_and(|it| !to_delete.contains(&it)));
+        items.retain(|_| {
+            identities
+                .next()
+                .is_some_and(|item_identity| !to_delete.contains(&item_identity))
+        });
     }
     Ok(())
 }
@@ -350,7 +355,7 @@ impl Order<'_> {
         let mut sorted = Vec::with_capacity(items.len());
         let mut mentioned = Vec::new();
         let mut others = Vec::new();
-        let ranks = positions(self.desired.iter().map(|it| identity(it, self.key)));
+        let ranks = positions(self.desired.iter().map(|item| identity(item, self.key)));
         for item in items {
             let item_identity = identity(&item, self.key);
             let position = self.before.get(&item_identity).copied();

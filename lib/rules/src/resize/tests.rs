@@ -2,7 +2,9 @@
 
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
-use trireme_model::resize::{DEFERRED, INFEASIBLE, PENDING, Side, effective_pod_resources, effective_resources};
+use trireme_model::resize::{
+    DEFERRED, INFEASIBLE, PENDING, Side, effective_pod_resources, effective_resources,
+};
 use trireme_model::typed::Typed;
 
 use super::*;
@@ -103,7 +105,9 @@ fn unsupported_changes_are_rejected() {
         containers.expect("a list").push(second);
     });
     assert!(
-        errors.iter().any(|it| it.contains("added or removed")),
+        errors
+            .iter()
+            .any(|error| error.contains("added or removed")),
         "{errors:?}"
     );
 }

@@ -168,7 +168,7 @@ impl Structural {
             nullable: flag(map, "nullable"),
             default: map
                 .get("default")
-                .filter(|it| !it.is_null())
+                .filter(|value| !value.is_null())
                 .cloned()
                 .map(normalize_numbers),
             defaulted: properties
@@ -317,15 +317,15 @@ fn normalize_numbers(mut value: Value) -> Value {
         Value::Number(number) if number.is_f64() => {
             let integer = number
                 .as_f64()
-                .filter(|it| it.fract() == 0.0 && it.abs() < i64::MAX as f64);
+                .filter(|float| float.fract() == 0.0 && float.abs() < i64::MAX as f64);
             return integer.map_or(value, |integer| Value::from(integer as i64));
         }
         Value::Array(items) => items
             .iter_mut()
-            .for_each(|it| *it = normalize_numbers(it.take())),
+            .for_each(|item| *item = normalize_numbers(item.take())),
         Value::Object(map) => map
             .values_mut()
-            .for_each(|it| *it = normalize_numbers(it.take())),
+            .for_each(|value| *value = normalize_numbers(value.take())),
         _ => {}
     }
     value

@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 use trireme_model::kinds;
 
-use crate::printing::{human_duration, summarize_pod};
 use super::*;
 use crate::kinds::KindRules;
+use crate::printing::{human_duration, summarize_pod};
 
 fn now() -> jiff::Timestamp {
     "2026-01-02T00:00:00Z".parse().unwrap()

@@ -12,7 +12,7 @@ fn assert_status_errors(kind: &Kind, spec: Value, cases: &[(Value, &str)]) {
     let with = |status: &Value| json!({"metadata": {"name": "a"}, "spec": spec, "status": status});
     for (status, expected) in cases {
         let errors = status_update(kind, &with(status), &with(&json!({})));
-        let fields: Vec<&str> = errors.iter().map(|it| it.field.as_str()).collect();
+        let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
         assert_eq!(fields.join(" "), *expected, "{status}");
         let mut changed = status.clone();
         changed["message"] = "later".into();
@@ -131,7 +131,7 @@ fn existing_errors_are_ratcheted_and_new_ones_rejected() {
 fn status_field_formats_are_checked() {
     let at = |address: &str| json!({"metadata": {"name": "a", "namespace": "b"}, "status": {"podIP": address}});
     let problems = status_update(POD, &at("10.0.0"), &at("10.0.0.1"));
-    let fields: Vec<&str> = problems.iter().map(|it| it.field.as_str()).collect();
+    let fields: Vec<&str> = problems.iter().map(|error| error.field.as_str()).collect();
     assert_eq!(fields, ["status.podIP"]);
     assert_eq!(status_update(POD, &at("10.0.0"), &at("10.0.0")), []);
 }

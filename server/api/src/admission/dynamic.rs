@@ -78,8 +78,8 @@ impl ExternalPlugin for MutatingAdmission {
             .mutating_webhooks
             .iter()
             .map(|webhook| &webhook.constraints);
-        policies.any(|it| matches_rules(it, review, &kinds))
-            || webhooks.any(|it| matches_rules(it, review, &kinds))
+        policies.any(|constraints| matches_rules(constraints, review, &kinds))
+            || webhooks.any(|constraints| matches_rules(constraints, review, &kinds))
     }
 
     async fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
@@ -171,8 +171,8 @@ impl ExternalPlugin for ValidatingAdmission {
             .validating_webhooks
             .iter()
             .map(|webhook| &webhook.constraints);
-        policies.any(|it| matches_rules(it, review, &kinds))
-            || webhooks.any(|it| matches_rules(it, review, &kinds))
+        policies.any(|constraints| matches_rules(constraints, review, &kinds))
+            || webhooks.any(|constraints| matches_rules(constraints, review, &kinds))
     }
 
     /// Validating webhooks and policies must see the exact object that is stored. A retried write therefore reuses
@@ -194,7 +194,8 @@ impl ExternalPlugin for ValidatingAdmission {
         let shared: &Review<'_> = review;
         let webhooks = table.validating_webhooks.iter();
         let responses =
-            join_all(webhooks.map(|it| it.invoke(shared, &kinds, namespace, false))).await;
+            join_all(webhooks.map(|webhook| webhook.invoke(shared, &kinds, namespace, false)))
+                .await;
         // Return the first rejection, but collect the warnings from all webhooks.
         let mut verdict = Ok(());
         for response in responses {

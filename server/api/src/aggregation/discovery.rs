@@ -90,7 +90,7 @@ pub(crate) async fn parts(aggregator: &Aggregation) -> Vec<RemoteGroupVersion> {
     let cached = join_all(
         remotes
             .iter()
-            .map(|it| cached_document(aggregator, it, RESOURCES)),
+            .map(|remote| cached_document(aggregator, remote, RESOURCES)),
     )
     .await;
     let part = |(remote, cached): (&Arc<Remote>, Entry)| RemoteGroupVersion {
@@ -115,7 +115,7 @@ pub(crate) async fn add_v3(aggregator: &Aggregation, index: &mut Value) {
     let cached = join_all(
         remotes
             .iter()
-            .map(|it| cached_document(aggregator, it, OPENAPI_V3)),
+            .map(|remote| cached_document(aggregator, remote, OPENAPI_V3)),
     )
     .await;
     for (remote, cached) in remotes.iter().zip(cached) {
@@ -136,7 +136,7 @@ pub(crate) async fn openapi_v2_parts(aggregator: &Aggregation) -> Vec<Value> {
     let cached = join_all(
         remotes
             .iter()
-            .map(|it| cached_document(aggregator, it, OPENAPI_V2)),
+            .map(|remote| cached_document(aggregator, remote, OPENAPI_V2)),
     )
     .await;
     let parts = remotes.iter().zip(cached).filter_map(|(remote, cached)| {

@@ -32,7 +32,7 @@ enum CleanupError {
 /// Such a server could otherwise block the finalization of the namespace.
 pub(crate) async fn delete(aggregator: &Aggregation, namespace: &str) -> Result<(), Status> {
     let stored = aggregator.store.read_value(&NAMESPACE.key("", namespace))?;
-    if stored.is_none_or(|it| meta::deletion_timestamp(&it).is_none()) {
+    if stored.is_none_or(|namespace| meta::deletion_timestamp(&namespace).is_none()) {
         return Ok(());
     }
     let mut result = Ok(());
@@ -62,7 +62,7 @@ async fn delete_from_server(
         let supports = |verb: &str| {
             resource["verbs"]
                 .as_array()
-                .is_some_and(|all| all.iter().any(|it| it == verb))
+                .is_some_and(|all| all.iter().any(|supported| supported == verb))
         };
         if resource["namespaced"] != true
             || plural.contains('/')

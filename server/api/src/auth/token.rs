@@ -234,7 +234,8 @@ mod tests {
             bound: None,
         };
         let token = key.sign(&grant, at(0)).unwrap();
-        let valid = [-61, -15, 0, 9, 10].map(|it| key.verify(&token, &["mesh"], at(it)).is_some());
+        let valid = [-61, -15, 0, 9, 10]
+            .map(|minutes| key.verify(&token, &["mesh"], at(minutes)).is_some());
         assert_eq!(valid, [false, true, true, true, false]);
     }
 }

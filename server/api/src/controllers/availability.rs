@@ -75,11 +75,9 @@ async fn sync(caller: &Caller<'_>, client_ca: &str) -> Result<bool, Status> {
         .iter()
         .map(|kv| Stored::new(kv).value())
         .collect::<Result<_, _>>()?;
-    let conditions = join_all(
-        stored
-            .iter()
-            .map(|it| check_availability(&registry.store, &registry.aggregation, it)),
-    )
+    let conditions = join_all(stored.iter().map(|api_service| {
+        check_availability(&registry.store, &registry.aggregation, api_service)
+    }))
     .await;
     let mut all_available = true;
     for (api_service, condition) in stored.iter().zip(conditions) {

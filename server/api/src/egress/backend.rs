@@ -116,7 +116,9 @@ pub(crate) fn for_service(
         })
         .flat_map(|(slice, port)| list(slice, &["endpoints"]).map(move |endpoint| (endpoint, port)))
         .filter(|(endpoint, _)| {
-            let ready = endpoint.get("conditions").and_then(|it| it.get("ready"));
+            let ready = endpoint
+                .get("conditions")
+                .and_then(|conditions| conditions.get("ready"));
             ready.and_then(Value::as_bool) != Some(false)
         });
 

@@ -28,7 +28,7 @@ pub(crate) fn config(bundle: &str) -> Result<ClientConfig, ConnectError> {
 }
 
 fn system_ca_bundle() -> Result<Vec<u8>, ConnectError> {
-    if let Some(path) = std::env::var_os("SSL_CERT_FILE").filter(|it| !it.is_empty()) {
+    if let Some(path) = std::env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty()) {
         return std::fs::read(&path).map_err(|error| ConnectError::CertificateFile {
             path: path.into(),
             error,

@@ -209,21 +209,22 @@ fn health(request: &Request<Bytes>, checks: &[Check], verdict: &Health) -> Respo
         .uri()
         .path()
         .split('/')
-        .filter(|it| !it.is_empty())
+        .filter(|segment| !segment.is_empty())
         .nth(1);
     let excluded = query
         .split('&')
-        .filter_map(|it| it.strip_prefix("exclude="));
+        .filter_map(|parameter| parameter.strip_prefix("exclude="));
     let is_selected = |check: &&Check| {
         // Every check concerns the store, for which kube-apiserver has these names.
         let names = [check.as_str(), "etcd", "etcd-readiness"];
-        only.is_none_or(|it| names.contains(&it)) && !excluded.clone().any(|it| names.contains(&it))
+        only.is_none_or(|selected| names.contains(&selected))
+            && !excluded.clone().any(|excluded| names.contains(&excluded))
     };
     let checks = checks.iter().filter(is_selected);
     let is_ready = checks
         .clone()
-        .filter_map(|it| verdict.problem(*it))
-        .all(|it| it.severity == Severity::Degraded);
+        .filter_map(|check| verdict.problem(*check))
+        .all(|problem| problem.severity == Severity::Degraded);
     if is_ready && !verbose {
         return respond::text(StatusCode::OK, "ok");
     }
@@ -231,7 +232,10 @@ fn health(request: &Request<Bytes>, checks: &[Check], verdict: &Health) -> Respo
     let mut body = String::from("[+]ping ok\n");
     for check in checks {
         let name = check.as_str();
-        body += &match verdict.problem(*check).map(|it| (it.severity, &it.message)) {
+        body += &match verdict
+            .problem(*check)
+            .map(|problem| (problem.severity, &problem.message))
+        {
             None => format!("[+]{name} ok\n"),
             Some((Severity::Degraded, message)) => format!("[!]{name} degraded: {message}\n"),
             Some((Severity::Unready, message)) => format!("[-]{name} failed: {message}\n"),
@@ -239,7 +243,9 @@ fn health(request: &Request<Bytes>, checks: &[Check], verdict: &Health) -> Respo
     }
 
     let mut segments = request.uri().path().split('/');
-    let name = segments.find(|it| !it.is_empty()).unwrap_or("healthz");
+    let name = segments
+        .find(|segment| !segment.is_empty())
+        .unwrap_or("healthz");
     let (code, result) = match is_ready {
         true => (StatusCode::OK, "passed"),
         false => (StatusCode::INTERNAL_SERVER_ERROR, "failed"),

@@ -186,7 +186,7 @@ async fn dispatch(
         let segments = route::segments(&path)?;
         segments
             .iter()
-            .try_for_each(|it| route::check_segment(it))?;
+            .try_for_each(|segment| route::check_segment(segment))?;
         let info = RequestInfo::parse(&request, &segments);
         // A request that is proxied to an extension API server holds one API Priority and Fairness seat until the
         // response headers arrive. Long-running requests take no seat.
@@ -194,7 +194,7 @@ async fn dispatch(
             "get", "list", "watch", "create", "update", "patch", "delete",
         ]
         .into_iter()
-        .find(|it| *it == info.verb)
+        .find(|verb| *verb == info.verb)
         .unwrap_or(record.verb);
         let _permit = match info.is_long_running() {
             true => None,

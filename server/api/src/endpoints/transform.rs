@@ -166,7 +166,7 @@ mod tests {
         let items = ["a", "b \" } é", ""].map(stored);
         let values = items
             .iter()
-            .map(|it| Document::Value(it.clone().into_value().unwrap()));
+            .map(|document| Document::Value(document.clone().into_value().unwrap()));
         let of = |items: Vec<Document>| Listing {
             kind: POD.clone(),
             revision: 43,
@@ -187,7 +187,8 @@ mod tests {
                 assert_eq!(got, expected, "{shape:?} {include}");
                 assert_eq!(got["metadata"]["remainingItemCount"], 7);
                 for (read, spliced) in read.items.iter().zip(&spliced.items) {
-                    let render = |it| parsed(object(shape, POD, it, include, now).unwrap());
+                    let render =
+                        |document| parsed(object(shape, POD, document, include, now).unwrap());
                     assert_eq!(render(spliced), render(read), "{shape:?} {include}");
                 }
             }

@@ -121,7 +121,7 @@ async fn review_token(caller: &Caller<'_>, spec: &Value) -> Result<Value, Status
         Some(identity) => json!({
             "authenticated": true,
             "user": user_info(&identity),
-            "audiences": accepted.into_iter().filter(|it| claims.is_for(it)).collect::<Vec<_>>(),
+            "audiences": accepted.into_iter().filter(|audience| claims.is_for(audience)).collect::<Vec<_>>(),
         }),
         None => {
             json!({ "user": {}, "error": "the token's service account or bound object no longer exists" })

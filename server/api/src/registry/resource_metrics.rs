@@ -237,7 +237,11 @@ async fn collect_metrics(
     queries: Vec<MetricsQuery>,
 ) -> Result<Vec<Document>, Status> {
     let mut nodes = Vec::new();
-    for name in queries.iter().map(|it| &it.node).collect::<BTreeSet<_>>() {
+    for name in queries
+        .iter()
+        .map(|query| &query.node)
+        .collect::<BTreeSet<_>>()
+    {
         // Skip nodes that are not Ready instead of waiting for the timeout.
         if is_ready(&usage.store, name)? {
             nodes.push(name.clone());
@@ -265,5 +269,5 @@ fn is_ready(store: &Store, node: &str) -> Result<bool, Status> {
         .as_ref()
         .and_then(|node| node["status"]["conditions"].as_array());
     let mut conditions = conditions.into_iter().flatten();
-    Ok(conditions.any(|it| it["type"] == "Ready" && it["status"] == "True"))
+    Ok(conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True"))
 }

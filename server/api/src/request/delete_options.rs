@@ -85,7 +85,9 @@ impl DeleteOptions {
 
         options.dry_run |= params::dry_run("DeleteOptions", params.all("dryRun"))?;
         // A negative grace period is treated as one second, which is the shortest grace period of a graceful deletion.
-        options.grace_seconds = options.grace_seconds.map(|it| if it < 0 { 1 } else { it });
+        options.grace_seconds = options
+            .grace_seconds
+            .map(|seconds| if seconds < 0 { 1 } else { seconds });
         Ok(options)
     }
 

@@ -35,7 +35,7 @@ pub(crate) async fn pretty_print(response: Response<Body>) -> Response<Body> {
     let headers = response.headers();
     let json = headers
         .get(header::CONTENT_TYPE)
-        .is_some_and(|it| it == "application/json");
+        .is_some_and(|value| value == "application/json");
     let is_buffered = response.body().size_hint().exact().is_some();
     let is_proxied = response.extensions().get::<Verbatim>().is_some();
     if !json || !is_buffered || is_proxied || headers.contains_key(header::ETAG) {

@@ -212,7 +212,7 @@ fn group_version_resource(path: &str) -> Option<(&str, &str, &str)> {
         _ => return None,
     };
     let version = segments.next().unwrap_or("");
-    let rest: Vec<&str> = segments.filter(|it| *it != "watch").collect();
+    let rest: Vec<&str> = segments.filter(|segment| *segment != "watch").collect();
     let plural = match rest.as_slice() {
         ["namespaces", _, plural, ..] | [plural, ..] => *plural,
         [] => "",

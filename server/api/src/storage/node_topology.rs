@@ -25,13 +25,15 @@ pub(super) fn is_changed_by(event: &Event) -> bool {
     let [Ok(old), Ok(new)] = [previous, &event.kv].map(|kv| meta::read_unmanaged(&kv.value)) else {
         return true;
     };
-    FIELDS.iter().any(|it| old.pointer(it) != new.pointer(it))
+    FIELDS
+        .iter()
+        .any(|pointer| old.pointer(pointer) != new.pointer(pointer))
         || CONDITIONS
             .iter()
-            .any(|it| condition_status(&old, it) != condition_status(&new, it))
+            .any(|name| condition_status(&old, name) != condition_status(&new, name))
 }
 
 fn condition_status<'a>(node: &'a Value, name: &str) -> Option<&'a str> {
     let mut conditions = node["status"]["conditions"].as_array()?.iter();
-    conditions.find(|it| it["type"] == name)?["status"].as_str()
+    conditions.find(|condition| condition["type"] == name)?["status"].as_str()
 }

@@ -101,7 +101,11 @@ impl WatchIndex {
             .ok()?;
         let state = self.shared.state();
         state.loaded_at?;
-        let keys = state.groups.get(node).into_iter().flat_map(|it| &it.keys);
+        let keys = state
+            .groups
+            .get(node)
+            .into_iter()
+            .flat_map(|group| &group.keys);
         Some((keys.cloned().collect(), state.revision))
     }
 

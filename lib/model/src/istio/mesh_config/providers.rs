@@ -108,8 +108,13 @@ impl Provider {
     }
 
     fn raw_service(&self) -> Option<(&String, u32)> {
-        let authorizer = self.authorizer().map(|it| (&it.service, it.port));
-        let collector = self.opentelemetry.as_ref().map(|it| (&it.service, it.port));
+        let authorizer = self
+            .authorizer()
+            .map(|authorizer| (&authorizer.service, authorizer.port));
+        let collector = self
+            .opentelemetry
+            .as_ref()
+            .map(|collector| (&collector.service, collector.port));
         authorizer.or(collector)
     }
 
@@ -130,17 +135,19 @@ pub(super) fn check(config: &MeshConfig) -> Result<(), MeshConfigError> {
     for (index, provider) in config.extension_providers.iter().enumerate() {
         let is_invalid_address =
             |(host, port): (&str, u32)| host.is_empty() || !(1..=65535).contains(&port);
-        let status = provider.authorizer().map_or(0, |it| it.status_on_error);
+        let status = provider
+            .authorizer()
+            .map_or(0, |authorizer| authorizer.status_on_error);
         let body = provider
             .authorizer()
-            .and_then(|it| it.include_request_body_in_check.as_ref());
+            .and_then(|authorizer| authorizer.include_request_body_in_check.as_ref());
         let problem = if provider.name.is_empty() || !names.insert(provider.name.as_str()) {
             "must have a unique, non-empty name"
         } else if provider.service().is_some_and(is_invalid_address) {
             "must specify a service name and a port number from 1 to 65535"
         } else if status != 0 && !(200..=511).contains(&status) {
             "statusOnError must be from 200 to 511"
-        } else if body.is_some_and(|it| it.max_request_bytes == 0) {
+        } else if body.is_some_and(|body| body.max_request_bytes == 0) {
             "includeRequestBodyInCheck requires maxRequestBytes"
         } else {
             continue;

@@ -37,7 +37,7 @@ impl ParsedCrd {
 fn has_condition(object: &Value, condition: &str) -> bool {
     items(&object["status"]["conditions"])
         .iter()
-        .any(|it| it["type"] == condition && it["status"] == "True")
+        .any(|entry| entry["type"] == condition && entry["status"] == "True")
 }
 
 /// Returns true if the CRD is established. A CRD that has no status at all, for example because it was never stored,
@@ -84,7 +84,10 @@ fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, S
     let mut versions: Vec<&Value> = items(&spec["versions"]).iter().collect();
     versions.sort_by_key(|version| priority(text(version, "name")));
 
-    let Some(stored) = versions.iter().position(|it| it["storage"] == true) else {
+    let Some(stored) = versions
+        .iter()
+        .position(|version| version["storage"] == true)
+    else {
         let reason = "must have exactly one version marked as storage version";
         return Err(("spec.versions", reason.to_owned()));
     };
@@ -172,9 +175,11 @@ impl Version {
 /// Returns the default warning for a deprecated version, which suggests a replacement version if there is one.
 fn deprecation(version_name: &str, all: &[&Value], group: &str, kind: &str) -> String {
     let old = format!("{group}/{version_name} {kind} is deprecated");
-    let newer = all.iter().find(|it| {
-        let name = text(it, "name");
-        it["served"] == true && it["deprecated"] != true && priority(name) < priority(version_name)
+    let newer = all.iter().find(|version| {
+        let name = text(version, "name");
+        version["served"] == true
+            && version["deprecated"] != true
+            && priority(name) < priority(version_name)
     });
     match newer {
         Some(newer) => format!("{old}; use {group}/{} {kind}", text(newer, "name")),

@@ -27,31 +27,31 @@ fn invalid_webhooks_are_rejected() {
     let none: [&str; 0] = [];
     assert_eq!(webhook(|_| {}), none);
     assert_eq!(
-        webhook(|it| it["name"] = json!("a.b")),
+        webhook(|hook| hook["name"] = json!("a.b")),
         [
             "webhooks[0].name: Invalid value: \"a.b\": should be a domain with at least three segments separated by dots"
         ]
     );
     assert_eq!(
-        webhook(|it| it["sideEffects"] = Value::Null),
+        webhook(|hook| hook["sideEffects"] = Value::Null),
         ["webhooks[0].sideEffects: Required value: must specify one of None, NoneOnDryRun"]
     );
     assert_eq!(
-        webhook(|it| it["timeoutSeconds"] = json!(31)),
+        webhook(|hook| hook["timeoutSeconds"] = json!(31)),
         [
             "webhooks[0].timeoutSeconds: Invalid value: 31: the timeout value must be between 1 and 30 seconds"
         ]
     );
     assert_eq!(
-        webhook(|it| it["rules"][0]["resources"] = json!(["pods/*", "pods/status"])),
+        webhook(|hook| hook["rules"][0]["resources"] = json!(["pods/*", "pods/status"])),
         [
             "webhooks[0].rules[0].resources[1]: Invalid value: \"pods/status\": if 'pods/*' is present, must not specify \
              pods/status"
         ]
     );
 
-    let errors = webhook(|it| {
-        it["matchConditions"] = json!([{"name": "x", "expression": "object.spec"}]);
+    let errors = webhook(|hook| {
+        hook["matchConditions"] = json!([{"name": "x", "expression": "object.spec"}]);
     });
     assert_eq!(
         errors,
@@ -76,20 +76,20 @@ fn policy(change: fn(&mut Value)) -> Vec<String> {
 fn expressions_are_compiled_on_write() {
     let none: [&str; 0] = [];
     assert_eq!(policy(|_| {}), none);
-    let errors = policy(|it| it["validations"][0]["expression"] = json!("variables.many"));
+    let errors = policy(|spec| spec["validations"][0]["expression"] = json!("variables.many"));
     assert!(
         errors[0].contains("undeclared reference to 'variables'"),
         "{errors:?}"
     );
     // `params` is not declared without a `paramKind`.
-    let errors = policy(|it| it["validations"][0]["expression"] = json!("params.x == 1"));
+    let errors = policy(|spec| spec["validations"][0]["expression"] = json!("params.x == 1"));
     assert!(
         errors[0].contains("undeclared reference to 'params'"),
         "{errors:?}"
     );
-    let errors = policy(|it| {
-        it["paramKind"] = json!({"apiVersion": "v1", "kind": "ConfigMap"});
-        it["validations"][0]["expression"] =
+    let errors = policy(|spec| {
+        spec["paramKind"] = json!({"apiVersion": "v1", "kind": "ConfigMap"});
+        spec["validations"][0]["expression"] =
             json!("params.x == 1 && authorizer.group('').resource('pods').check('get').allowed()");
     });
     assert_eq!(errors, none);

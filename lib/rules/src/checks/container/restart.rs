@@ -79,11 +79,13 @@ pub fn may_restart(spec: &Value, name: &str, exit_code: i64) -> bool {
             .iter()
             .chain(items(&spec["initContainers"]))
     };
-    let mut rules = all().flat_map(|it| items(&it["restartPolicyRules"]));
+    let mut rules = all().flat_map(|container| items(&container["restartPolicyRules"]));
     if rules.any(|rule| rule["action"] == RESTART_ALL) {
         return true;
     }
-    let declared = all().find(|it| it["name"] == name).unwrap_or(&Value::Null);
+    let declared = all()
+        .find(|container| container["name"] == name)
+        .unwrap_or(&Value::Null);
     let rule_matches = |rule: &Value| {
         let codes = &rule["exitCodes"];
         items(&codes["values"]).contains(&exit_code.into()) == (codes["operator"] == "In")

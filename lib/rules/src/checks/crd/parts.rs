@@ -63,7 +63,7 @@ pub fn scale(scale: &Value, path: &str, errors: &mut Errors) {
                 errors.push(FieldError::required(path, ""));
             }
         } else if check_simple_path(json_path, &path, errors)
-            && !prefixes.iter().any(|it| json_path.starts_with(it))
+            && !prefixes.iter().any(|prefix| json_path.starts_with(prefix))
         {
             errors.push(FieldError::invalid(path, json_path, detail));
         }

@@ -59,7 +59,10 @@ pub fn check_rule_fields(schema: &Value, path: &str, errors: &mut Errors) {
                 detail,
             ));
         }
-        if let Some(reason) = rule["reason"].as_str().filter(|it| !REASONS.contains(it)) {
+        if let Some(reason) = rule["reason"]
+            .as_str()
+            .filter(|reason| !REASONS.contains(reason))
+        {
             errors.push(FieldError::not_supported(
                 rule_field("reason"),
                 reason,
@@ -219,8 +222,8 @@ impl Costs {
 
             let cost = check_program(&compiled.program, Type::Bool, "");
             let message = compiled.message.as_ref();
-            let message =
-                message.and_then(|it| check_program(it, Type::String, "messageExpression "));
+            let message = message
+                .and_then(|message| check_program(message, Type::String, "messageExpression "));
             for (cost, field, subject) in [
                 (
                     cost.map(|cost| cost.saturating_mul(cardinality)),

@@ -174,7 +174,7 @@ fn check_keywords(schema: &Value, path: &str, meta: Option<&str>, errors: &mut E
 
     let fields = schema["properties"]
         .as_object()
-        .is_some_and(|it| !it.is_empty());
+        .is_some_and(|properties| !properties.is_empty());
     let additional = &schema["additionalProperties"];
     if fields && (additional.is_object() || *additional == false) {
         let detail = "additionalProperties and properties are mutual exclusive";

@@ -148,7 +148,7 @@ fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors
 
     let has_properties = schema["properties"]
         .as_object()
-        .is_some_and(|it| !it.is_empty());
+        .is_some_and(|properties| !properties.is_empty());
     if embedded && !preserves && !has_properties {
         let detail = "must not be empty if x-kubernetes-embedded-resource is true without x-kubernetes-preserve-unknown-fields";
         errors.push(FieldError::required(keyword_path("properties"), detail));

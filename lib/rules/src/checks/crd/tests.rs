@@ -244,7 +244,8 @@ fn established_crd_has_immutable_kind_and_scope() {
 #[test]
 fn protected_groups_require_approval() {
     let mut object = definition();
-    let state = |object: &Value| definition_approval(object).map(|(status, reason, _)| (status, reason));
+    let state =
+        |object: &Value| definition_approval(object).map(|(status, reason, _)| (status, reason));
     assert_eq!(state(&object), None);
     object["spec"]["group"] = json!("gateway.networking.k8s.io");
     assert_eq!(state(&object), Some(("False", "MissingAnnotation")));

@@ -54,7 +54,11 @@ pub(super) fn check_target(spec: &impl Targeted, report: &mut Report) {
 /// Validates a policy with the CUSTOM action. The proxy calls the external authorization provider before it performs
 /// JWT authentication, so that the provider can add a token to the request.
 fn check_custom(spec: &AuthorizationPolicySpec, report: &mut Report) {
-    if spec.provider.as_ref().is_none_or(|it| it.name.is_empty()) {
+    if spec
+        .provider
+        .as_ref()
+        .is_none_or(|provider| provider.name.is_empty())
+    {
         report.required(
             "spec.provider.name",
             "the CUSTOM action requires the name of one of the mesh config's extensionProviders",
@@ -67,12 +71,13 @@ fn check_custom(spec: &AuthorizationPolicySpec, report: &mut Report) {
         );
     }
     for (index, rule) in spec.rules.iter().enumerate() {
-        let mut sources = rule.from.iter().filter_map(|it| it.source.as_ref());
-        if sources.any(|it| it.request_principals.len() + it.not_request_principals.len() > 0)
+        let mut sources = rule.from.iter().filter_map(|from| from.source.as_ref());
+        if sources
+            .any(|source| source.request_principals.len() + source.not_request_principals.len() > 0)
             || rule
                 .when
                 .iter()
-                .any(|it| it.key.starts_with("request.auth."))
+                .any(|condition| condition.key.starts_with("request.auth."))
         {
             let detail = "CUSTOM policies are evaluated before JWT authentication, so they cannot use requestPrincipals or \
                  request.auth";

@@ -86,7 +86,11 @@ fn config_patch(patch: &ConfigPatch, path: &str, report: &mut Report) {
 /// type, not by the filter's name.
 fn is_rate_limit(filter: &Map<String, Value>) -> bool {
     let config = field(filter, "typed_config", "typedConfig").and_then(Value::as_object);
-    let config_string = |name: &str| config.and_then(|it| it.get(name)).and_then(Value::as_str);
+    let config_string = |name: &str| {
+        config
+            .and_then(|config| config.get(name))
+            .and_then(Value::as_str)
+    };
     let types = [
         config_string("@type"),
         config_string("type_url"),

@@ -36,7 +36,7 @@ pub(super) fn domain(text: &str, path: &str, report: &mut Report) {
 
 /// Checks an optional hostname, whose first label may be `*`.
 pub(super) fn hostname(text: &str, path: &str, report: &mut Report) {
-    let without_wildcard = text.strip_prefix("*.").filter(|it| !it.is_empty());
+    let without_wildcard = text.strip_prefix("*.").filter(|rest| !rest.is_empty());
     domain(without_wildcard.unwrap_or(text), path, report);
 }
 
@@ -81,12 +81,17 @@ pub fn gateway(object: &Object<GatewaySpec>, report: &mut Report) {
     check_max_items(spec.listeners.len(), 64, "spec.listeners", report);
     check_max_items(spec.addresses.len(), 16, "spec.addresses", report);
     check_unique(
-        spec.listeners.iter().map(|it| it.name.clone()),
+        spec.listeners.iter().map(|listener| listener.name.clone()),
         "spec.listeners",
         report,
     );
 
-    let listener_key = |it: &Listener| format!("{} {}:{}", it.protocol, it.hostname, it.port);
+    let listener_key = |listener: &Listener| {
+        format!(
+            "{} {}:{}",
+            listener.protocol, listener.hostname, listener.port
+        )
+    };
     check_unique(
         spec.listeners.iter().map(listener_key),
         "spec.listeners",

@@ -15,7 +15,7 @@ pub fn http_or_grpc_route(object: &Object<RouteSpec>, report: &mut Report) {
     let spec = &object.spec;
     check_max_items(spec.hostnames.len(), MAX_ITEMS, "spec.hostnames", report);
     check_max_items(spec.rules.len(), MAX_ITEMS, "spec.rules", report);
-    let matches = spec.rules.iter().map(|it| it.matches.len());
+    let matches = spec.rules.iter().map(|rule| rule.matches.len());
     check_max_items(matches.sum(), 128, "spec.rules[].matches", report);
     route(spec, report);
 }
@@ -24,13 +24,18 @@ pub fn tls_route(object: &Object<RouteSpec>, report: &mut Report) {
     let spec = &object.spec;
     check_max_items(spec.hostnames.len(), 1024, "spec.hostnames", report);
     check_max_items(spec.rules.len(), 1, "spec.rules", report);
-    if spec.parent_refs.iter().any(|it| it.is_service()) {
+    if spec.parent_refs.iter().any(|parent| parent.is_service()) {
         report.warn(
             "spec.parentRefs",
             "a TLSRoute has no effect on a Service parent; use a TCPRoute or a VirtualService",
         );
     }
-    if spec.hostnames.is_empty() || spec.hostnames.iter().any(|it| host::is_address(it)) {
+    if spec.hostnames.is_empty()
+        || spec
+            .hostnames
+            .iter()
+            .any(|hostname| host::is_address(hostname))
+    {
         report.required(
             "spec.hostnames",
             "must list at least one SNI hostname, and no IP addresses",
@@ -41,14 +46,14 @@ pub fn tls_route(object: &Object<RouteSpec>, report: &mut Report) {
 
 fn route(spec: &RouteSpec, report: &mut Report) {
     check_max_items(spec.parent_refs.len(), 32, "spec.parentRefs", report);
-    let parent_key = |it: &Reference| {
+    let parent_key = |parent: &Reference| {
         format!(
             "{} {}/{} {}:{}",
-            it.kind,
-            it.namespace,
-            it.name,
-            it.section_name,
-            it.port.unwrap_or(0)
+            parent.kind,
+            parent.namespace,
+            parent.name,
+            parent.section_name,
+            parent.port.unwrap_or(0)
         )
     };
     check_unique(
@@ -82,7 +87,11 @@ fn rule(rule: &Rule, path: &str, report: &mut Report) {
     filters(&rule.filters, rule, path, report);
     let field = format!("{path}.backendRefs");
     check_max_items(rule.backend_refs.len(), MAX_ITEMS, &field, report);
-    if !rule.backend_refs.is_empty() && rule.filters.iter().any(|it| it.request_redirect.is_some())
+    if !rule.backend_refs.is_empty()
+        && rule
+            .filters
+            .iter()
+            .any(|filter| filter.request_redirect.is_some())
     {
         report.forbidden(
             field,
@@ -127,9 +136,13 @@ fn regex(text: &str) -> Result<(), String> {
 }
 
 fn check_plain_path(text: &str) -> Result<(), String> {
-    let is_allowed = |it: char| it.is_ascii_alphanumeric() || "-/._~!$&'()*+,;=:@%".contains(it);
-    let has_forbidden_part = ["//", "%2f", "%2F"].iter().any(|it| text.contains(it))
-        || text.split('/').any(|it| it == "." || it == "..");
+    let is_allowed = |character: char| {
+        character.is_ascii_alphanumeric() || "-/._~!$&'()*+,;=:@%".contains(character)
+    };
+    let has_forbidden_part = ["//", "%2f", "%2F"].iter().any(|part| text.contains(part))
+        || text
+            .split('/')
+            .any(|segment| segment == "." || segment == "..");
     match text.starts_with('/') && text.chars().all(is_allowed) && !has_forbidden_part {
         true => Ok(()),
         false => {
@@ -145,7 +158,7 @@ fn check_header_names<'a>(
 ) {
     check_max_items(all.clone().count(), MAX_ITEMS, path, report);
     check_unique(all.clone().cloned(), path, report);
-    for name in all.filter(|it| !header::is_name(it)) {
+    for name in all.filter(|name| !header::is_name(name)) {
         report.invalid(path, name.as_str(), "must be a valid HTTP header name");
     }
 }
@@ -167,8 +180,11 @@ fn check_match(matched: &Match, path: &str, report: &mut Report) {
         ("queryParams", &matched.query_params),
     ] {
         let path = format!("{path}.{field}");
-        check_header_names(all.iter().map(|it| &it.name), &path, report);
-        for entry in all.iter().filter(|it| it.r#type == "RegularExpression") {
+        check_header_names(all.iter().map(|entry| &entry.name), &path, report);
+        for entry in all
+            .iter()
+            .filter(|entry| entry.r#type == "RegularExpression")
+        {
             report.check(&path, entry.value.as_str(), regex(&entry.value));
         }
     }
@@ -186,7 +202,7 @@ fn method(matcher: &GrpcMethod, path: &str, report: &mut Report) {
             report.check(path, text.as_str(), regex(text));
         } else if !text
             .chars()
-            .all(|it| it.is_ascii_alphanumeric() || punctuation.contains(it))
+            .all(|character| character.is_ascii_alphanumeric() || punctuation.contains(character))
         {
             report.invalid(
                 path,
@@ -202,10 +218,14 @@ fn filters(all: &[Filter], rule: &Rule, path: &str, report: &mut Report) {
     check_max_items(all.len(), MAX_ITEMS, &field, report);
     let non_repeatable = all
         .iter()
-        .filter(|it| it.request_mirror.is_none() && it.extension_ref.is_none());
-    check_unique(non_repeatable.map(|it| it.r#type.clone()), &field, report);
-    if all.iter().any(|it| it.request_redirect.is_some())
-        && all.iter().any(|it| it.url_rewrite.is_some())
+        .filter(|filter| filter.request_mirror.is_none() && filter.extension_ref.is_none());
+    check_unique(
+        non_repeatable.map(|filter| filter.r#type.clone()),
+        &field,
+        report,
+    );
+    if all.iter().any(|filter| filter.request_redirect.is_some())
+        && all.iter().any(|filter| filter.url_rewrite.is_some())
     {
         report.forbidden(
             field,
@@ -239,8 +259,8 @@ fn filter(filter: &Filter, rule: &Rule, path: &str, report: &mut Report) {
         .iter()
         .chain(&filter.response_header_modifier)
     {
-        check_header_names(set.iter().map(|it| &it.name), path, report);
-        check_header_names(add.iter().map(|it| &it.name), path, report);
+        check_header_names(set.iter().map(|entry| &entry.name), path, report);
+        check_header_names(add.iter().map(|entry| &entry.name), path, report);
         check_header_names(remove.iter(), path, report);
     }
 
@@ -249,7 +269,7 @@ fn filter(filter: &Filter, rule: &Rule, path: &str, report: &mut Report) {
         backend(&mirror.backend_ref, &format!("{path}.backendRef"), report);
         let fraction = mirror.fraction.as_ref();
         if mirror.percent > Some(100)
-            || fraction.is_some_and(|it| it.numerator.max(1) > it.denominator)
+            || fraction.is_some_and(|fraction| fraction.numerator.max(1) > fraction.denominator)
         {
             report.forbidden(path, "must not mirror more than 100% of requests");
         }
@@ -270,7 +290,7 @@ fn filter(filter: &Filter, rule: &Rule, path: &str, report: &mut Report) {
     if let Some(rewrite) = &filter.url_rewrite {
         location(rewrite, rule, &format!("{path}.urlRewrite"), report);
     }
-    for origin in filter.cors.iter().flat_map(|it| &it.allow_origins) {
+    for origin in filter.cors.iter().flat_map(|cors| &cors.allow_origins) {
         if origin != "*" && !origin.starts_with("http://") && !origin.starts_with("https://") {
             report.invalid(
                 format!("{path}.cors.allowOrigins"),

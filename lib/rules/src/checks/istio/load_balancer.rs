@@ -224,7 +224,9 @@ fn check_localities(localities: &[&str], path: &str, report: &mut Report) {
         let segment_prefixes: Vec<Vec<&str>> = (0..=segments.len())
             .map(|end| segments[..end].to_vec())
             .collect();
-        if prefixes.contains(&segments) || segment_prefixes.iter().any(|it| seen.contains(it)) {
+        if prefixes.contains(&segments)
+            || segment_prefixes.iter().any(|prefix| seen.contains(prefix))
+        {
             let detail = format!("locality {locality_name} overlap with previous specified ones");
             return report.invalid(path, *locality_name, detail);
         }

@@ -12,7 +12,7 @@ pub fn check(spec: &PeerAuthenticationSpec, report: &mut Report) {
         return;
     }
     let selects = spec.selector.as_ref();
-    if selects.is_none_or(|it| it.match_labels.is_empty()) {
+    if selects.is_none_or(|selector| selector.match_labels.is_empty()) {
         let detail = "portLevelMtls requires a non-empty selector";
         report.required("spec.selector", detail);
     }

@@ -17,8 +17,8 @@ fn is_url(text: &str) -> bool {
     let rest = text
         .strip_prefix("https://")
         .or(text.strip_prefix("http://"));
-    let host = rest.and_then(|it| it.split(['/', '?']).next());
-    host.is_some_and(|it| !it.is_empty() && !it.contains('@'))
+    let host = rest.and_then(|rest| rest.split(['/', '?']).next());
+    host.is_some_and(|host| !host.is_empty() && !host.contains('@'))
         && !text.contains(char::is_whitespace)
 }
 
@@ -53,9 +53,12 @@ pub(super) fn check_rule(rule: &JwtRule, path: &str, report: &mut Report) {
         }
     }
 
-    let input_headers = rule.from_headers.iter().map(|it| &it.name);
-    let output_headers = rule.output_claim_to_headers.iter().map(|it| &it.header);
-    let payload = Some(&rule.output_payload_to_header).filter(|it| !it.is_empty());
+    let input_headers = rule.from_headers.iter().map(|header| &header.name);
+    let output_headers = rule
+        .output_claim_to_headers
+        .iter()
+        .map(|output| &output.header);
+    let payload = Some(&rule.output_payload_to_header).filter(|name| !name.is_empty());
     for name in input_headers.chain(output_headers).chain(payload) {
         if !header::is_name(name) || header::is_authority(name) {
             report.invalid(

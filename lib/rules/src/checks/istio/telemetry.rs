@@ -36,11 +36,11 @@ pub fn check(spec: &TelemetrySpec, report: &mut Report) {
 }
 
 fn label(name: &str, tag: &TagOverride) -> Result<(), String> {
-    let has_valid_start = name.starts_with(|it: char| it.is_ascii_alphabetic());
+    let has_valid_start = name.starts_with(|character: char| character.is_ascii_alphabetic());
     if !has_valid_start
         || !name
             .chars()
-            .all(|it| it.is_ascii_alphanumeric() || it == '_')
+            .all(|character| character.is_ascii_alphanumeric() || character == '_')
     {
         return Err(
             "a label name must start with a letter and contain only letters, digits and _"
@@ -48,7 +48,9 @@ fn label(name: &str, tag: &TagOverride) -> Result<(), String> {
         );
     }
     match tag.operation {
-        TagOperation::Upsert => expression::check_label(&tag.value).map_err(|error| error.to_string()),
+        TagOperation::Upsert => {
+            expression::check_label(&tag.value).map_err(|error| error.to_string())
+        }
         TagOperation::Remove if tag.value.is_empty() => Ok(()),
         TagOperation::Remove => Err("value must not be set when operation is REMOVE".to_owned()),
     }

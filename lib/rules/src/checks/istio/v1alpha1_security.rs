@@ -62,7 +62,10 @@ pub fn policy(object: &Policy, report: &mut Report) {
         }
     }
 
-    let choices = spec.origins.iter().map(|it| it.jwt.trigger_rules.len() + 1);
+    let choices = spec
+        .origins
+        .iter()
+        .map(|origin| origin.jwt.trigger_rules.len() + 1);
     if choices.fold(1, usize::saturating_mul) > MAX_TRIGGER_COMBINATIONS {
         let detail = format!(
             "the triggerRules have more than {MAX_TRIGGER_COMBINATIONS} combinations; merge the paths into fewer \

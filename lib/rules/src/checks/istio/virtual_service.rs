@@ -105,7 +105,9 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
     let mut pairs = Vec::new();
     let mut widest = None;
     for index in sorted {
-        match widest.filter(|it: &usize| host::overlap(&spec.hosts[*it], &spec.hosts[index])) {
+        match widest
+            .filter(|widest: &usize| host::overlap(&spec.hosts[*widest], &spec.hosts[index]))
+        {
             Some(other) => pairs.push((index.min(other), index.max(other))),
             None => widest = Some(index),
         }
@@ -142,7 +144,7 @@ fn claims(
                     gateways
                         .iter()
                         .take(MAX_LISTED_GATEWAYS)
-                        .map(|it| abbreviated(it))
+                        .map(|gateway| abbreviated(gateway))
                         .collect::<Vec<_>>()
                         .join(" ")
                 );

@@ -15,7 +15,7 @@ pub(in crate::kinds) struct CustomResourceDefinition;
 /// Returns the name of the CRD's storage version.
 fn storage_version(object: &Value) -> Option<&str> {
     let mut versions = items(&object["spec"]["versions"]).iter();
-    versions.find(|it| it["storage"] == true)?["name"].as_str()
+    versions.find(|version| version["storage"] == true)?["name"].as_str()
 }
 
 /// Adds the current storage version to `status.storedVersions`.

@@ -138,7 +138,7 @@ impl Rules for ApiService {
             ),
         };
         let mut conditions = list(&object["status"], "conditions").iter();
-        let available = match conditions.find(|it| it["type"] == AVAILABLE) {
+        let available = match conditions.find(|condition| condition["type"] == AVAILABLE) {
             Some(condition) if condition["status"] == "True" => "True".to_owned(),
             Some(condition) => {
                 let status = string(condition, "status");

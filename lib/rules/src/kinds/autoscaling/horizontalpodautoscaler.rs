@@ -243,7 +243,7 @@ fn check_target(type_: &str, target: &Value, path: &str, errors: &mut Errors) {
     for field in ["value", "averageValue"] {
         let input = &target[field];
         let quantity = input.as_str().and_then(|text| Quantity::parse(text).ok());
-        if quantity.is_some_and(|it| it.is_zero() || it.is_negative()) {
+        if quantity.is_some_and(|quantity| quantity.is_zero() || quantity.is_negative()) {
             let path = format!("{path}.{field}");
             errors.push(FieldError::invalid(path, input.clone(), "must be positive"));
         }
@@ -341,7 +341,7 @@ fn check_rules(rules: &Value, path: &str, errors: &mut Errors) {
     let selections = ["Disabled", "Max", "Min"];
     one_of(rules, path, "selectPolicy", &selections, errors);
     let tolerance = text(rules, "tolerance");
-    if Quantity::parse(tolerance).is_ok_and(|it| it.is_negative()) {
+    if Quantity::parse(tolerance).is_ok_and(|quantity| quantity.is_negative()) {
         let detail = "must be greater than or equal to 0";
         errors.push(FieldError::invalid(
             format!("{path}.tolerance"),
@@ -428,7 +428,7 @@ fn format_target(metric: &Value, status: &Value) -> String {
 }
 
 fn check_container_resource(resource: &Value, path: &str, errors: &mut Errors) {
-    if let Some(resource) = resource.as_str().filter(|it| !it.is_empty()) {
+    if let Some(resource) = resource.as_str().filter(|name| !name.is_empty()) {
         crate::checks::resources::container_resource_name(resource, path, errors);
     }
 }

@@ -61,7 +61,7 @@ impl Rules for HorizontalPodAutoscaler {
             let metrics = spec.remove("metrics").unwrap_or_default();
             let (cpu, others): (Vec<&Value>, _) = items(&metrics)
                 .iter()
-                .partition(|it| is_cpu_utilization(it));
+                .partition(|metric| is_cpu_utilization(metric));
             if let Some(cpu) = cpu.first() {
                 let utilization = cpu["resource"]["target"]["averageUtilization"].clone();
                 spec.insert(CPU_TARGET.to_owned(), utilization);
@@ -79,9 +79,9 @@ impl Rules for HorizontalPodAutoscaler {
             // missing.
             status.entry("currentReplicas").or_insert(json!(0));
             let current = status.remove("currentMetrics").unwrap_or_default();
-            let utilization = items(&current).iter().find_map(|it| {
-                let is_cpu = text(&it["resource"], "name") == "cpu";
-                let utilization = it["resource"]["current"]["averageUtilization"].as_i64();
+            let utilization = items(&current).iter().find_map(|metric| {
+                let is_cpu = text(&metric["resource"], "name") == "cpu";
+                let utilization = metric["resource"]["current"]["averageUtilization"].as_i64();
                 utilization.filter(|_| is_cpu)
             });
             if let Some(utilization) = utilization {

@@ -7,5 +7,5 @@ use trireme_model::json::{items, text};
 pub(super) fn has_condition(status: &Value, condition: &str) -> bool {
     items(&status["conditions"])
         .iter()
-        .any(|it| text(it, "type") == condition && text(it, "status") == "True")
+        .any(|entry| text(entry, "type") == condition && text(entry, "status") == "True")
 }

@@ -37,7 +37,9 @@ impl Rules for Experiment {
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
         let status = &object["status"]["experiment"];
         let records = items(&status["containerRecords"]);
-        let injected = records.iter().filter(|it| it["phase"] == "Injected");
+        let injected = records
+            .iter()
+            .filter(|record| record["phase"] == "Injected");
         vec![
             trireme_model::meta::name(object).into(),
             status["desiredPhase"].as_str().unwrap_or_default().into(),

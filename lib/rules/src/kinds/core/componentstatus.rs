@@ -25,7 +25,7 @@ impl Rules for ComponentStatus {
 
     fn cells(&self, object: &Value, _now: jiff::Timestamp) -> Vec<Value> {
         let mut conditions = list(object, "conditions").iter();
-        let healthy = conditions.find(|it| it["type"] == "Healthy");
+        let healthy = conditions.find(|condition| condition["type"] == "Healthy");
         let healthy = healthy.unwrap_or(&Value::Null);
         let displayed = match string(healthy, "status") {
             "True" => "Healthy",

@@ -248,7 +248,7 @@ mod tests {
         let mut errors = Errors::new();
         PersistentVolume.validate_update(&volume(spec.clone()), &old, &mut errors);
         assert_eq!(
-            errors.iter().map(|it| &it.field).collect::<Vec<_>>(),
+            errors.iter().map(|error| &error.field).collect::<Vec<_>>(),
             ["spec.persistentvolumesource"]
         );
 

@@ -46,7 +46,10 @@ impl Rules for ResourceQuota {
         let path = "spec.scopeSelector.matchExpressions";
         let selector = &spec["scopeSelector"]["matchExpressions"];
         let selected = items(selector);
-        let scopes: Vec<&str> = selected.iter().map(|it| text(it, "scopeName")).collect();
+        let scopes: Vec<&str> = selected
+            .iter()
+            .map(|requirement| text(requirement, "scopeName"))
+            .collect();
         check_scopes(&scopes, spec, path, selector, errors);
         for (index, requirement) in selected.iter().enumerate() {
             check_requirement(requirement, &format!("{path}[{index}]"), errors);

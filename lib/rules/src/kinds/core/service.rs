@@ -103,7 +103,7 @@ impl Rules for Service {
             ),
             (
                 "spec.loadBalancerSourceRanges[]",
-                FieldFormat::RequiredName(|it| name::range(it.trim())),
+                FieldFormat::RequiredName(|cidr| name::range(cidr.trim())),
             ),
             ("status.loadBalancer.ingress[].ip", FieldFormat::ADDRESS),
             (

@@ -24,7 +24,10 @@ impl Rules for PodGroup {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        if let Some(min_member) = object["spec"]["minMember"].as_i64().filter(|it| *it < 1) {
+        if let Some(min_member) = object["spec"]["minMember"]
+            .as_i64()
+            .filter(|number| *number < 1)
+        {
             let detail = "spec.minMember in body should be greater than or equal to 1";
             errors.push(FieldError::invalid("spec.minMember", min_member, detail));
         }

@@ -107,7 +107,7 @@ impl Path {
                 let (inner, after) = inner.ok_or_else(parse_error)?;
                 let quoted = inner
                     .strip_prefix('\'')
-                    .and_then(|it| it.strip_suffix('\''));
+                    .and_then(|rest| rest.strip_suffix('\''));
                 match quoted {
                     // Treat `['name']` as `.name`.
                     Some(name) => steps.extend(Path::parse(&format!(".{name}"))?.0),

@@ -66,7 +66,7 @@ impl Rules for Event {
         if let Some(old) = old {
             let changed = IMMUTABLE
                 .into_iter()
-                .filter(|it| non_empty(&new[*it]) != non_empty(&old[*it]));
+                .filter(|field| non_empty(&new[*field]) != non_empty(&old[*field]));
             errors.extend(changed.map(|field| {
                 let path = if field == "reportingComponent" {
                     "reportingController"
@@ -91,7 +91,7 @@ impl Rules for Event {
         let old_fields = ["firstTimestamp", "lastTimestamp", "count", "source"];
         let specified = old_fields
             .into_iter()
-            .filter(|it| non_empty(&new[*it]).is_some());
+            .filter(|field| non_empty(&new[*field]).is_some());
         errors.extend(specified.map(|field| FieldError::invalid(field, "", "needs to be unset")));
     }
 

@@ -104,14 +104,17 @@ impl Rules for FlowSchema {
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
         let spec = &object["spec"];
         let mut conditions = list(&object["status"], "conditions").iter();
-        let dangling = conditions.find(|it| string(it, "type") == FLOW_SCHEMA_DANGLING);
+        let dangling =
+            conditions.find(|condition| string(condition, "type") == FLOW_SCHEMA_DANGLING);
         vec![
             meta::name(object).into(),
             string(&spec["priorityLevelConfiguration"], "name").into(),
             number(spec, "matchingPrecedence").into(),
             or(string(&spec["distinguisherMethod"], "type"), "<none>").into(),
             age(object, now),
-            dangling.map_or("?", |it| string(it, "status")).into(),
+            dangling
+                .map_or("?", |condition| string(condition, "status"))
+                .into(),
         ]
     }
 }
@@ -343,18 +346,18 @@ mod tests {
     #[test]
     fn subjects_and_rules_are_validated() {
         assert_eq!(invalid_fields(rule(|_| {})), [""; 0]);
-        let subject = rule(|it| it["subjects"][0]["kind"] = "Group".into());
+        let subject = rule(|rule| rule["subjects"][0]["kind"] = "Group".into());
         let path = "spec.rules[0].subjects[0]";
         assert_eq!(
             invalid_fields(subject),
             [format!("{path}.user"), format!("{path}.group")]
         );
-        let verbs = rule(|it| it["resourceRules"][0]["verbs"] = json!(["get", "*"]));
+        let verbs = rule(|rule| rule["resourceRules"][0]["verbs"] = json!(["get", "*"]));
         assert_eq!(
             invalid_fields(verbs),
             ["spec.rules[0].resourceRules[0].verbs"]
         );
-        let nothing = rule(|it| it["resourceRules"] = json!([]));
+        let nothing = rule(|rule| rule["resourceRules"] = json!([]));
         assert_eq!(invalid_fields(nothing), ["spec.rules[0]"]);
         let url = |url: &str| {
             let paths = json!([{"verbs": ["get"], "nonResourceURLs": [url]}]);

@@ -34,8 +34,8 @@ impl Rules for PriorityLevelConfiguration {
             }
         }
         let limited = spec.get_mut("limited");
-        let response = limited.and_then(|it| it.get_mut("limitResponse"));
-        let queuing = response.and_then(|it| it.get_mut("queuing"));
+        let response = limited.and_then(|limited| limited.get_mut("limitResponse"));
+        let queuing = response.and_then(|response| response.get_mut("queuing"));
         if let Some(queuing) = queuing.and_then(Value::as_object_mut) {
             for (field, value) in QUEUING {
                 let current = queuing.get(field).and_then(Value::as_i64);
@@ -138,11 +138,15 @@ fn check_shares(part: &Value, path: &str, errors: &mut Errors) {
         }
     };
     let detail = "must be a non-negative integer";
-    invalid("nominalConcurrencyShares", |it| it >= 0, detail);
+    invalid("nominalConcurrencyShares", |number| number >= 0, detail);
     let detail = "must be between 0 and 100, inclusive";
-    invalid("lendablePercent", |it| (0..=100).contains(&it), detail);
+    invalid(
+        "lendablePercent",
+        |number| (0..=100).contains(&number),
+        detail,
+    );
     let detail = "if specified, must be a non-negative integer";
-    invalid("borrowingLimitPercent", |it| it >= 0, detail);
+    invalid("borrowingLimitPercent", |number| number >= 0, detail);
 }
 
 fn check_response(response: &Value, errors: &mut Errors) {

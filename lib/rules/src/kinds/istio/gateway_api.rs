@@ -150,8 +150,8 @@ impl Rules for GatewayApiKind {
         let condition = |name: &str| {
             let found = list(status, "conditions")
                 .iter()
-                .find(|it| it["type"] == name);
-            found.map_or(Value::Null, |it| it["status"].clone())
+                .find(|condition| condition["type"] == name);
+            found.map_or(Value::Null, |condition| condition["status"].clone())
         };
         let kind_specific = match self {
             GatewayApiKind::GatewayClass => {

@@ -31,7 +31,7 @@ impl Rules for BgpAdvertisement {
             "spec.nodeSelectors",
             errors,
         );
-        errors.extend(bgp::Advertisement::parse(object).err().map(|it| *it));
+        errors.extend(bgp::Advertisement::parse(object).err().map(|error| *error));
     }
 
     fn columns(&self) -> Vec<Column<'_>> {

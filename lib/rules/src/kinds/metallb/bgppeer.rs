@@ -25,7 +25,7 @@ impl Rules for BgpPeer {
             "spec.nodeSelectors",
             errors,
         );
-        errors.extend(bgp::Peer::parse(object).err().map(|it| *it));
+        errors.extend(bgp::Peer::parse(object).err().map(|error| *error));
     }
 
     fn columns(&self) -> Vec<Column<'_>> {

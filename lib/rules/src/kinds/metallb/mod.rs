@@ -7,8 +7,6 @@ use trireme_model::json::items;
 use trireme_model::selector::LabelSelector;
 use trireme_model::status::{Errors, FieldError};
 
-
-
 pub(super) mod bgpadvertisement;
 pub(super) mod bgppeer;
 pub(super) mod ipaddresspool;

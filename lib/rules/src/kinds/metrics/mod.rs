@@ -24,7 +24,7 @@ fn columns() -> Vec<Column<'static>> {
 /// that order.
 fn usage<'a>(items: impl Iterator<Item = &'a Value> + Clone) -> [Value; 2] {
     RESOURCES.map(|resource| {
-        let parts = items.clone().map(|it| string(&it["usage"], resource));
+        let parts = items.clone().map(|item| string(&item["usage"], resource));
         let parts = parts.filter_map(|text| Quantity::parse(text).ok());
         let sum = parts.fold(Quantity::ZERO, Quantity::add);
         sum.to_string().into()

@@ -25,7 +25,7 @@ impl Rules for IpAddress {
     fn validate_name(&self, name: &str) -> Vec<String> {
         match name
             .parse::<IpAddr>()
-            .map(|it| it.to_canonical().to_string())
+            .map(|address| address.to_canonical().to_string())
         {
             Ok(canonical) if canonical == name => Vec::new(),
             Ok(canonical) => vec![format!("must be in canonical form ({canonical:?})")],
@@ -64,7 +64,7 @@ impl Rules for IpAddress {
         let before = &old["spec"]["parentRef"];
         if PARENT_FIELDS
             .iter()
-            .any(|it| text(after, it) != text(before, it))
+            .any(|field| text(after, field) != text(before, field))
         {
             check_immutable(
                 new,

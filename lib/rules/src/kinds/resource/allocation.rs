@@ -57,7 +57,8 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
         }
     }
 
-    let is_new = |it: &FieldCursor<'_>| !items(&before["reservedFor"]).contains(it.value);
+    let is_new =
+        |consumer: &FieldCursor<'_>| !items(&before["reservedFor"]).contains(consumer.value);
     if meta::deletion_timestamp(new).is_some() && consumers.iter().any(is_new) {
         errors.push(FieldError::forbidden(
             reserved.path,

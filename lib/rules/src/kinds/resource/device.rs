@@ -108,7 +108,7 @@ fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut E
     for input in values.iter().chain([&default, &min, &max, &step]) {
         if input
             .amount()
-            .is_some_and(|it| !(0..=capacity).contains(&it))
+            .is_some_and(|amount| !(0..=capacity).contains(&amount))
         {
             errors.push(input.invalid("must be between 0 and the capacity's value"));
         }
@@ -133,7 +133,10 @@ fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut E
                     .invalid("must be in ascending order"),
             );
         }
-        if !values.iter().any(|it| it.amount() == Some(default_amount)) {
+        if !values
+            .iter()
+            .any(|value| value.amount() == Some(default_amount))
+        {
             errors.push(default.invalid("must be one of validValues"));
         }
         return;
@@ -154,7 +157,7 @@ fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut E
             for input in [default, max] {
                 if input
                     .amount()
-                    .is_some_and(|it| it.saturating_sub(min_amount) % step != 0)
+                    .is_some_and(|amount| amount.saturating_sub(min_amount) % step != 0)
                 {
                     errors.push(
                         input.invalid(

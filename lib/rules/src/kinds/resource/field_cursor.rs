@@ -47,7 +47,9 @@ impl<'a> FieldCursor<'a> {
 
     /// Returns the value as a quantity in nano-units.
     pub fn amount(&self) -> Option<i128> {
-        Quantity::parse(self.text()).ok().map(|it| it.nanos())
+        Quantity::parse(self.text())
+            .ok()
+            .map(|quantity| quantity.nanos())
     }
 
     pub fn invalid(&self, detail: impl Into<String>) -> FieldError {
@@ -141,7 +143,7 @@ impl<'a> FieldCursor<'a> {
     pub fn forbid(&self, field: &str, detail: &str, errors: &mut Errors) {
         errors.extend(
             self.if_set(field)
-                .map(|it| FieldError::forbidden(it.path, detail)),
+                .map(|cursor| FieldError::forbidden(cursor.path, detail)),
         );
     }
 

@@ -38,11 +38,11 @@ fn attribute_name(text: &str) -> Vec<String> {
         Some((domain, identifier)) => (driver_name(domain), identifier),
         None => (Vec::new(), text),
     };
-    let has_valid_start = identifier.starts_with(|it: char| !it.is_ascii_digit());
+    let has_valid_start = identifier.starts_with(|character: char| !character.is_ascii_digit());
     if !has_valid_start
         || !identifier
             .chars()
-            .all(|it| it.is_ascii_alphanumeric() || it == '_')
+            .all(|character| character.is_ascii_alphanumeric() || character == '_')
     {
         problems.push(
             "must be a C identifier: letters, digits and '_', not starting with a digit".to_owned(),

@@ -15,7 +15,7 @@ pub fn check(value: &Value, path: &str, errors: &mut Errors) {
         path: path.to_owned(),
     };
     let claims = spec.if_set("resourceClaims");
-    let claims = claims.map_or_else(Vec::new, |it| it.set("name", usize::MAX, errors));
+    let claims = claims.map_or_else(Vec::new, |claims| claims.set("name", usize::MAX, errors));
     for claim in &claims {
         let sources = ["resourceClaimName", "resourceClaimTemplateName"];
         claim.exactly_one(&sources, errors);

@@ -180,7 +180,7 @@ pub(super) fn check_reference(name: &FieldCursor<'_>, spec: &Value, errors: &mut
             let mut alternatives = items(&request["firstAvailable"])
                 .iter()
                 .take(MAX_LIST_ITEMS);
-            request["name"] == outer && alternatives.any(|it| it["name"] == inner)
+            request["name"] == outer && alternatives.any(|alternative| alternative["name"] == inner)
         }
     };
     // Search at most [`MAX_LIST_ITEMS`] requests. A longer list is reported as a separate error.

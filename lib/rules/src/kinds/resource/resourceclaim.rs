@@ -59,7 +59,11 @@ impl Rules for ResourceClaim {
             ("allocated", is_allocated),
             ("reserved", !items(&status["reservedFor"]).is_empty()),
         ];
-        let states: Vec<&str> = states.iter().filter(|it| it.1).map(|it| it.0).collect();
+        let states: Vec<&str> = states
+            .iter()
+            .filter(|state| state.1)
+            .map(|state| state.0)
+            .collect();
         vec![
             meta::name(object).into(),
             states.join(",").into(),

@@ -30,7 +30,7 @@ impl Rules for ResourceClaimTemplate {
             .value
             .as_object()
             .into_iter()
-            .flat_map(|it| it.keys())
+            .flat_map(|fields| fields.keys())
         {
             let cursor = template_metadata.field(field);
             match field.as_str() {

@@ -39,19 +39,19 @@ impl Rules for ResourceSlice {
             "devices",
         ) {
             let mut stored = items(&old["spec"]["devices"]).iter();
-            let Some(stored) = stored.find(|it| it["name"] == device["name"]) else {
+            let Some(stored) = stored.find(|candidate| candidate["name"] == device["name"]) else {
                 continue;
             };
             for taint in each(device.as_object_mut(), "taints") {
-                let is_same_taint = |it: &&Value| {
+                let is_same_taint = |candidate: &&Value| {
                     ["key", "effect"]
                         .iter()
-                        .all(|field| it[*field] == taint[*field])
+                        .all(|field| candidate[*field] == taint[*field])
                 };
                 if let Some(time_added) = items(&stored["taints"])
                     .iter()
                     .find(is_same_taint)
-                    .and_then(|it| it.get("timeAdded"))
+                    .and_then(|taint| taint.get("timeAdded"))
                 {
                     default(meta::map_mut(taint), "timeAdded", time_added.clone());
                 }
@@ -95,8 +95,8 @@ impl Rules for ResourceSlice {
             device::check_counters(&set, errors);
         }
 
-        let is_plain = |it: &Value| {
-            items(&it["taints"]).is_empty() && items(&it["consumesCounters"]).is_empty()
+        let is_plain = |device: &Value| {
+            items(&device["taints"]).is_empty() && items(&device["consumesCounters"]).is_empty()
         };
         let max_devices = match items(&spec.value["devices"]).iter().all(is_plain) {
             true => MAX_DEVICES,

@@ -84,9 +84,11 @@ impl Rules for PodGroup {
 fn display_status(status: &Value) -> &str {
     let condition = |condition_type: &str| {
         let mut conditions = items(&status["conditions"]).iter();
-        conditions.find(|it| text(it, "type") == condition_type)
+        conditions.find(|entry| text(entry, "type") == condition_type)
     };
-    if let Some(target) = condition("DisruptionTarget").filter(|it| text(it, "status") == "True") {
+    if let Some(target) =
+        condition("DisruptionTarget").filter(|condition| text(condition, "status") == "True")
+    {
         return text(target, "reason");
     }
     match condition("PodGroupScheduled") {

@@ -133,7 +133,9 @@ impl Rules for CsiDriver {
             Value::Null => "<unset>".to_owned(),
             _ => {
                 let requests = list(spec, "tokenRequests").iter();
-                let audiences: Vec<&str> = requests.map(|it| string(it, "audience")).collect();
+                let audiences: Vec<&str> = requests
+                    .map(|request| string(request, "audience"))
+                    .collect();
                 audiences.join(",")
             }
         };

@@ -27,7 +27,10 @@ impl Rules for VolumeAttributesClass {
             }
         }
 
-        let Some(parameters) = object["parameters"].as_object().filter(|it| !it.is_empty()) else {
+        let Some(parameters) = object["parameters"]
+            .as_object()
+            .filter(|parameters| !parameters.is_empty())
+        else {
             let detail = "must contain at least one key/value pair";
             errors.push(FieldError::required("parameters", detail));
             return;

@@ -152,9 +152,9 @@ impl Structural {
                 // Kubernetes accepts 3.0 as an integer.
                 Some(number) => {
                     number.is_i64()
-                        || number
-                            .as_f64()
-                            .is_some_and(|it| it.fract() == 0.0 && it.abs() < i64::MAX as f64)
+                        || number.as_f64().is_some_and(|float| {
+                            float.fract() == 0.0 && float.abs() < i64::MAX as f64
+                        })
                 }
                 None => false,
             },

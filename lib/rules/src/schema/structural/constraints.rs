@@ -32,7 +32,7 @@ impl Pattern {
         let compiled = self
             .compiled
             .get_or_init(|| pattern::compile(&self.text).ok());
-        compiled.as_ref().is_some_and(|it| it.is_match(text))
+        compiled.as_ref().is_some_and(|regex| regex.is_match(text))
     }
 }
 
@@ -173,7 +173,11 @@ impl Constraints {
                 if let Some(min) = self.min_length.filter(|min| length < *min) {
                     errors.push(invalid(format!("should be at least {min} chars long")));
                 }
-                if let Some(pattern) = self.pattern.as_ref().filter(|it| !it.matches(text)) {
+                if let Some(pattern) = self
+                    .pattern
+                    .as_ref()
+                    .filter(|pattern| !pattern.matches(text))
+                {
                     errors.push(invalid(format!("should match '{}'", pattern.text)));
                 }
                 if !self.format.is_empty() && !formats::matches_format(&self.format, text) {

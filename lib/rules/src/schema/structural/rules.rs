@@ -237,7 +237,10 @@ impl RuleEvaluator<'_> {
             }
             match &compiled.program {
                 Ok(program) => {
-                    let message = compiled.message.as_ref().and_then(|it| it.as_ref().ok());
+                    let message = compiled
+                        .message
+                        .as_ref()
+                        .and_then(|compiled| compiled.as_ref().ok());
                     let context = RuleContext {
                         rule,
                         message,

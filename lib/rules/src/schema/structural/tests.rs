@@ -31,7 +31,9 @@ fn schema() -> Structural {
 fn messages(schema: &Structural, new: &Value, old: Option<&Value>) -> Vec<String> {
     let mut errors: Vec<FieldError> = Vec::new();
     let warnings = schema.check(new, old, Part::Whole, &mut errors);
-    let warnings = warnings.into_iter().map(|it| format!("warning: {it}"));
+    let warnings = warnings
+        .into_iter()
+        .map(|warning| format!("warning: {warning}"));
     errors
         .iter()
         .map(ToString::to_string)

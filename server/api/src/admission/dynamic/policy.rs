@@ -211,7 +211,7 @@ pub(super) async fn mutate(
     status.reason.clone_from(&first.reason);
     let causes = denials
         .iter()
-        .map(|it| json!({"message": format_denial(it)}));
+        .map(|denial| json!({"message": format_denial(denial)}));
     if let Some(details) = &mut status.details {
         details["causes"] = causes.collect();
     }

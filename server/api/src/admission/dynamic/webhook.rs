@@ -313,7 +313,7 @@ impl Webhook {
         }
         let patched = patch::json(object, operations).map_err(|status| {
             let details = status.details.as_ref();
-            let cause = details.and_then(|it| it["causes"][0]["message"].as_str());
+            let cause = details.and_then(|details| details["causes"][0]["message"].as_str());
             Status::internal(cause.unwrap_or(&status.message))
         })?;
         Ok(Some(patched))

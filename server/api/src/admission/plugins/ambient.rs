@@ -57,7 +57,7 @@ impl BuiltinPlugin for Ambient {
         review.writes_main_resource()
             && ([NAMESPACE, SERVICE, DESTINATION_RULE]
                 .iter()
-                .any(|it| **it == *kind)
+                .any(|handled| **handled == *kind)
                 || pod_or_template(kind, review.object()).is_some())
     }
 
@@ -144,7 +144,8 @@ fn is_unchanged(one: &Value, other: &Value) -> bool {
 /// labels, so an empty map is returned without parsing the object.
 fn labels_of(store: &Store, namespace: &str) -> Result<Labels, Status> {
     let stored = store.read_cached(&NAMESPACE.key("", namespace))?;
-    match stored.filter(|it| std::str::from_utf8(&it.raw).is_ok_and(|text| text.contains("istio")))
+    match stored
+        .filter(|stored| std::str::from_utf8(&stored.raw).is_ok_and(|text| text.contains("istio")))
     {
         Some(stored) => Ok(meta::labels(&stored.value()?)),
         None => Ok(Labels::new()),
@@ -152,12 +153,14 @@ fn labels_of(store: &Store, namespace: &str) -> Result<Labels, Status> {
 }
 
 fn is_ambient(labels: &Labels) -> bool {
-    labels.get(LABEL).is_some_and(|it| it == AMBIENT)
+    labels.get(LABEL).is_some_and(|mode| mode == AMBIENT)
 }
 
 fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
     let lists = ["initContainers", "containers"].into_iter();
-    lists.filter_map(|it| pod["spec"][it].as_array()).flatten()
+    lists
+        .filter_map(|list| pod["spec"][list].as_array())
+        .flatten()
 }
 
 fn candidate<'a>(namespace: &'a str, pod: &'a Value) -> Candidate<'a> {
@@ -165,13 +168,13 @@ fn candidate<'a>(namespace: &'a str, pod: &'a Value) -> Candidate<'a> {
         namespace,
         label: meta::label(pod, LABEL),
         host_network: pod["spec"]["hostNetwork"] == true,
-        has_proxy: containers(pod).any(|it| it["name"] == PROXY_CONTAINER),
+        has_proxy: containers(pod).any(|container| container["name"] == PROXY_CONTAINER),
         is_static: mirror_pod::is_mirror(pod),
     }
 }
 
 fn invalid_label_warning(path: &str, object: &Value) -> Option<String> {
-    let value = meta::label(object, LABEL).filter(|it| ![AMBIENT, NONE].contains(it))?;
+    let value = meta::label(object, LABEL).filter(|value| ![AMBIENT, NONE].contains(value))?;
     Some(format!(
         "{path}metadata.labels[{LABEL}]: {value:?} has no effect; valid values are {AMBIENT:?} and {NONE:?}"
     ))
@@ -214,7 +217,11 @@ fn pod_warnings(
     }
 
     for name in meta::annotations(pod).into_keys() {
-        if name != INJECT && SIDECAR_ANNOTATIONS.iter().any(|it| name.starts_with(it)) {
+        if name != INJECT
+            && SIDECAR_ANNOTATIONS
+                .iter()
+                .any(|prefix| name.starts_with(prefix))
+        {
             warnings.push(format!(
                 "{path}metadata.annotations[{name}]: has no effect without a sidecar; the node proxy intercepts \
                  all of the pod's TCP traffic and does not use per-pod settings or files"
@@ -224,7 +231,7 @@ fn pod_warnings(
 
     let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
     let socket = sidecar_injection::template::WORKLOAD_SOCKET;
-    if volumes.any(|it| it["name"] == socket) {
+    if volumes.any(|volume| volume["name"] == socket) {
         warnings.push(format!(
             "{path}spec.volumes[{socket}]: the Workload API socket requires a sidecar"
         ));
@@ -233,8 +240,12 @@ fn pod_warnings(
     for container in containers(pod) {
         let name = container["name"].as_str().unwrap_or_default();
         let ports = container["ports"].as_array().into_iter().flatten();
-        let ports = ports.filter(|it| it["protocol"].as_str().is_none_or(|it| it == "TCP"));
-        for port in ports.filter_map(|it| it["containerPort"].as_u64()) {
+        let ports = ports.filter(|port| {
+            port["protocol"]
+                .as_str()
+                .is_none_or(|protocol| protocol == "TCP")
+        });
+        for port in ports.filter_map(|port| port["containerPort"].as_u64()) {
             if PROXY_PORTS.contains(&port) {
                 warnings.push(format!(
                     "{path}spec: port {port} of container {name} is reserved for the node proxy; choose another port"
@@ -274,7 +285,7 @@ fn existing_pod_warnings(store: &Store, namespace: &str) -> Result<Vec<String>, 
         found.extend(
             warnings
                 .iter()
-                .map(|it| format!("pod {}: {it}", meta::name(&pod))),
+                .map(|warning| format!("pod {}: {warning}", meta::name(&pod))),
         );
     }
     if found.len() > MAX_POD_WARNINGS {
@@ -289,7 +300,7 @@ fn collect_file_fields(path: &str, value: &Value, warnings: &mut Vec<String>) {
     for (name, inner) in value.as_object().into_iter().flatten() {
         let file = inner
             .as_str()
-            .filter(|it| !it.is_empty() && !SYSTEM_CA_PATHS.contains(it));
+            .filter(|file| !file.is_empty() && !SYSTEM_CA_PATHS.contains(file));
         match file {
             Some(_) if FILE_FIELDS.contains(&name.as_str()) => {
                 warnings.push(format!("{path}.{name}"))

@@ -201,7 +201,10 @@ impl BuiltinPlugin for CertificateSubjectRestriction {
             let field_error = FieldError::invalid("spec.request", "<request>", error.to_string());
             Status::invalid(review.kind(), review.name(), vec![field_error])
         })?;
-        let is_masters = request.organizations.iter().any(|it| it == MASTERS);
+        let is_masters = request
+            .organizations
+            .iter()
+            .any(|organization| organization == MASTERS);
         if spec["signerName"] == CLIENT_SIGNER && is_masters {
             let message =
                 format!("use of {CLIENT_SIGNER} signer with {MASTERS} group is not allowed");

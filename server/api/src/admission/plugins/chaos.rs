@@ -55,7 +55,7 @@ impl BuiltinPlugin for Experiments {
 pub(super) struct PodFaults;
 
 fn faults(pod: Option<&Value>) -> impl Iterator<Item = (&String, &Value)> {
-    let annotations = pod.and_then(|it| it["metadata"]["annotations"].as_object());
+    let annotations = pod.and_then(|pod| pod["metadata"]["annotations"].as_object());
     annotations
         .into_iter()
         .flatten()

@@ -87,7 +87,7 @@ fn check_admin_access(review: &Review<'_>, list: &str, flag: &str) -> Result<(),
         .context()
         .store
         .read_value(&NAMESPACE.key("", review.namespace()))?;
-    if namespace.is_some_and(|it| meta::label(&it, ADMIN_LABEL) == Some("true")) {
+    if namespace.is_some_and(|namespace| meta::label(&namespace, ADMIN_LABEL) == Some("true")) {
         return Ok(());
     }
     let message = format!(

@@ -37,7 +37,7 @@ impl BuiltinPlugin for HostClaims {
         (review.creates() || review.operation() == Operation::Update)
             && CLAIMING_KINDS
                 .iter()
-                .any(|it| it.storage() == review.kind().storage())
+                .any(|kind| kind.storage() == review.kind().storage())
             && review
                 .context()
                 .crds
@@ -47,7 +47,7 @@ impl BuiltinPlugin for HostClaims {
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let old = review.old;
-        let stored = old.and_then(|it| meta::annotation(it, CLAIMS_ANNOTATION));
+        let stored = old.and_then(|old| meta::annotation(old, CLAIMS_ANNOTATION));
         set_claims(&mut review.object, stored);
         if old.is_some_and(|old| equal_ignoring_version(&review.object, old)) {
             return Ok(());
@@ -68,7 +68,7 @@ impl BuiltinPlugin for HostClaims {
                     format!("the object has more than {MAX_CLAIMS} host and gateway combinations; split it into several objects");
                 Status::forbidden(review.kind(), review.name(), &message)
             })?;
-            let before = old.and_then(|it| claims(review.kind(), it));
+            let before = old.and_then(|old| claims(review.kind(), old));
             let added = &desired - &before.unwrap_or_default();
             let inherited = inherited_revisions(review, &added)?;
             known.retain(|claim, _| desired.contains(claim));
@@ -151,7 +151,7 @@ fn inherited_revisions(
     for claim in added {
         let keys = [(claim.host.clone(), None, None), effect_key(claim)];
         let revision = keys.iter().filter_map(|key| earliest.get(key)).min();
-        found.extend(revision.map(|it| (claim.clone(), *it)));
+        found.extend(revision.map(|revision| (claim.clone(), *revision)));
     }
     Ok(found)
 }
@@ -185,20 +185,21 @@ impl BuiltinPlugin for Settings {
             let Some(value) = meta::annotation(review.object(), name) else {
                 return;
             };
-            let is_changed = review.old().and_then(|it| meta::annotation(it, name)) != Some(value);
+            let is_changed =
+                review.old().and_then(|old| meta::annotation(old, name)) != Some(value);
             if let Some(message) = validate(value).filter(|_| is_changed) {
                 let field = format!("metadata.annotations[{name}]");
                 errors.push(FieldError::invalid(field, value, message));
             }
         };
-        check(MODE_ANNOTATION, &|it| {
-            (it != ENFORCE && it != REPORT).then(|| format!("must be {ENFORCE} or {REPORT}"))
+        check(MODE_ANNOTATION, &|value| {
+            (value != ENFORCE && value != REPORT).then(|| format!("must be {ENFORCE} or {REPORT}"))
         });
-        check(OWNERS_ANNOTATION, &|it| {
-            owners(it).err().map(|error| error.to_string())
+        check(OWNERS_ANNOTATION, &|value| {
+            owners(value).err().map(|error| error.to_string())
         });
-        check(FORMER_CLASSES_ANNOTATION, &|it| {
-            let error = former_classes(it).err()?;
+        check(FORMER_CLASSES_ANNOTATION, &|value| {
+            let error = former_classes(value).err()?;
             Some(format!("must be a JSON object of IngressClasses: {error}"))
         });
         match errors.is_empty() {

@@ -50,7 +50,7 @@ impl BuiltinPlugin for FormerIngressClasses {
         };
         let mut settings = stored.value()?;
         let before = meta::annotation(&settings, FORMER_CLASSES_ANNOTATION);
-        let before = before.and_then(|it| former_classes(it).ok());
+        let before = before.and_then(|annotation| former_classes(annotation).ok());
         let before = before.unwrap_or_default();
         let mut former = before.clone();
         match review.old().map(class_of) {

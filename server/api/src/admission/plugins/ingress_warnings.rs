@@ -62,7 +62,9 @@ fn warnings(lookup: &Lookup<'_>, ingress: &Value) -> Result<Vec<String>, Status>
         return Ok(vec![access_control_message(&access_control)]);
     }
 
-    if let Some(class) = ingress_class(ingress).filter(|it| !classes.present.contains_key(*it)) {
+    if let Some(class) =
+        ingress_class(ingress).filter(|class| !classes.present.contains_key(*class))
+    {
         found.push(format!(
             "IngressClass {class:?} not found: the built-in gateway serves this Ingress until the class is created"
         ));
@@ -156,7 +158,7 @@ impl Lookup<'_> {
             name => ("name", name),
         };
         let is_external = service["spec"]["type"] == "ExternalName";
-        let has_port = items(&service["spec"]["ports"]).any(|it| it[field] == *expected);
+        let has_port = items(&service["spec"]["ports"]).any(|port| port[field] == *expected);
         if !has_port && !is_external {
             found.push(format!(
                 "{field_path}.service: Service {name} has no port {expected}: {OUTCOME}"

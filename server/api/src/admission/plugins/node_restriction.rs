@@ -238,7 +238,10 @@ mod tests {
     #[test]
     fn node_may_only_remove_its_pv_finalizer() {
         let volume = |finalizers: &[&str], path: &str| {
-            let finalizers: Vec<String> = finalizers.iter().map(|it| (*it).to_owned()).collect();
+            let finalizers: Vec<String> = finalizers
+                .iter()
+                .map(|finalizer| (*finalizer).to_owned())
+                .collect();
             let mut volume = json!({"metadata": {"name": "v"}, "spec": {"local": {"path": path}}});
             meta::set_finalizers(&mut volume, &finalizers);
             volume

@@ -115,14 +115,14 @@ fn check(
             ),
         ) {
             Some(staged) => staged
-                .map(|it| it.value())
+                .map(|stored| stored.value())
                 .transpose()?
                 .as_ref()
                 .map(rules_in),
             None => authorizer
                 .policy()
                 .role_rules(namespace, text("kind"), text("name"))
-                .map(|it| it.to_vec()),
+                .map(|rules| rules.to_vec()),
         };
         rules.ok_or_else(|| Status::not_found(role, text("name")))?
     };

@@ -191,7 +191,8 @@ impl BuiltinPlugin for Recount {
         let is_unchanged = current.is_some_and(|current| {
             let current = current.as_object().into_iter().flatten();
             let amount = |text: &Value| Quantity::parse(text.as_str()?).ok();
-            let current = current.map(|(name, text)| amount(text).map(|it| (name.clone(), it)));
+            let current =
+                current.map(|(name, text)| amount(text).map(|quantity| (name.clone(), quantity)));
             current.collect::<Option<Amounts>>().as_ref() == Some(&used)
         });
         let used = match current {

@@ -61,7 +61,10 @@ impl BuiltinPlugin for ServiceAllocator {
         }
         let new_keys = keys(&review.object);
         for key in new_keys.difference(&old_keys) {
-            if let Some(address) = key.strip_prefix(ADDRESSES).and_then(|it| it.parse().ok()) {
+            if let Some(address) = key
+                .strip_prefix(ADDRESSES)
+                .and_then(|address| address.parse().ok())
+            {
                 cidr::add_preconditions(review, address)?;
             }
             match key.strip_prefix(POOL_ADDRESSES) {
@@ -86,7 +89,7 @@ fn allocate(review: &mut Review<'_>, old_keys: &BTreeSet<String>) -> Result<(), 
     let served: Vec<&str> = context
         .service_network
         .ranges()
-        .map(|it| it.family())
+        .map(|range| range.family())
         .collect();
     match dual_stack::init_ip_families(new, review.old, &served) {
         Ok(true) => {}
@@ -280,8 +283,10 @@ fn cluster_ips(
     let available = cidr::available_ranges(context)?;
     let mut addresses = spec_strings(service, "clusterIPs");
     for (index, family) in spec_strings(service, "ipFamilies").iter().enumerate() {
-        let family_ranges = available.iter().filter(|it| it.range.family() == family);
-        let family_ranges: Vec<IpRange> = family_ranges.map(|it| it.range).collect();
+        let family_ranges = available
+            .iter()
+            .filter(|candidate| candidate.range.family() == family);
+        let family_ranges: Vec<IpRange> = family_ranges.map(|candidate| candidate.range).collect();
         let Some(requested) = addresses.get(index) else {
             // The Service requests no specific IP for this family, so one must be allocated. If this server has no
             // Service CIDR of that family yet, stop here and leave the allocation to a server that has one.
@@ -309,7 +314,9 @@ fn cluster_ips(
         }
 
         let problem = if !family_ranges.is_empty()
-            && !family_ranges.iter().any(|it| it.is_allocatable(address))
+            && !family_ranges
+                .iter()
+                .any(|range| range.is_allocatable(address))
         {
             let valid: Vec<String> = family_ranges.iter().map(IpRange::to_string).collect();
             format!(

@@ -101,7 +101,7 @@ impl Lookup<'_> {
             let others = self.selectors(meta::name(service))?;
             let likely_target = sources
                 .iter()
-                .find(|it| it.is_likely_target(selector, &others));
+                .find(|source| source.is_likely_target(selector, &others));
             match likely_target {
                 Some(source) => found.push(format!(
                     "spec.selector: {message}; the intended target may be {}, which no Service selects and which has {}",

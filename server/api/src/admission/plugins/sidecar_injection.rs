@@ -298,7 +298,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
         .map_err(|errors| Status::invalid(POD, meta::name(pod), errors))?;
     if let Some(mounts) = container["volumeMounts"].as_array_mut() {
         mounts.extend(user.mounts);
-        let is_socket = |it: &Value| it["name"] == template::WORKLOAD_SOCKET;
+        let is_socket = |mount: &Value| mount["name"] == template::WORKLOAD_SOCKET;
         let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
         if volumes.any(is_socket) && !mounts.iter().any(is_socket) {
             mounts.push(json!({"name": template::WORKLOAD_SOCKET, "mountPath": template::WORKLOAD_SOCKET_PATH}));

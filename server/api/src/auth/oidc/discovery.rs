@@ -111,16 +111,21 @@ pub(super) async fn get_json(
     let caching = response
         .headers()
         .get(header::CACHE_CONTROL)
-        .and_then(|it| it.to_str().ok());
+        .and_then(|value| value.to_str().ok());
     let seconds: Option<u64> = caching
         .unwrap_or_default()
         .split(',')
-        .find_map(|it| it.trim().strip_prefix("max-age=")?.parse().ok());
+        .find_map(|directive| directive.trim().strip_prefix("max-age=")?.parse().ok());
     let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
         .collect()
         .await
         .map_err(ExchangeError::Body)?
         .to_bytes();
     let read = serde_json::from_slice(&body).map_err(ExchangeError::InvalidJson)?;
-    Ok((read, seconds.filter(|it| *it > 0).map(Duration::from_secs)))
+    Ok((
+        read,
+        seconds
+            .filter(|seconds| *seconds > 0)
+            .map(Duration::from_secs),
+    ))
 }

@@ -42,7 +42,7 @@ pub(super) fn read(text: &str) -> Option<Token> {
 /// Validates the token's audience, expiry and not-before time.
 pub(super) fn check(token: &Token, audiences: &[String], now: Timestamp) -> Result<(), TokenError> {
     let mut token_audiences = token.audiences();
-    if !token_audiences.any(|audience| audiences.iter().any(|it| it == audience)) {
+    if !token_audiences.any(|audience| audiences.iter().any(|accepted| accepted == audience)) {
         return Err(TokenError::Audience);
     }
     // Read the `exp` and `nbf` claims as floating-point numbers, because some issuers use fractional seconds.

@@ -114,8 +114,8 @@ async fn sync(
     let target = Target::object(NAMESPACE, "", MARKER_NAMESPACE);
     for _ in 0..MAX_ATTEMPTS {
         let namespace = caller.registry.store.read_value(&target.key())?;
-        let Some(mut object) =
-            namespace.filter(|it| meta::annotation(it, marker).is_some() != is_enabled)
+        let Some(mut object) = namespace
+            .filter(|namespace| meta::annotation(namespace, marker).is_some() != is_enabled)
         else {
             return Ok(());
         };

@@ -19,7 +19,7 @@ fn has_manager(object: &Value, manager: &str) -> bool {
         .as_array()
         .into_iter()
         .flatten();
-    entries.any(|it| it["manager"] == manager)
+    entries.any(|entry| entry["manager"] == manager)
 }
 
 /// Deletes bootstrap objects, and returns true on success. Failures are only logged, because a webhook can cause them
@@ -71,8 +71,9 @@ pub(super) async fn withdraw_addresses(caller: &Caller<'_>) -> Result<(), Status
             .as_array()
             .cloned()
             .unwrap_or_default();
-        conditions.retain(|it| {
-            it["type"] != metallb::ADDRESS_FROM_POOL && it["type"] != metallb::PORTS_ERROR
+        conditions.retain(|condition| {
+            condition["type"] != metallb::ADDRESS_FROM_POOL
+                && condition["type"] != metallb::PORTS_ERROR
         });
         object["status"] = json!({"loadBalancer": {}});
         if !conditions.is_empty() {
@@ -102,8 +103,8 @@ fn owns_addresses(service: &Value) -> bool {
         .as_array()
         .into_iter()
         .flatten();
-    let mut owners =
-        entries.filter(|it| it["fieldsV1"]["f:status"]["f:loadBalancer"]["f:ingress"].is_object());
+    let mut owners = entries
+        .filter(|entry| entry["fieldsV1"]["f:status"]["f:loadBalancer"]["f:ingress"].is_object());
     has_manager(service, metallb::CONTROLLER)
-        && owners.all(|it| it["manager"] == metallb::CONTROLLER)
+        && owners.all(|entry| entry["manager"] == metallb::CONTROLLER)
 }

@@ -73,7 +73,7 @@ pub(crate) fn objects(
     network: ServiceNetwork,
     cluster_domain: &str,
 ) -> [(Component, [Value; 3]); 2] {
-    GATEWAYS.map(|it| (it.component, it.objects(network, cluster_domain)))
+    GATEWAYS.map(|gateway| (gateway.component, gateway.objects(network, cluster_domain)))
 }
 
 impl Gateway {

@@ -12,10 +12,10 @@ const MAX_MESSAGE_BYTES: usize = 800;
 
 pub fn details(status: &Status) -> ErrorDetails {
     let details = status.details.as_ref().unwrap_or(&Value::Null);
-    let text = |it: &Value| it.as_str().unwrap_or_default().to_owned();
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let position = ["operation", "precondition"]
         .into_iter()
-        .filter_map(|it| Some((it.to_owned(), details.get(it)?.to_string())));
+        .filter_map(|field| Some((field.to_owned(), details.get(field)?.to_string())));
     let metadata: std::collections::HashMap<_, _> = position
         .chain([("code".into(), status.code.to_string())])
         .collect();
@@ -26,7 +26,10 @@ pub fn details(status: &Status) -> ErrorDetails {
     for cause in details["causes"].as_array().into_iter().flatten() {
         all.add_bad_request_violation(text(&cause["field"]), text(&cause["message"]));
     }
-    if let Some(seconds) = details["retryAfterSeconds"].as_u64().filter(|it| *it > 0) {
+    if let Some(seconds) = details["retryAfterSeconds"]
+        .as_u64()
+        .filter(|seconds| *seconds > 0)
+    {
         all.set_retry_info(Some(Duration::from_secs(seconds)));
     }
     all
@@ -40,11 +43,14 @@ pub fn shorten(mut status: Status) -> Status {
             "...",
         );
     }
-    if let Some(Value::Array(causes)) = status.details.as_mut().and_then(|it| it.get_mut("causes"))
+    if let Some(Value::Array(causes)) = status
+        .details
+        .as_mut()
+        .and_then(|details| details.get_mut("causes"))
     {
         let mut bytes = 0;
-        causes.retain(|it| {
-            bytes += it.to_string().len();
+        causes.retain(|cause| {
+            bytes += cause.to_string().len();
             bytes <= MAX_MESSAGE_BYTES
         });
     }

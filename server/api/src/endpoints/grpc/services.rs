@@ -85,8 +85,8 @@ impl GrpcServices {
     {
         let built = LazyLock::new(|| {
             build()
-                .map(|it| GrpcServices::default().with(it))
-                .map_err(|it| it.to_string())
+                .map(|service| GrpcServices::default().with(service))
+                .map_err(|error| error.to_string())
         });
         let handler = move |request| match &*built {
             Ok(only) => only.0[S::NAME](request),

@@ -112,7 +112,9 @@ fn entry<B>(
         id: audit_id.unwrap_or_default(),
         user: original_user.unwrap_or(identity),
         impersonated: original_user.map(|_| identity),
-        uri: uri.path_and_query().map_or(uri.path(), |it| it.as_str()),
+        uri: uri
+            .path_and_query()
+            .map_or(uri.path(), |path| path.as_str()),
         agent: text(request.headers(), header::USER_AGENT.as_str()),
         sources: source_ips(request),
     };
@@ -234,7 +236,7 @@ impl Entry {
 fn decode_body(headers: &HeaderMap, bytes: &Bytes) -> Option<Value> {
     match text(headers, header::CONTENT_TYPE.as_str()) {
         "application/json" => serde_json::from_slice(bytes).ok(),
-        "application/yaml" => body::decode_yaml(bytes).ok().map(|it| it.object),
+        "application/yaml" => body::decode_yaml(bytes).ok().map(|decoded| decoded.object),
         _ => None,
     }
 }

@@ -16,8 +16,8 @@ pub(super) fn configuration(kvs: &[KeyValue]) -> Configuration {
     let mut objects: Vec<Value> = read.filter_map(Result::ok).collect();
     let is_new = objects.is_empty();
     for builtin in flowcontrol::objects() {
-        let same = |it: &Value| {
-            meta::kind(it) == meta::kind(&builtin) && meta::name(it) == meta::name(&builtin)
+        let same = |object: &Value| {
+            meta::kind(object) == meta::kind(&builtin) && meta::name(object) == meta::name(&builtin)
         };
         let needed = is_new || flowcontrol::is_mandatory(meta::name(&builtin));
         if needed && !objects.iter().any(same) {

@@ -14,25 +14,25 @@ const LEVEL_METRICS: [Counter<LevelReport>; 4] = [
         "apiserver_flowcontrol_nominal_limit_seats",
         MetricType::Gauge,
         "Nominal number of seats of a priority level, derived from its shares.",
-        |it| it.nominal,
+        |level| level.nominal,
     ),
     (
         "apiserver_flowcontrol_lower_limit_seats",
         MetricType::Gauge,
         "Number of seats that a priority level never lends.",
-        |it| it.lower,
+        |level| level.lower,
     ),
     (
         "apiserver_flowcontrol_upper_limit_seats",
         MetricType::Gauge,
         "Maximum number of seats of a priority level, including borrowed ones.",
-        |it| it.upper,
+        |level| level.upper,
     ),
     (
         "apiserver_flowcontrol_current_limit_seats",
         MetricType::Gauge,
         "Number of seats currently available to a priority level.",
-        |it| it.current,
+        |level| level.current,
     ),
 ];
 
@@ -41,31 +41,31 @@ const FLOW_METRICS: [Counter<FlowReport>; 5] = [
         "apiserver_flowcontrol_dispatched_requests_total",
         MetricType::Counter,
         "Number of requests dispatched for execution.",
-        |it| it.dispatched,
+        |level| level.dispatched,
     ),
     (
         "apiserver_flowcontrol_current_inqueue_requests",
         MetricType::Gauge,
         "Number of requests currently queued.",
-        |it| it.waiting,
+        |level| level.waiting,
     ),
     (
         "apiserver_flowcontrol_current_inqueue_seats",
         MetricType::Gauge,
         "Number of seats needed by the requests currently queued.",
-        |it| it.waiting_seats,
+        |level| level.waiting_seats,
     ),
     (
         "apiserver_flowcontrol_current_executing_requests",
         MetricType::Gauge,
         "Number of requests currently executing.",
-        |it| it.executing,
+        |level| level.executing,
     ),
     (
         "apiserver_flowcontrol_current_executing_seats",
         MetricType::Gauge,
         "Number of seats occupied by the requests currently executing.",
-        |it| it.executing_seats,
+        |level| level.executing_seats,
     ),
 ];
 

@@ -138,7 +138,9 @@ fn is_ready(pod: &Value) -> bool {
 
 fn condition<'a>(object: &'a Value, type_: &str) -> Option<&'a Value> {
     let conditions = object["status"]["conditions"].as_array()?;
-    conditions.iter().find(|it| it["type"] == type_)
+    conditions
+        .iter()
+        .find(|condition| condition["type"] == type_)
 }
 
 fn number(status: &Value, field: &str) -> i64 {
@@ -162,8 +164,8 @@ fn consume_disruption(budget: &mut Value, pod: &str, now: jiff::Timestamp) -> Re
     let name = meta::name(budget).to_owned();
     let generation = meta::generation(budget);
     let sync_failure = condition(budget, "DisruptionAllowed")
-        .filter(|it| it["status"] == "False" && it["reason"] == "SyncFailed")
-        .and_then(|it| it["message"].as_str())
+        .filter(|condition| condition["status"] == "False" && condition["reason"] == "SyncFailed")
+        .and_then(|condition| condition["message"].as_str())
         .map(str::to_owned);
     let status = &mut budget["status"];
     if number(status, "observedGeneration") < generation {

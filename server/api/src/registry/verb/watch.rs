@@ -267,7 +267,10 @@ impl Watcher {
             offload::if_large_read(bytes).await;
             let mut items = Vec::new();
             let frames = &self.registry.frames;
-            let shared = batch.events.iter().map(|it| frames.share(&self.kind, it));
+            let shared = batch
+                .events
+                .iter()
+                .map(|event| frames.share(&self.kind, event));
             let shared: Vec<Arc<SharedEvent>> = shared.collect();
             if let Err(status) = convert(&self.registry.egress, &shared).await {
                 self.source = None;
@@ -348,8 +351,9 @@ impl Watcher {
                 )
             }
             _ => {
-                let matches =
-                    |object: Option<&_>| object.is_some_and(|it| selection.matches(&self.kind, it));
+                let matches = |object: Option<&_>| {
+                    object.is_some_and(|object| selection.matches(&self.kind, object))
+                };
                 (
                     existed && matches(shared.previous()?),
                     !deleted && matches(shared.current()?),

@@ -31,7 +31,7 @@ impl Serialize for Ordered<'_> {
                 members.sort_by_key(|(name, _)| {
                     self.1
                         .iter()
-                        .position(|it| *it == name.as_str())
+                        .position(|field| *field == name.as_str())
                         .unwrap_or(usize::MAX)
                 });
                 out.collect_map(
@@ -57,7 +57,7 @@ pub(super) fn status(status: &Value) -> Vec<u8> {
 /// Moves the `kind` field to the start of a compact JSON object, in place.
 pub(crate) fn kind_first(json: &mut [u8]) {
     let found = string_members(json, &[KIND]).next();
-    if let Some(member) = found.filter(|it| it.start > 0) {
+    if let Some(member) = found.filter(|member| member.start > 0) {
         json[member.clone()].rotate_left(1);
         json[1..member.end].rotate_right(member.len());
     }
@@ -92,8 +92,8 @@ fn string_members(json: &[u8], prefixes: &[&[u8]]) -> impl Iterator<Item = Range
                     let start = at;
                     let prefix = prefixes
                         .iter()
-                        .find(|it| depth == 1 && json[at..].starts_with(it));
-                    at += prefix.map_or(1, |it| it.len());
+                        .find(|prefix| depth == 1 && json[at..].starts_with(prefix));
+                    at += prefix.map_or(1, |prefix| prefix.len());
                     while *json.get(at)? != b'"' {
                         at += if json[at] == b'\\' { 2 } else { 1 };
                     }

@@ -115,7 +115,7 @@ impl<'a> RequestInfo<'a> {
             group: self.group,
             resource: self.resource,
             subresource: self.subresource,
-            namespace: Some(self.namespace).filter(|it| !it.is_empty()),
+            namespace: Some(self.namespace).filter(|namespace| !namespace.is_empty()),
             name: self.name,
             path: self.resource.is_empty().then_some(self.path),
             ..Attributes::default()

@@ -12,7 +12,9 @@ use trireme_model::status::Status;
 const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 
 fn text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
-    headers.get(name).map(|it| it.to_str().unwrap_or_default())
+    headers
+        .get(name)
+        .map(|value| value.to_str().unwrap_or_default())
 }
 
 /// Returns true if the client is a browser that is connected directly, which is the only case in which the `Origin`
@@ -60,10 +62,10 @@ pub(super) fn isolate(headers: &mut HeaderMap) {
 /// so the token does not reach a node or pod.
 pub(super) fn take_token(headers: &mut HeaderMap) -> Result<(), Status> {
     let offered = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
-    let offered = offered.flat_map(|it| it.to_str().unwrap_or_default().split(','));
+    let offered = offered.flat_map(|value| value.to_str().unwrap_or_default().split(','));
     let (tokens, others): (Vec<&str>, Vec<&str>) = offered
         .map(str::trim)
-        .partition(|it| it.starts_with(TOKEN_PROTOCOL));
+        .partition(|protocol| protocol.starts_with(TOKEN_PROTOCOL));
     let token = match tokens[..] {
         [] => return Ok(()),
         [token] if !others.is_empty() => {
@@ -71,7 +73,8 @@ pub(super) fn take_token(headers: &mut HeaderMap) -> Result<(), Status> {
         }
         _ => None,
     };
-    let bearer = token.and_then(|it| HeaderValue::from_bytes(&[b"Bearer ", &it[..]].concat()).ok());
+    let bearer =
+        token.and_then(|token| HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat()).ok());
     let others = HeaderValue::from_str(&others.join(", ")).ok();
     let (bearer, others) = bearer.zip(others).ok_or_else(Status::unauthorized)?;
     headers.insert(header::SEC_WEBSOCKET_PROTOCOL, others);

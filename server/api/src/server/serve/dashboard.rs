@@ -64,7 +64,7 @@ impl Api {
             group: kind.group(),
             resource: kind.plural(),
             subresource,
-            namespace: Some(namespace).filter(|it| !it.is_empty()),
+            namespace: Some(namespace).filter(|namespace| !namespace.is_empty()),
             ..Attributes::default()
         };
         self.authorizer().check(user, &attributes)
@@ -100,10 +100,11 @@ pub(super) async fn handle_http(
         browser::check_site(&request)?;
     }
     browser::take_token(request.headers_mut())?;
-    let mut response = match pages.filter(|it| request.uri().path().starts_with(it.query_prefix)) {
-        Some(pages) => Box::pin(handle_query(&api.handler, pages, certificate, request)).await,
-        None => api.handle(certificate, request).await,
-    };
+    let mut response =
+        match pages.filter(|pages| request.uri().path().starts_with(pages.query_prefix)) {
+            Some(pages) => Box::pin(handle_query(&api.handler, pages, certificate, request)).await,
+            None => api.handle(certificate, request).await,
+        };
     if is_browser {
         browser::isolate(response.headers_mut());
     }

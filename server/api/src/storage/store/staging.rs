@@ -41,7 +41,7 @@ pub(crate) async fn collect<T>(work: impl Future<Output = T>) -> (T, Stage) {
 }
 
 fn with<T>(work: impl FnOnce(&mut Stage) -> T) -> Option<T> {
-    STAGE.try_with(|it| work(&mut it.borrow_mut())).ok()
+    STAGE.try_with(|stage| work(&mut stage.borrow_mut())).ok()
 }
 
 pub(crate) fn is_active() -> bool {
@@ -66,11 +66,11 @@ pub(crate) fn read(key: &str) -> Option<Option<Stored>> {
 /// Applies the recorded writes to the stored keys of a prefix.
 pub(super) fn overlay(prefix: &str, kvs: &mut Vec<KeyValue>) {
     with(|stage| {
-        kvs.retain(|it| !stage.written.contains_key(&it.key));
+        kvs.retain(|kv| !stage.written.contains_key(&kv.key));
         for (key, value) in stage
             .written
             .iter()
-            .filter(|it| it.0.starts_with(prefix.as_bytes()))
+            .filter(|entry| entry.0.starts_with(prefix.as_bytes()))
         {
             kvs.extend(value.clone().map(|Stored { raw, mod_revision }| KeyValue {
                 key: key.clone(),
@@ -101,7 +101,7 @@ pub(super) fn record(store: &Store, txn: Txn) -> Result<TxnReply, Status> {
             Compare::Exists { key } => (key, None),
         };
         let revision = revision_of(key)?;
-        if equals.map_or(revision == 0, |it| it != revision) {
+        if equals.map_or(revision == 0, |expected| expected != revision) {
             return Ok(reply);
         }
         compared.push((key, revision));

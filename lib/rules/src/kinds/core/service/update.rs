@@ -41,7 +41,7 @@ pub fn prepare_update(new: &mut Value, old: &Value) {
 
     let is_local = spec
         .get("externalTrafficPolicy")
-        .is_some_and(|it| it == "Local");
+        .is_some_and(|policy| policy == "Local");
     if new_type != "LoadBalancer" || !is_local {
         drop_unchanged(spec, old_spec, &[HEALTH_CHECK_NODE_PORT]);
     } else if spec
@@ -90,7 +90,11 @@ fn keep_node_ports(spec: &mut Map<String, Value>, old: &Value) {
         (port.get("port").and_then(Value::as_i64), protocol)
     };
     // Collect in reverse order, so that the map keeps the first entry if a port is listed twice.
-    let stored: BTreeMap<_, _> = stored.iter().rev().map(|it| (identity(it), it)).collect();
+    let stored: BTreeMap<_, _> = stored
+        .iter()
+        .rev()
+        .map(|port| (identity(port), port))
+        .collect();
     for port in spec
         .get_mut("ports")
         .and_then(Value::as_array_mut)

@@ -9,7 +9,7 @@ fn set_defaults(value: &mut Value, path: &str, defaults: &Value) {
     match value {
         Value::Array(items) => items
             .iter_mut()
-            .for_each(|it| set_defaults(it, path, defaults)),
+            .for_each(|item| set_defaults(item, path, defaults)),
         Value::Object(map) if path.is_empty() => {
             for (name, default) in defaults.as_object().into_iter().flatten() {
                 map.entry(name).or_insert_with(|| default.clone());

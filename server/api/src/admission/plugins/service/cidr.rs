@@ -23,7 +23,7 @@ pub(super) struct AvailableRange {
 
 fn ranges_of(object: &Value) -> Vec<IpRange> {
     let cidrs = spec_strings(object, "cidrs");
-    cidrs.iter().filter_map(|it| it.parse().ok()).collect()
+    cidrs.iter().filter_map(|cidr| cidr.parse().ok()).collect()
 }
 
 /// Returns the IP ranges from which ClusterIPs can be allocated, in order of preference: first the server's configured
@@ -86,7 +86,7 @@ pub(super) fn pick(
             let is_api_address = context
                 .service_network
                 .ranges()
-                .any(|it| it.at(1) == address);
+                .any(|range| range.at(1) == address);
             if !is_api_address && !is_taken(context, address)? {
                 return Ok(Some(address));
             }
@@ -107,8 +107,8 @@ pub(super) fn add_preconditions(review: &mut Review<'_>, address: IpAddr) -> Res
     review.require_revision(key, revision);
     let available = available_ranges(context)?
         .into_iter()
-        .find(|it| it.range.is_allocatable(address));
-    if let Some((key, revision)) = available.and_then(|it| it.source) {
+        .find(|candidate| candidate.range.is_allocatable(address));
+    if let Some((key, revision)) = available.and_then(|candidate| candidate.source) {
         review.require_revision(key, revision);
     }
     Ok(())
@@ -147,14 +147,18 @@ pub(super) fn admit_service_cidr(review: &Review<'_>) -> Result<(), Status> {
     let before = review.old.map(ranges_of).unwrap_or_default();
     let mut added = ranges_of(review.object());
     added.retain(|range| !before.contains(range));
-    let diverges =
-        review.operation() == Operation::Delete || added.iter().any(|it| !configured.contains(it));
+    let diverges = review.operation() == Operation::Delete
+        || added.iter().any(|range| !configured.contains(range));
     if name == DEFAULT_SERVICE_CIDR && diverges {
         let message = "the default ServiceCIDR must match the servers' --service-cidr flag; create another ServiceCIDR to \
              add addresses";
         return Err(Status::forbidden(SERVICE_CIDR, name, message));
     }
-    let is_served = |range: &&IpRange| configured.iter().any(|it| it.family() == range.family());
+    let is_served = |range: &&IpRange| {
+        configured
+            .iter()
+            .any(|other| other.family() == range.family())
+    };
     let Some(range) = added.iter().find(|range| !is_served(range)) else {
         return Ok(());
     };

@@ -21,9 +21,9 @@ pub(super) fn resolve(store: &Store, pod: &Value) -> Result<ProxySettings, Statu
         .unwrap_or_default();
     let specs = |namespace: &str| -> Result<Vec<Value>, Status> {
         let (mut all, _) = store.read_prefix(&PROXY_CONFIG.prefix(Some(namespace)))?;
-        all.sort_by_key(|it| it.create_revision);
+        all.sort_by_key(|kv| kv.create_revision);
         all.iter()
-            .map(|it| Ok(Stored::new(it).value()?["spec"].take()))
+            .map(|kv| Ok(Stored::new(kv).value()?["spec"].take()))
             .collect()
     };
 
@@ -31,7 +31,7 @@ pub(super) fn resolve(store: &Store, pod: &Value) -> Result<ProxySettings, Statu
     let selects = |spec: &Value| {
         let labels = spec["selector"]["matchLabels"]
             .as_object()
-            .filter(|it| !it.is_empty())?;
+            .filter(|labels| !labels.is_empty())?;
         Some(
             labels
                 .iter()
@@ -43,13 +43,13 @@ pub(super) fn resolve(store: &Store, pod: &Value) -> Result<ProxySettings, Statu
     let mut settings = ProxySettings::from_mesh_config(&mesh["defaultConfig"]);
     for spec in [&root, &own]
         .iter()
-        .filter_map(|all| all.iter().find(|it| selects(it).is_none()))
+        .filter_map(|all| all.iter().find(|spec| selects(spec).is_none()))
     {
         settings.apply_resource(spec);
     }
 
     settings.apply_annotation(&pod["metadata"]);
-    if let Some(spec) = own.iter().find(|it| selects(it) == Some(true)) {
+    if let Some(spec) = own.iter().find(|spec| selects(spec) == Some(true)) {
         settings.apply_resource(spec);
     }
     Ok(settings)
@@ -73,11 +73,11 @@ pub(super) fn apply(settings: &ProxySettings, pod: &mut Value) {
             .into_iter()
             .flatten();
         for env in containers
-            .filter(|it| it["name"] == CONTAINER)
-            .filter_map(|it| it.get_mut("env")?.as_array_mut())
+            .filter(|container| container["name"] == CONTAINER)
+            .filter_map(|container| container.get_mut("env")?.as_array_mut())
         {
             for (name, value) in &settings.variables {
-                if env.iter().all(|it| it["name"] != *name) {
+                if env.iter().all(|variable| variable["name"] != *name) {
                     env.push(json!({"name": name, "value": value}));
                 }
             }

@@ -165,7 +165,7 @@ impl Index {
         let object = meta::read_unmanaged(value).unwrap_or_default();
         if !is_pod {
             self.volumes
-                .extend(volume(&object).map(|it| (key.clone(), it)));
+                .extend(volume(&object).map(|references| (key.clone(), references)));
             return;
         }
 
@@ -250,7 +250,8 @@ impl Index {
     pub fn is_volume_secret(&self, node: &str, namespace: &str, name: &str) -> bool {
         self.volumes.values().any(|volume| {
             let mut secrets = volume.secrets.iter();
-            secrets.any(|it| it.0 == namespace && it.1 == name) && self.is_used(node, &volume.claim)
+            secrets.any(|secret| secret.0 == namespace && secret.1 == name)
+                && self.is_used(node, &volume.claim)
         })
     }
 }

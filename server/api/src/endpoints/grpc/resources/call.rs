@@ -75,9 +75,9 @@ impl Call {
         limit: u64,
     ) -> Arrival {
         let kinds = self.handler.registry.crds.kinds();
-        let kind = resource
-            .as_ref()
-            .and_then(|it| kinds.find(&it.group, &it.version, &it.resource));
+        let kind = resource.as_ref().and_then(|resource| {
+            kinds.find(&resource.group, &resource.version, &resource.resource)
+        });
         let namespace = Some(namespace).filter(|namespace| !namespace.is_empty());
         let seats = kind.map_or(1, |kind| {
             self.handler
@@ -158,7 +158,7 @@ impl Call {
         )?;
         let verbs = target
             .subresource
-            .map_or(target.kind.verbs(), |it| it.verbs);
+            .map_or(target.kind.verbs(), |subresource| subresource.verbs);
         if !verbs.contains(&self.kubernetes_verb()) {
             return Err(Status::method_not_allowed_here());
         }
@@ -195,7 +195,7 @@ impl Call {
             impersonated: impersonator.map(|_| &self.identity),
             uri: &self.path,
             agent: &self.agent,
-            sources: self.peer.iter().map(|it| it.0.to_string()).collect(),
+            sources: self.peer.iter().map(|peer| peer.0.to_string()).collect(),
         };
         Entry::begin(
             &self.handler.auditor,
@@ -217,7 +217,8 @@ impl Call {
             // Decode the object even if authorization failed, because the audit log also records the objects of denied
             // calls.
             body::offload_if_expensive(json).await;
-            let decoded = body::decode_json(json).inspect(|it| entry.record_request(&it.object));
+            let decoded =
+                body::decode_json(json).inspect(|decoded| entry.record_request(&decoded.object));
             return allowed.and(decoded);
         }
         allowed.and_then(|()| body::decode_json(json))

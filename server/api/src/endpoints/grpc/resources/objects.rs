@@ -223,12 +223,12 @@ impl Objects for Service {
             namespaced: kind.is_namespaced(),
             preferred: served
                 .find(kind.group(), "", kind.plural())
-                .is_some_and(|it| it.version() == kind.version()),
+                .is_some_and(|preferred| preferred.version() == kind.version()),
             verbs: kind.verbs().iter().map(ToString::to_string).collect(),
             subresources: kind
                 .subresources()
                 .iter()
-                .map(|it| it.name.into())
+                .map(|subresource| subresource.name.into())
                 .collect(),
             short_names: kind.short_names().into_iter().map(String::from).collect(),
             type_url: encoding::type_url(&kind.api_version(), kind.kind()).unwrap_or_default(),
@@ -294,7 +294,7 @@ impl Objects for Service {
                     "a page of the list exceeds its size limit",
                 ));
             };
-            crate::request::offload::if_large(page.items.iter().map(|it| it.json.len()).sum())
+            crate::request::offload::if_large(page.items.iter().map(|item| item.json.len()).sum())
                 .await;
             for item in &page.items {
                 items.push(encoding::encode(item.clone(), request.json).await?);
@@ -406,7 +406,7 @@ impl Objects for Service {
     async fn exec(&self, request: Request<Streaming<v2::ExecRequest>>) -> Reply<Self::ExecStream> {
         let (mut call, mut requests) = self.begin("create", request);
         let Some(v2::exec_request::Input::Start(start)) =
-            requests.message().await?.and_then(|it| it.input)
+            requests.message().await?.and_then(|request| request.input)
         else {
             return Err(failure(Status::bad_request(
                 "the first request must be start",

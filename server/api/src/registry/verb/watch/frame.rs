@@ -137,7 +137,10 @@ impl SharedEvent {
 /// Converts the custom resources in these events to the watched version. This happens once for all watchers, and in one
 /// batch if a webhook is involved.
 pub(crate) async fn convert(egress: &Egress, events: &[Arc<SharedEvent>]) -> Result<(), Status> {
-    let Some(first) = events.first().filter(|it| conversion::is_needed(&it.kind)) else {
+    let Some(first) = events
+        .first()
+        .filter(|event| conversion::is_needed(&event.kind))
+    else {
         return Ok(());
     };
     let mut slots = Vec::new();

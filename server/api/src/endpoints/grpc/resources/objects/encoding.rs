@@ -61,8 +61,8 @@ static MESSAGES: LazyLock<Vec<(TypeMeta, String)>> = LazyLock::new(|| {
     kinds
         .all()
         .iter()
-        .filter(|it| !it.is_custom())
-        .map(|it| entry(&it.api_version(), it.kind(), &it.openapi_name()))
+        .filter(|kind| !kind.is_custom())
+        .map(|kind| entry(&kind.api_version(), kind.kind(), &kind.openapi_name()))
         .chain(of_subresources)
         .collect()
 });
@@ -70,8 +70,8 @@ static MESSAGES: LazyLock<Vec<(TypeMeta, String)>> = LazyLock::new(|| {
 pub fn type_url(api_version: &str, kind: &str) -> Option<String> {
     MESSAGES
         .iter()
-        .find(|it| it.0.kind == kind && it.0.api_version == api_version)
-        .map(|it| format!("type.googleapis.com/{}", it.1))
+        .find(|message| message.0.kind == kind && message.0.api_version == api_version)
+        .map(|message| format!("type.googleapis.com/{}", message.1))
 }
 
 fn internal(error: impl std::fmt::Display) -> Status {
@@ -114,7 +114,7 @@ pub fn encode_value(object: &Value, as_json: bool) -> Result<v2::Object, Status>
 /// Returns an object, parsed and as JSON text.
 pub async fn decode(object: Option<v2::Object>) -> Result<(Value, Bytes), Status> {
     match object
-        .and_then(|it| it.content)
+        .and_then(|object| object.content)
         .ok_or_else(|| Status::bad_request("object: Required value"))?
     {
         Content::Json(json) => {
@@ -124,11 +124,14 @@ pub async fn decode(object: Option<v2::Object>) -> Result<(Value, Bytes), Status
         Content::Typed(any) => {
             offload::if_large(any.value.len()).await;
             let name = any.type_url.rsplit('/').next().unwrap_or_default();
-            let known = MESSAGES.iter().find(|it| it.1 == name).ok_or_else(|| {
-                Status::bad_request(format!(
-                    "{name:?} is not the message of a built-in kind; send other kinds as JSON"
-                ))
-            })?;
+            let known = MESSAGES
+                .iter()
+                .find(|message| message.1 == name)
+                .ok_or_else(|| {
+                    Status::bad_request(format!(
+                        "{name:?} is not the message of a built-in kind; send other kinds as JSON"
+                    ))
+                })?;
             let envelope = Envelope {
                 type_meta: Some(known.0.clone()),
                 raw: any.value,

@@ -43,9 +43,9 @@ pub fn respond<T: 'static>(mut call: Call, opened: Opened<T>) -> Reply<Replies<T
     call.verb = "connect";
     call.into_response(opened.map_err(shorten).map(|messages| {
         messages
-            .map(move |it| {
+            .map(move |message| {
                 let _open = &audit_guard;
-                it.map_err(failure)
+                message.map_err(failure)
             })
             .boxed()
     }))
@@ -109,7 +109,7 @@ pub async fn logs(call: &mut Call, request: v2::LogsRequest) -> Opened<v2::LogCh
     .await?;
     let chunks = node_client::stream_body(response.into_body(), node).into_data_stream();
     Ok(chunks
-        .map(|it| it.map(|data| v2::LogChunk { data }).map_err(broken))
+        .map(|chunk| chunk.map(|data| v2::LogChunk { data }).map_err(broken))
         .boxed())
 }
 
@@ -121,7 +121,7 @@ fn frames(request: v2::ExecRequest) -> Result<Vec<Message>, Status> {
     match request.input {
         Some(Input::Stdin(data)) => Ok(data
             .chunks(STDIN_CHUNK_BYTES)
-            .map(|it| frame(STDIN, it))
+            .map(|chunk| frame(STDIN, chunk))
             .collect()),
         Some(Input::Resize(size)) => Ok(vec![frame(
             RESIZE,
@@ -141,9 +141,9 @@ fn exit_code(result: &[u8]) -> Result<i32, Status> {
         .as_array()
         .into_iter()
         .flatten()
-        .find(|it| it["reason"] == "ExitCode");
+        .find(|cause| cause["reason"] == "ExitCode");
     let code = cause
-        .and_then(|it| it["message"].as_str()?.parse().ok())
+        .and_then(|cause| cause["message"].as_str()?.parse().ok())
         .or((result["status"] == "Success").then_some(0));
     code.ok_or_else(|| Status::internal(result["message"].as_str().unwrap_or("the command failed")))
 }
@@ -176,7 +176,7 @@ pub async fn exec(
     let mut query: Vec<_> = start
         .command
         .into_iter()
-        .map(|it| ("command", it))
+        .map(|argument| ("command", argument))
         .chain([("container", start.container)])
         .collect();
     query.extend(
@@ -208,7 +208,7 @@ pub async fn exec(
         while let Some(request) = requests
             .message()
             .await
-            .map_err(|it| Status::bad_request(it.message()))?
+            .map_err(|status| Status::bad_request(status.message()))?
         {
             for frame in frames(request)? {
                 sink.send(frame).await.ok();
@@ -220,10 +220,13 @@ pub async fn exec(
 
     let rejected = sending
         .into_stream()
-        .filter_map(|it| async { it.ok()?.err().map(Err) });
+        .filter_map(|sent| async { sent.ok()?.err().map(Err) });
     let closed = stream::iter([Err(broken("it closed before the command exited"))]);
-    let messages =
-        stream::select(source.map(|it| it.map_err(broken)).chain(closed), rejected).boxed();
+    let messages = stream::select(
+        source.map(|message| message.map_err(broken)).chain(closed),
+        rejected,
+    )
+    .boxed();
     Ok(stream::try_unfold(Some(messages), |messages| async {
         let Some(mut messages) = messages else {
             return Ok(None);

@@ -38,7 +38,10 @@ fn at(list: &'static str, index: usize) -> impl Fn(Status) -> Status {
 }
 
 fn subresource(target: &Resolved) -> &str {
-    target.resource.as_ref().map_or("", |it| &it.subresource)
+    target
+        .resource
+        .as_ref()
+        .map_or("", |resource| &resource.subresource)
 }
 
 fn check_stored(target: &Resolved) -> Result<(), Status> {
@@ -104,11 +107,14 @@ pub async fn run(
     let result = service.run_with_limits(arrival, committing).await;
     call.warnings = parts
         .iter()
-        .flat_map(|it| it.warnings.clone())
+        .flat_map(|part| part.warnings.clone())
         .collect::<BTreeSet<_>>()
         .into_iter()
         .collect();
-    finish(&mut parts, result.as_ref().map(|it| &it.0[..]));
+    finish(
+        &mut parts,
+        result.as_ref().map(|committed| &committed.0[..]),
+    );
 
     let (results, as_json) = result?;
     let results = results.iter().map(|(effect, object)| {
@@ -145,7 +151,7 @@ async fn check(
     let stored = call.handler.registry.store.read(&target.key())?;
     staging::expect(
         target.key().as_bytes(),
-        stored.as_ref().map_or(0, |it| it.mod_revision),
+        stored.as_ref().map_or(0, |stored| stored.mod_revision),
     );
     let failed = |reason| Err(Status::conflict(&target.kind, &target.name, reason));
     match (stored, precondition.absent) {
@@ -169,7 +175,7 @@ impl Transaction {
         for (index, mut precondition) in request.preconditions.into_iter().enumerate() {
             let target = resolve(call, precondition.target.take())
                 .await
-                .and_then(|it| check_stored(&it).map(|()| it));
+                .and_then(|target| check_stored(&target).map(|()| target));
             preconditions.push((target.map_err(at("precondition", index))?, precondition));
         }
 

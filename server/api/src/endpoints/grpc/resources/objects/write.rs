@@ -158,7 +158,7 @@ impl Write {
                     resource_version: it.resource_version,
                 };
                 delete(call, request)
-                    .map_ok(|it| it.object.unwrap_or_default())
+                    .map_ok(|response| response.object.unwrap_or_default())
                     .boxed()
             }
         }
