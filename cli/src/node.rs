@@ -198,7 +198,14 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
     let identity = renewal.identity();
     let trust = renewal.trust();
     tokio::spawn(renewal.run(shutdown.clone()));
-    let mut config = AgentConfig::new(&joined.name, &options.data, joined.address, identity, trust);
+    let mut config = AgentConfig::new(
+        &joined.name,
+        &options.data,
+        joined.address,
+        identity,
+        trust,
+        trireme_rules::OBJECT_RULES,
+    );
     config.version = crate::version::semver();
     config.second_ip = joined.second;
     config.servers = configured;

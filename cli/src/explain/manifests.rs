@@ -9,8 +9,9 @@ use serde_json::Value;
 use trireme_client::now;
 use trireme_controllers::scheduler::{affects_placement, has_pods};
 use trireme_model::kinds::{self, Kind, Kinds};
-use trireme_model::schema::{self, FieldValidation};
-use trireme_model::{defaults, meta, strategy, validate};
+use trireme_model::meta;
+use trireme_model::schema::FieldValidation;
+use trireme_rules::{defaults, schema, strategy, validate};
 
 #[derive(Debug, Default)]
 pub struct Manifests {

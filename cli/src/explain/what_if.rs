@@ -54,7 +54,8 @@ pub async fn run(
 
     let view = snapshot.view.clone();
     let admit = |pod: &mut Value| prioritize(pod, &classes);
-    let outcomes = scheduler::simulate(view, manifests.objects, &admit)?;
+    let outcomes =
+        scheduler::simulate(view, manifests.objects, &admit, trireme_rules::OBJECT_RULES)?;
     match output {
         Format::Text => {
             let outcomes: Vec<String> = outcomes.iter().map(text).collect();

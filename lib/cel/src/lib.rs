@@ -14,7 +14,7 @@
 //! reads no clock; the caller supplies authorization decisions through [`CelAuthorizer`].
 //!
 //! Non-goals: this crate does not support protobuf message types. It also does not define the variables and cost limits
-//! of each Kubernetes feature; `trireme-model` defines those.
+//! of each Kubernetes feature; `trireme-rules` defines those.
 
 #![forbid(unsafe_code)]
 

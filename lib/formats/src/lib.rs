@@ -1,6 +1,6 @@
 //! String formats of the Kubernetes API: quantities, names, durations, timestamps, URIs and the OpenAPI `format` keyword.
 //!
-//! Object validation (`trireme-model`) and the Kubernetes CEL libraries (`trireme-cel`) must accept the same strings, so
+//! Object validation (`trireme-rules`) and the Kubernetes CEL libraries (`trireme-cel`) must accept the same strings, so
 //! both use this crate.
 //!
 //! Inputs: strings from API objects and from CEL expressions. Outputs: parsed values, or errors with the message text of

@@ -1,7 +1,7 @@
 //! Errors of reading a snapshot, an EncryptionConfiguration or a stored object.
 
-use trireme_model::protobuf;
 use trireme_model::status::Status;
+use trireme_rules::protobuf;
 
 /// The reason that a snapshot, an EncryptionConfiguration or a stored object cannot be read.
 ///

@@ -1,7 +1,8 @@
 //! Decodes an object as kube-apiserver stores it, and converts the storage versions that no server serves any more.
 
 use serde_json::{Map, Value, json};
-use trireme_model::{meta, protobuf};
+use trireme_model::meta;
+use trireme_rules::protobuf;
 
 use crate::encryption::Keys;
 use crate::error::{DecodeError, Error};

@@ -11,6 +11,7 @@ use tokio::sync::{Notify, watch};
 use trireme_client::KnownServers;
 use trireme_identity::{ReloadableCertificate, TrustStore};
 use trireme_model::cidr::IpRange;
+use trireme_model::object_rules::ObjectRules;
 use trireme_network::Cidr;
 use trireme_node_lifecycle::eviction::Thresholds;
 
@@ -96,6 +97,8 @@ pub struct AgentConfig {
     pub pod_max_pids: Option<u64>,
     /// The binary's version and commit in SemVer form, for the node's `kubeletVersion`.
     pub version: String,
+    /// The API server's rules, with which static pods are defaulted and validated.
+    pub rules: ObjectRules,
 }
 
 impl AgentConfig {
@@ -137,10 +140,12 @@ impl AgentConfig {
         internal_ip: IpAddr,
         identity: Arc<ReloadableCertificate>,
         trust: Arc<TrustStore>,
+        rules: ObjectRules,
     ) -> Self {
         let data = data.into();
         AgentConfig {
             name: name.to_owned(),
+            rules,
             manifests: data.join("manifests"),
             data,
             servers: Vec::new(),

@@ -7,9 +7,10 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use trireme_model::kinds::POD;
+use trireme_model::object_rules::ObjectRules;
 use trireme_model::schema::{self, FieldValidation};
 use trireme_model::typed::Typed;
-use trireme_model::{defaults, meta, mirror_pod, strategy, validate};
+use trireme_model::{meta, mirror_pod};
 
 /// The value of the [`mirror_pod::SOURCE`] annotation for static pods.
 const FILE_SOURCE: &str = "file";
@@ -44,11 +45,14 @@ pub enum ManifestError {
 
 /// Parses a static pod manifest, which must contain one Pod in YAML or JSON. `bytes` is the content of the file at
 /// `path`.
+///
+/// `rules` defaults and validates the pod as the API server would.
 pub fn read(
     bytes: &[u8],
     path: &str,
     node: &str,
     now: Timestamp,
+    rules: ObjectRules,
 ) -> Result<Manifest, ManifestError> {
     let mut documents = schema::parse_documents(bytes);
     let (mut object, duplicates) = match (documents.pop(), documents.len()) {
@@ -64,7 +68,7 @@ pub fn read(
         });
     }
 
-    let warnings = schema::check_parsed(POD, &mut object, duplicates, FieldValidation::Warn)
+    let warnings = (rules.check_schema)(POD, &mut object, duplicates, FieldValidation::Warn)
         .map_err(|status| ManifestError::Invalid(status.message))?;
     if meta::name(&object).is_empty() {
         return Err(ManifestError::MissingName);
@@ -93,9 +97,9 @@ pub fn read(
         None => object["spec"]["tolerations"] = json!([toleration]),
     }
 
-    defaults::apply(POD, &mut object);
-    strategy::prepare_create(POD, &mut object, &uid, now);
-    let errors = validate::create(POD, &object).into_iter();
+    (rules.apply_defaults)(POD, &mut object);
+    (rules.prepare_create)(POD, &mut object, &uid, now);
+    let errors = (rules.validate_create)(POD, &object).into_iter();
     let errors: Vec<String> = errors
         .map(|error| format!("{}: {}", error.field, error.body()))
         .collect();

@@ -11,7 +11,8 @@ const SCHEMA_FILE: &str = "lib/model/src/schema/types.txt";
 /// The file that lists the API fields that no code has to read. Each entry starts with a line that gives the reason.
 /// Indented lines follow, each with a type and its exempt fields. `*` means every field of a type.
 const EXEMPTIONS_FILE: &str = "scripts/xtask/unread.txt";
-/// The directories of the code that acts on API objects. `lib/model` is excluded because it mentions every field.
+/// The directories of the code that acts on API objects. `lib/model` and `lib/rules` are excluded because they mention
+/// every field.
 const SOURCE_DIRECTORIES: &[&str] = &["server", "node", "lib/client", "cli", "proxy"];
 
 type Fields = BTreeMap<String, BTreeSet<String>>;

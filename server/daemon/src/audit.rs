@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use tokio_util::sync::CancellationToken;
 use trireme_api::{Audit, AuditLog};
-use trireme_model::audit::Policy;
+use trireme_rules::audit::Policy;
 
 use rotation::RotatingFile;
 pub use rotation::Rotation;

@@ -7,7 +7,7 @@
 //! controller plans carries its precondition. An object is not reconciled again until the controllers' cache includes
 //! the writes from its previous reconciliation.
 //!
-//! Controller logic is in `server/controllers`, object semantics are in `lib/model`, and replication is in
+//! Controller logic is in `server/controllers`, object semantics are in `lib/rules`, and replication is in
 //! `server/raft`.
 
 #![forbid(unsafe_code)]

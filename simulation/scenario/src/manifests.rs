@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use trireme_model::kinds::Kinds;
-use trireme_model::{defaults, meta};
+use trireme_model::meta;
+use trireme_rules::defaults;
 
 use crate::error::{InputError, Problem};
 use crate::target::{self, Target, TargetError};

@@ -218,7 +218,13 @@ impl Watcher {
     ) -> Result<manifest::Manifest, LoadError> {
         let bytes = read(path)?;
         let node = &self.context.config.name;
-        let found = manifest::read(&bytes, &path.to_string_lossy(), node, now)?;
+        let found = manifest::read(
+            &bytes,
+            &path.to_string_lossy(),
+            node,
+            now,
+            self.context.config.rules,
+        )?;
         match self.conflicting_file(path, &found.pod) {
             Some(other) => Err(LoadError::Duplicate(other.to_owned())),
             None => Ok(found),

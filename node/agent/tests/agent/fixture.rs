@@ -106,6 +106,7 @@ pub fn agent(directory: &Path) {
         NODE_IP.into(),
         identity,
         trust,
+        trireme_rules::OBJECT_RULES,
     );
     std::fs::create_dir_all(config.data.join(trireme_agent::PRIVATE_LOG_DIR)).unwrap();
     config.servers = vec![read("server")];

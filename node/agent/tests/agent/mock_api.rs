@@ -1,21 +1,23 @@
 //! A minimal in-memory mock of the `trireme.v1` API, for running a whole agent in a test. It does no defaulting or
 //! authorization.
 
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::codegen::Service;
 use tonic::{Request, Response, Status};
 use trireme_model::kinds::{self, Kind, Kinds};
-use trireme_model::{meta, patch};
+use trireme_model::meta;
 use trireme_proto::v1::resources_server::{Resources, ResourcesServer};
 use trireme_proto::v1::*;
+use trireme_rules::patch;
 
 /// Timeout for every wait, long enough for a loaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(30);

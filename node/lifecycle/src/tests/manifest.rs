@@ -16,6 +16,7 @@ fn read(bytes: &[u8]) -> Result<Manifest, manifest::ManifestError> {
         "/manifests/web.yaml",
         "node-1",
         Timestamp::UNIX_EPOCH,
+        trireme_rules::OBJECT_RULES,
     )
 }
 
@@ -63,7 +64,13 @@ fn uid_is_independent_of_encoding() {
         assert_eq!(uid(bytes), plain, "{}", String::from_utf8_lossy(bytes));
     }
     assert_ne!(uid(YAML.replace("nginx:1", "nginx:2").as_bytes()), plain);
-    let elsewhere = manifest::read(YAML.as_bytes(), "/other", "node-1", Timestamp::UNIX_EPOCH);
+    let elsewhere = manifest::read(
+        YAML.as_bytes(),
+        "/other",
+        "node-1",
+        Timestamp::UNIX_EPOCH,
+        trireme_rules::OBJECT_RULES,
+    );
     assert_ne!(elsewhere.expect("a valid manifest").pod.metadata.uid, plain);
 }
 

@@ -15,8 +15,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde::Serialize;
 use serde_json::Value;
 use trireme_model::kinds::{self, Kind};
+use trireme_model::object_rules::ObjectRules;
 use trireme_model::status::Status;
-use trireme_model::{defaults, meta, patch, strategy};
+use trireme_model::{meta, patch};
 use trireme_reconcile::{Action, Change, Intent, ObjectKey, Plan};
 
 use super::explain::{Explanation, explain};
@@ -111,10 +112,13 @@ pub fn affects_placement(kind: &Kind) -> bool {
 /// Applies `objects` to `view`, a private copy of the cluster state, and predicts where their pods would be scheduled.
 /// The objects must be complete apart from default values. The `admit` callback runs the API server's other admission
 /// steps on each new pod.
+///
+/// `rules` applies the defaults and sets the server-managed fields.
 pub fn simulate(
     view: View,
     objects: Vec<(Kind, Value)>,
     admit: &dyn Fn(&mut Value),
+    rules: ObjectRules,
 ) -> Result<Vec<Outcome>, WhatIfError> {
     let simulated = simulated_controllers();
     let mut active = controllers(&Configuration::default());
@@ -123,6 +127,7 @@ pub fn simulate(
         view,
         controllers: active,
         admit,
+        rules,
         origins: BTreeMap::new(),
         work_queue: BTreeSet::new(),
         preempted: BTreeMap::new(),
@@ -165,6 +170,7 @@ struct Simulation<'a> {
     view: View,
     controllers: Vec<Box<dyn Controller>>,
     admit: &'a dyn Fn(&mut Value),
+    rules: ObjectRules,
     /// Maps an object's UID to the index of the what-if input object that it stems from, such as the Deployment for
     /// which a pod was created.
     origins: BTreeMap<String, usize>,
@@ -195,8 +201,8 @@ impl Simulation<'_> {
                 self.create(kind, object, Some(origin))
             }
             Some(existing) => {
-                defaults::apply(kind, &mut object);
-                strategy::prepare_update(kind, &mut object, &existing);
+                (self.rules.apply_defaults)(kind, &mut object);
+                (self.rules.prepare_update)(kind, &mut object, &existing);
                 self.origins.insert(meta::uid(&existing).to_owned(), origin);
                 self.change(kind, Change::Upsert(object))
             }
@@ -222,8 +228,8 @@ impl Simulation<'_> {
     ) -> Result<(), WhatIfError> {
         self.created += 1;
         let uid = format!("what-if-{}", self.created);
-        defaults::apply(kind, &mut object);
-        strategy::prepare_create(kind, &mut object, &uid, self.view.now());
+        (self.rules.apply_defaults)(kind, &mut object);
+        (self.rules.prepare_create)(kind, &mut object, &uid, self.view.now());
         if kind == kinds::POD {
             (self.admit)(&mut object);
         }

@@ -31,8 +31,8 @@ use trireme_model::bootstrap::{self, CLUSTER_INFO};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta::{self, Skip};
 use trireme_model::metallb::IpAddressPool;
+use trireme_model::scale;
 use trireme_model::scheduler::{CONFIG_MAP as SCHEDULER_CONFIG_MAP, Schedulers};
-use trireme_model::strategy;
 use trireme_model::typed::Typed;
 use trireme_reconcile::ObjectKey;
 
@@ -218,7 +218,7 @@ pub struct PartialObject {
 
 fn replicas(kind: &Kind, object: &Value) -> Option<i32> {
     kind.subresource("scale")?;
-    let replicas = strategy::scale_of(kind, object)["spec"]["replicas"].as_i64()?;
+    let replicas = scale::scale_of(kind, object)["spec"]["replicas"].as_i64()?;
     i32::try_from(replicas).ok()
 }
 

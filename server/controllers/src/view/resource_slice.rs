@@ -3,7 +3,7 @@
 use k8s_openapi::api::resource::v1::{Device, ResourceSlice, ResourceSliceSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
-use trireme_model::dra::DeviceProperties;
+use trireme_device_selector::DeviceProperties;
 use trireme_model::typed::Typed;
 
 /// A device pool's driver and name.

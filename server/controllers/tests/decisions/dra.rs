@@ -464,7 +464,13 @@ fn what_if_allocates_each_device_once() {
         (kinds::REPLICA_SET, set),
     ];
     let objects = objects.map(|(kind, spec)| (kind.clone(), object(kind, "x", spec)));
-    let outcomes = scheduler::simulate(fixture.0.view.clone(), objects.into(), &|_| {}).unwrap();
+    let outcomes = scheduler::simulate(
+        fixture.0.view.clone(),
+        objects.into(),
+        &|_| {},
+        trireme_rules::OBJECT_RULES,
+    )
+    .unwrap();
     let mut nodes: Vec<_> = outcomes[0]
         .pods
         .iter()

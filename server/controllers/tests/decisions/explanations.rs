@@ -166,7 +166,13 @@ fn simulate(view: &View, objects: Vec<(&Kind, Value)>) -> Vec<Outcome> {
         object["metadata"]["namespace"] = json!("default");
         (kind.clone(), object)
     });
-    scheduler::simulate(view.clone(), objects.collect(), &|_| {}).unwrap()
+    scheduler::simulate(
+        view.clone(),
+        objects.collect(),
+        &|_| {},
+        trireme_rules::OBJECT_RULES,
+    )
+    .unwrap()
 }
 
 fn workload(name: &str, replicas: i32, cpu: &str) -> Value {

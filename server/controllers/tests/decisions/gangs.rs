@@ -239,7 +239,13 @@ fn what_if_applies_gang_scheduling() {
         spec["schedulingGroup"] = json!({"podGroupName": "train"});
         let group = group("train", i64::try_from(parallelism).unwrap());
         let objects = vec![(kinds::POD_GROUP.clone(), group), (kinds::JOB.clone(), job)];
-        let mut outcomes = scheduler::simulate(cluster.clone(), objects, &|_| {}).unwrap();
+        let mut outcomes = scheduler::simulate(
+            cluster.clone(),
+            objects,
+            &|_| {},
+            trireme_rules::OBJECT_RULES,
+        )
+        .unwrap();
         assert_eq!(
             outcomes.len(),
             1,

@@ -222,7 +222,7 @@ fn condition_is_written_once_and_cleared_when_fixed() {
     written["apiVersion"] = json!("networking.istio.io/v1");
     let strict = trireme_model::schema::FieldValidation::Strict;
     assert_eq!(
-        trireme_model::schema::check(first[0].kind, &mut written, strict),
+        trireme_rules::schema::check(first[0].kind, &mut written, strict),
         Ok(Vec::new()),
         "the status should conform to the API schema"
     );

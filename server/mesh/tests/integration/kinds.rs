@@ -10,9 +10,9 @@ mod telemetry;
 
 use serde_json::{Value, json};
 use trireme_mesh::Mesh;
-use trireme_model::schema::{self, FieldValidation};
+use trireme_model::schema::FieldValidation;
 use trireme_model::status::{FieldError, Status};
-use trireme_model::{defaults, validate};
+use trireme_rules::{defaults, schema, validate};
 
 use crate::support;
 

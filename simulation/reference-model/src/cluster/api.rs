@@ -8,7 +8,9 @@ use serde_json::{Map, Value, json};
 use trireme_controllers::{Action, Change, Intent, ObjectKey, Subresource};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::status::FieldError;
-use trireme_model::{defaults, dra, metallb, schema, strategy, validate};
+use trireme_model::{dra, metallb};
+use trireme_rules::kinds::KindRules;
+use trireme_rules::{defaults, schema, strategy, validate};
 
 use super::{Id, Rejection, World, at};
 

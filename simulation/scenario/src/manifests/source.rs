@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use trireme_model::kinds::Kinds;
 use trireme_model::meta;
-use trireme_model::schema::{self, FieldValidation};
+use trireme_model::schema::FieldValidation;
+use trireme_rules::schema;
 
 use crate::error::{InputError, Problem};
 use crate::json::items;

@@ -1,5 +1,5 @@
-//! Tests that a real API server enforces its limits on request input. The tests in `lib/model/tests/limits` check each
-//! limit separately, under caps on CPU time and memory.
+//! Tests that a real API server enforces its limits on request input. The tests in `lib/rules/tests/rules/limits`
+//! check each limit separately, under caps on CPU time and memory.
 
 use std::time::{Duration, Instant};
 

@@ -2,9 +2,10 @@
 
 use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind, Kinds};
-use trireme_model::schema::{self, FieldValidation};
+use trireme_model::meta;
+use trireme_model::schema::FieldValidation;
 use trireme_model::selector::{FieldSelector, LabelSelector};
-use trireme_model::{defaults, meta, patch, protobuf, strategy, validate};
+use trireme_rules::{defaults, patch, protobuf, schema, strategy, validate};
 
 /// Fuzzes the Kubernetes protobuf codec. If `bytes` decodes to an object that can be encoded, then decoding and
 /// encoding that result again must produce the same bytes.

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, NodeSelector};
 use k8s_openapi::api::resource::v1::{Device, DeviceCapacity, DeviceRequestAllocationResult};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Raw;
-use trireme_model::dra::{DeviceProperties, results_of};
+use trireme_device_selector::DeviceProperties;
+use trireme_model::dra::results_of;
 use trireme_model::quantity::Quantity;
 
 use crate::node_affinity::selector_matches;

@@ -11,7 +11,7 @@ use k8s_openapi::api::resource::v1::{
     DeviceCapacity, DeviceClass, DeviceConstraint, DeviceSubRequest, ExactDeviceRequest,
     ResourceClaim,
 };
-use trireme_model::dra::{Selector, SelectorError};
+use trireme_device_selector::{Selector, SelectorError};
 use trireme_model::quantity::{Format, Quantity};
 use trireme_reconcile::ObjectKey;
 

@@ -1,11 +1,14 @@
 //! Checks the compiled NetworkPolicy rules against a reference implementation of the documented semantics.
 
-use super::*;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use trireme_model::cidr::IpRange;
+use trireme_rules::kinds::KindRules;
+
+use super::*;
 
 /// A cluster's API objects. Pods on node `n1` are local.
 #[derive(Debug, Default)]
