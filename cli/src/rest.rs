@@ -3,23 +3,21 @@
 //!
 //! It uses HTTP/1.1, so that a connection can be upgraded to a WebSocket.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use futures_util::future::select_ok;
 use http::{Method, Request, StatusCode};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::{Body, Incoming};
-use hyper::client::conn::http1::{self, SendRequest};
+use http_body_util::Full;
+use hyper::body::Body;
+use hyper::client::conn::http1::SendRequest;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::pki_types::ServerName;
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::TlsConnector;
+use trireme_rest::{BufferedResponse, handshake_http1, http1_tls, json_request};
 
 use crate::connect::Connection;
 
@@ -65,57 +63,27 @@ impl Rejection {
     }
 }
 
-/// A response whose body has been read completely.
-pub struct Response {
-    pub status: StatusCode,
-    pub body: Bytes,
-}
-
-impl Response {
-    /// Reads the body of `response`, and fails if it exceeds `max_bytes`.
-    async fn read(response: http::Response<Incoming>, max_bytes: usize) -> Result<Response> {
-        let status = response.status();
-        let body = Limited::new(response.into_body(), max_bytes)
-            .collect()
-            .await
-            .map_err(std::io::Error::other)?;
-        Ok(Response {
-            status,
-            body: body.to_bytes(),
-        })
+/// Decodes a response. Fails if the body of a successful response is not JSON.
+fn decode_reply(response: &BufferedResponse) -> Result<Reply> {
+    if response.status.is_success() {
+        return Ok(Ok(serde_json::from_slice(&response.body)?));
     }
 
-    /// Returns the message of the body, if the body is a Kubernetes `Status`.
-    pub fn status_message(&self) -> Option<String> {
-        self.json_or_null()["message"].as_str().map(str::to_owned)
-    }
-
-    fn json_or_null(&self) -> Value {
-        serde_json::from_slice(&self.body).unwrap_or_default()
-    }
-
-    /// Fails if the body of a successful response is not JSON.
-    fn into_reply(self) -> Result<Reply> {
-        if self.status.is_success() {
-            return Ok(Ok(serde_json::from_slice(&self.body)?));
-        }
-
-        let body = self.json_or_null();
-        let invalid_fields = items(&body["details"]["causes"])
-            .iter()
-            .filter_map(|cause| cause["field"].as_str())
-            .map(str::to_owned)
-            .collect();
-        let message = match body["message"].as_str() {
-            Some(message) => message.to_owned(),
-            None => self.status.to_string(),
-        };
-        Ok(Err(Rejection {
-            status: self.status,
-            message,
-            invalid_fields,
-        }))
-    }
+    let body = response.json_or_null();
+    let invalid_fields = items(&body["details"]["causes"])
+        .iter()
+        .filter_map(|cause| cause["field"].as_str())
+        .map(str::to_owned)
+        .collect();
+    let message = match body["message"].as_str() {
+        Some(message) => message.to_owned(),
+        None => response.status.to_string(),
+    };
+    Ok(Err(Rejection {
+        status: response.status,
+        message,
+        invalid_fields,
+    }))
 }
 
 /// Sends requests with the user's credentials, one at a time. It connects to whichever of its servers accepts first,
@@ -168,10 +136,10 @@ impl<'a> RestClient<'a> {
     }
 
     /// Sends a request once, without a timeout. An error status is not an error.
-    pub async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<Response> {
+    pub async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<BufferedResponse> {
         let mut sender = self.take_sender().await?;
         let response = sender.send_request(request).await?;
-        let response = Response::read(response, self.max_response_bytes).await?;
+        let response = BufferedResponse::read(response, self.max_response_bytes).await?;
 
         self.idle_sender = Some(sender);
         Ok(response)
@@ -227,13 +195,11 @@ impl<'a> RestClient<'a> {
             Method::PATCH => "application/merge-patch+json",
             _ => "application/json",
         };
-        let body = body.map(Value::to_string).unwrap_or_default();
 
         let request = self.request(method, path).await?;
-        let request = request
-            .header("content-type", content_type)
-            .body(body.into())?;
-        self.send(request).await?.into_reply()
+        let request = json_request(request, content_type, body)?;
+        let response = self.send(request).await?;
+        decode_reply(&response)
     }
 
     /// Opens a WebSocket with the Kubernetes channel subprotocol, as `exec` and `portforward` use it.
@@ -253,7 +219,7 @@ impl<'a> RestClient<'a> {
         let response = sender.send_request(request.body(Full::default())?).await?;
         let status = response.status();
         if status != StatusCode::SWITCHING_PROTOCOLS {
-            let response = Response::read(response, self.max_response_bytes).await;
+            let response = BufferedResponse::read(response, self.max_response_bytes).await;
             let message = response.ok().and_then(|response| response.status_message());
             bail!("{status}: {}", message.unwrap_or_default());
         }
@@ -284,28 +250,12 @@ pub async fn connect<B>(connection: &Connection, server: &str) -> Result<SendReq
 where
     B: Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static,
 {
-    let mut tls = rustls::ClientConfig::clone(&connection.config.tls);
-    tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+    let tls = http1_tls(&connection.config.tls);
     let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
 
     let stream = (connection.config.dialer)(server.to_owned()).await?;
-    handshake(&TlsConnector::from(Arc::new(tls)), name, stream).await
-}
-
-/// Starts TLS and HTTP/1.1 on `stream`. The connection closes once the sender and its last response are dropped.
-pub async fn handshake<B>(
-    tls: &TlsConnector,
-    name: ServerName<'static>,
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) -> Result<SendRequest<B>>
-where
-    B: Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static,
-{
-    let stream = tls.connect(name, stream).await?;
-    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection.with_upgrades());
-    Ok(sender)
+    Ok(handshake_http1(&tls, name, stream).await?)
 }
 
 /// Percent-encodes a path segment or a query value.

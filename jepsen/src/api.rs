@@ -9,14 +9,13 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
-use http_body_util::{BodyExt, Full};
+use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper::client::conn::http2::{self, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::client::conn::http2::SendRequest;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use trireme_rest::{BufferedResponse, connect_tcp, handshake_http2, json_request};
 
 use crate::authentication::{self, Authentication};
 
@@ -101,22 +100,15 @@ impl Client {
         &self.server.name
     }
 
-    async fn connect(&self) -> Result<SendRequest<Full<Bytes>>> {
-        let stream = TcpStream::connect(self.server.address).await?;
-        stream.set_nodelay(true)?;
+    async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, trireme_rest::Error> {
+        let stream = connect_tcp(self.server.address).await?;
         let name = self
             .authentication
             .as_ref()
-            .and_then(|it| it.server_name.clone());
+            .and_then(|authentication| authentication.server_name.clone());
         let name = name.unwrap_or(ServerName::from(self.server.address.ip()));
         let connector = TlsConnector::from(self.server.tls.clone());
-        let stream = connector.connect(name, stream).await?;
-        let (sender, connection) =
-            http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-        // Drive the HTTP/2 connection in the background. Its result is ignored, because the next request reports any
-        // connection error.
-        tokio::spawn(connection);
-        Ok(sender)
+        handshake_http2(&connector, name, stream).await
     }
 
     /// Sends a request and returns once the response headers arrive. A connection that fails to respond is discarded.
@@ -131,7 +123,7 @@ impl Client {
         let credentials = self
             .authentication
             .as_ref()
-            .map(|it| it.credentials.clone());
+            .map(|authentication| authentication.credentials.clone());
         let headers = match &credentials {
             Some(credentials) => credentials
                 .headers()
@@ -147,13 +139,10 @@ impl Client {
                 .map_err(|_| not_sent(&"timed out connecting"))?
                 .map_err(|error| not_sent(&error))?,
         };
-        let bytes = body.map(Value::to_string).unwrap_or_default();
-        let mut request = Request::builder()
-            .method(method)
-            .uri(format!("https://{}{path}", self.server.address))
-            .header("content-type", media_type)
-            .body(Full::new(Bytes::from(bytes)))
-            .map_err(|error| not_sent(&error))?;
+        let uri = format!("https://{}{path}", self.server.address);
+        let request = Request::builder().method(method).uri(uri);
+        let mut request =
+            json_request(request, media_type, body).map_err(|error| not_sent(&error))?;
         request.headers_mut().extend(HeaderMap::clone(&headers));
 
         let ready = tokio::time::timeout(REQUEST_TIMEOUT, connection.ready()).await;
@@ -167,7 +156,9 @@ impl Client {
                 RequestError::Unknown(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs()))
             })?
             .map_err(|error| RequestError::Unknown(error.to_string()))?;
-        if let (Some(credentials), StatusCode::UNAUTHORIZED) = (credentials, response.status()) {
+        if let Some(credentials) = credentials
+            && response.status() == StatusCode::UNAUTHORIZED
+        {
             credentials.invalidate();
         }
         self.connection = Some(connection);
@@ -183,22 +174,18 @@ impl Client {
         body: Option<&Value>,
     ) -> Result<ApiResponse, RequestError> {
         let response = self.open(method, path, media_type, body).await?;
-        let code = response.status().as_u16();
-        let limited = http_body_util::Limited::new(response.into_body(), MAX_RESPONSE_BYTES);
+        let reading = BufferedResponse::read(response, MAX_RESPONSE_BYTES);
         let unknown = |cause: String| RequestError::Unknown(cause);
-        let body = match tokio::time::timeout(REQUEST_TIMEOUT, limited.collect()).await {
-            Ok(body) => body.map_err(|error| unknown(error.to_string()))?,
+        let response = match tokio::time::timeout(REQUEST_TIMEOUT, reading).await {
+            Ok(response) => response.map_err(|error| unknown(error.to_string()))?,
             Err(_) => {
                 self.connection = None;
                 return Err(unknown("timed out reading the response body".into()));
             }
         };
-        let bytes = body.to_bytes();
         Ok(ApiResponse {
-            code,
-            // The body may not be JSON, for example if it is a proxy's error page. The status code is meaningful even
-            // in that case.
-            body: serde_json::from_slice(&bytes).unwrap_or_default(),
+            code: response.status.as_u16(),
+            body: response.json_or_null(),
         })
     }
 

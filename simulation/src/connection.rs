@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response};
-use http_body_util::{BodyExt, Full};
+use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
+use trireme_rest::{NO_LIMIT, json_body, read_body};
 
 use crate::machine::{API_PORT, name};
 use crate::sim::TcpStream;
@@ -29,6 +30,8 @@ pub struct Connection {
     open: Option<(u64, SendRequest<Full<Bytes>>)>,
 }
 
+/// Connects without TLS, and drives the connection on a local task of the simulated host. The handshakes of
+/// `trireme-rest` do neither.
 async fn dial(server: u64) -> Option<SendRequest<Full<Bytes>>> {
     let stream = TcpStream::connect((name(server), API_PORT)).await.ok()?;
     let (sender, connection) = handshake(TokioIo::new(stream)).await.ok()?;
@@ -87,8 +90,9 @@ impl Connection {
     ) -> Result<(u16, Bytes), Failure> {
         let response = self.open(server, request, limit).await?;
         let code = response.status().as_u16();
-        match tokio::time::timeout(limit, response.into_body().collect()).await {
-            Ok(Ok(body)) => Ok((code, body.to_bytes())),
+        let reading = read_body(response.into_body(), NO_LIMIT);
+        match tokio::time::timeout(limit, reading).await {
+            Ok(Ok(body)) => Ok((code, body)),
             _ => {
                 self.close();
                 Err(Failure::Lost)
@@ -98,8 +102,7 @@ impl Connection {
 }
 
 pub fn request(method: &str, path: &str, body: Option<&serde_json::Value>) -> Request<Full<Bytes>> {
-    let body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
-    let mut request = Request::new(Full::new(body));
+    let mut request = Request::new(json_body(body));
     // Methods and paths come from the simulator itself, so parse errors need no handling here. A malformed method or
     // path would show up as an error response.
     *request.method_mut() = method.parse().unwrap_or_default();

@@ -1,17 +1,15 @@
 //! A read-only client of a live cluster's REST API. Unlike the gRPC API, it also exists in Kubernetes, and serves logs.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use http::{Request, Response};
-use http_body_util::{BodyExt, Empty, Limited};
+use http_body_util::Empty;
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
-use tokio_rustls::TlsConnector;
+use hyper::client::conn::http1::SendRequest;
 use trireme_client::kubeconfig::{self, ClusterAccess, Kubeconfig};
+use trireme_rest::{handshake_http1, http1_tls, read_body};
 use trireme_simulation_flags::Common;
 
 /// The field manager of the objects that a live run writes.
@@ -77,26 +75,17 @@ impl RestClient {
 
     async fn read_response(&self, path: &str) -> Result<Response<Bytes>> {
         let (head, body) = self.get_streaming(path).await?.into_parts();
-        let body = Limited::new(body, MAX_RESPONSE_BYTES)
-            .collect()
-            .await
-            .map_err(std::io::Error::other)?;
-        Ok(Response::from_parts(head, body.to_bytes()))
+        let body = read_body(body, MAX_RESPONSE_BYTES).await?;
+        Ok(Response::from_parts(head, body))
     }
 
     async fn connect(&self) -> Result<SendRequest<Empty<Bytes>>> {
         let config = self.access.config(FIELD_MANAGER);
-        let mut tls = rustls::ClientConfig::clone(&config.tls);
-        tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+        let tls = http1_tls(&config.tls);
+        let name = self.access.server_name().clone();
 
         let stream = (config.dialer)(config.servers.concat()).await?;
-        let stream = TlsConnector::from(Arc::new(tls))
-            .connect(self.access.server_name().clone(), stream)
-            .await?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        // The task ends with the response.
-        tokio::spawn(connection);
-        Ok(sender)
+        Ok(handshake_http1(&tls, name, stream).await?)
     }
 }
 

@@ -2,15 +2,16 @@
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
+use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper::{Method, Request, Response, header};
-use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use trireme_rest::{
+    BufferedResponse, NO_LIMIT, connect_tcp, handshake_http1, json_request, read_body,
+};
 
 pub const JSON: &str = "application/json";
 /// Size of the value in each ConfigMap.
@@ -23,17 +24,10 @@ pub struct Client {
 
 impl Client {
     pub async fn connect(tls: &TlsConnector, address: &str) -> anyhow::Result<Client> {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
+        let stream = connect_tcp(address).await?;
         let (host, _) = address.rsplit_once(':').context("host:port")?;
-        let stream = tls
-            .connect(ServerName::try_from(host.to_owned())?, stream)
-            .await?;
-        let (requests, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        // Drive the connection in the background. Its result can be ignored, because a connection error is also
-        // returned to the request in flight.
-        tokio::spawn(connection);
+        let name = ServerName::try_from(host.to_owned())?;
+        let requests = handshake_http1(tls, name, stream).await?;
         Ok(Client {
             requests,
             address: address.to_owned(),
@@ -48,7 +42,7 @@ impl Client {
         body: Option<&Value>,
     ) -> anyhow::Result<Bytes> {
         let response = self.send(JSON, method, path, body).await?;
-        Ok(response.into_body().collect().await?.to_bytes())
+        Ok(read_body(response.into_body(), NO_LIMIT).await?)
     }
 
     /// Sends a request and returns the response with its body unread. A non-2xx status is an error.
@@ -60,14 +54,12 @@ impl Client {
         body: Option<&Value>,
     ) -> anyhow::Result<Response<Incoming>> {
         let request_line = format!("{method} {path}");
-        let body = body.map(ToString::to_string).unwrap_or_default();
         let request = Request::builder()
             .method(method)
             .uri(path)
             .header(header::HOST, &self.address)
-            .header(header::CONTENT_TYPE, JSON)
-            .header(header::ACCEPT, accept)
-            .body(Full::new(Bytes::from(body)))?;
+            .header(header::ACCEPT, accept);
+        let request = json_request(request, JSON, body)?;
         self.requests
             .ready()
             .await
@@ -83,11 +75,8 @@ impl Client {
             return Ok(response);
         }
 
-        let body = response.into_body().collect().await?.to_bytes();
-        bail!(
-            "{request_line}: {status}: {}",
-            String::from_utf8_lossy(&body)
-        );
+        let response = BufferedResponse::read(response, NO_LIMIT).await?;
+        bail!("{request_line}: {status}: {}", response.text());
     }
 
     pub async fn create(&mut self, namespace: &str, name: &str) -> anyhow::Result<()> {

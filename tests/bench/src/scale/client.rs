@@ -1,7 +1,6 @@
 //! A Kubernetes client with one HTTP/2 connection. It retries temporary failures, on another server if necessary.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
@@ -9,14 +8,13 @@ use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper::client::conn::http2::{SendRequest, handshake};
+use hyper::client::conn::http2::SendRequest;
 use hyper::{Method, Request, Response, StatusCode, header};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio_rustls::TlsConnector;
+use trireme_rest::{BufferedResponse, NO_LIMIT, connect_tcp, handshake_http2, http2_tls};
 
 use crate::release::client::JSON;
 
@@ -63,14 +61,9 @@ pub struct Metadata {
 }
 
 impl Client {
-    pub fn new(
-        mut tls: rustls::ClientConfig,
-        addresses: Vec<String>,
-        first_server: usize,
-    ) -> Client {
-        tls.alpn_protocols = vec![b"h2".to_vec()];
+    pub fn new(tls: rustls::ClientConfig, addresses: Vec<String>, first_server: usize) -> Client {
         Client {
-            tls: Arc::new(tls).into(),
+            tls: http2_tls(&tls),
             addresses,
             first_server,
             connection: Mutex::new((first_server, None)),
@@ -79,31 +72,27 @@ impl Client {
 
     async fn sender(&self) -> anyhow::Result<Sender> {
         let (next, current) = &mut *self.connection.lock().await;
-        if let Some(open) = current.as_ref().filter(|it| !it.sender.is_closed()) {
+        if let Some(open) = current.as_ref().filter(|open| !open.sender.is_closed()) {
             return Ok(open.sender.clone());
         }
         let address = &self.addresses[*next % self.addresses.len()];
         let has_failed_over = *next != self.first_server;
         *next += 1;
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
+        let stream = connect_tcp(address).await?;
         let socket = has_failed_over
             .then(|| socket2::SockRef::from(&stream).try_clone())
             .transpose()?;
-        let stream = self
-            .tls
-            .connect(stream.peer_addr()?.ip().into(), stream)
-            .await?;
-        let (sender, connection) = handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-        tokio::spawn(connection);
+        let name = stream.peer_addr()?.ip().into();
+        let sender = handshake_http2(&self.tls, name, stream).await?;
         Ok(current.insert(Connection { sender, socket }).sender.clone())
     }
 
     /// If the client has failed over, makes it reconnect to its first server.
     pub async fn return_to_first_server(&self) {
         let (next, current) = &mut *self.connection.lock().await;
-        if let Some(socket) = current.as_mut().and_then(|it| it.socket.take()) {
-            (*next, *current) = (self.first_server, None);
+        if let Some(socket) = current.as_mut().and_then(|open| open.socket.take()) {
+            *next = self.first_server;
+            *current = None;
             // The connection may already be closed.
             let _ = socket.shutdown(std::net::Shutdown::Both);
         }
@@ -149,16 +138,12 @@ impl Client {
                 .await
                 && let status = response.status()
                 && !(status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS)
-                && let Ok(body) = response.into_body().collect().await
+                && let Ok(response) = BufferedResponse::read(response, NO_LIMIT).await
             {
-                let body = body.to_bytes();
                 if status.is_success() || status == tolerated {
-                    return Ok(body);
+                    return Ok(response.body);
                 }
-                bail!(
-                    "{method} {path}: {status}: {}",
-                    String::from_utf8_lossy(&body)
-                );
+                bail!("{method} {path}: {status}: {}", response.text());
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -215,7 +200,7 @@ impl Client {
                     buffer.extend_from_slice(&frame.into_data().unwrap_or_default());
                     let complete = buffer
                         .iter()
-                        .rposition(|it| *it == b'\n')
+                        .rposition(|byte| *byte == b'\n')
                         .map_or(0, |at| at + 1);
                     for line in std::str::from_utf8(&buffer[..complete])?.lines() {
                         let event: Event = serde_json::from_str(line)?;
