@@ -36,9 +36,14 @@ pub fn repair_counts(machines: &Machines) -> RepairCounts {
 
 /// Checks that the members are exactly the servers in `names`, and that each is a healthy voter that has caught up.
 pub fn check_members(names: &[String], statuses: &[ServerStatus]) -> Result<()> {
-    let newest = statuses.iter().map(|it| it.applied_index).max();
+    let newest = statuses.iter().map(|status| status.applied_index).max();
     for name in names {
-        let is_named = |it: &&ServerStatus| it.server.as_ref().is_some_and(|it| it.name == *name);
+        let is_named = |status: &&ServerStatus| {
+            status
+                .server
+                .as_ref()
+                .is_some_and(|server| server.name == *name)
+        };
         let status = statuses.iter().find(is_named);
         let status = status.with_context(|| format!("{name} is not a member"))?;
         ensure!(status.healthy, "{name} is unhealthy: {}", status.message);
@@ -53,7 +58,7 @@ pub fn check_members(names: &[String], statuses: &[ServerStatus]) -> Result<()> 
         actual == expected,
         "the cluster has {actual} members instead of {expected}"
     );
-    let has_leader = statuses.iter().any(|it| it.role == "leader");
+    let has_leader = statuses.iter().any(|status| status.role == "leader");
     ensure!(has_leader, "the cluster has no leader");
     Ok(())
 }

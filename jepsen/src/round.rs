@@ -75,8 +75,11 @@ impl Round {
     /// Returns true if the cluster had its full redundancy again at the end of the round. If it did not, inject no more
     /// faults, because they could destroy the last intact copy of the data.
     pub fn is_cluster_intact(&self) -> bool {
-        let mut checks = self.tried.iter().filter(|it| it.workload == intact::NAME);
-        checks.all(|it| matches!(it.verdict, Verdict::Valid(_)))
+        let mut checks = self
+            .tried
+            .iter()
+            .filter(|check| check.workload == intact::NAME);
+        checks.all(|check| matches!(check.verdict, Verdict::Valid(_)))
     }
 }
 
@@ -197,16 +200,16 @@ pub fn with_fault(
     let serves_etcd = || {
         servers
             .iter()
-            .all(|it| runtime.block_on(workload::etcd::is_served(it)))
+            .all(|server| runtime.block_on(workload::etcd::is_served(server)))
     };
-    let needs_etcd = |it: &Arc<dyn Workload>| it.name().starts_with("etcd-");
+    let needs_etcd = |workload: &Arc<dyn Workload>| workload.name().starts_with("etcd-");
     let skips_etcd = machines.older.is_some() && workloads.iter().any(needs_etcd) && !serves_etcd();
     if skips_etcd {
         println!(
             "{}: skipped the etcd workloads: they need a finalized upgrade",
             fault.name
         );
-        workloads.retain(|it| !needs_etcd(it));
+        workloads.retain(|workload| !needs_etcd(workload));
     }
 
     let mut random = ChaCha8Rng::seed_from_u64(seed);
@@ -329,7 +332,7 @@ fn check_availability(events: &[Event]) -> Verdict {
             .find(|event| event.process.is_none() && event.f == f);
         found.map(|event| event.time_ns)
     };
-    let (Some(begin), Some(heal)) = (fault("begin"), fault("heal")) else {
+    let Some((begin, heal)) = fault("begin").zip(fault("heal")) else {
         return Verdict::Unknown("the history has no fault events".into());
     };
 

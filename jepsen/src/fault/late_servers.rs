@@ -125,7 +125,8 @@ fn check_nodes(server: &Server, nodes: &[String]) -> Result<()> {
         let object = get(server, &format!("/api/v1/nodes/{node}"))?;
         let conditions = object["status"]["conditions"].as_array();
         let mut conditions = conditions.into_iter().flatten();
-        let is_ready = conditions.any(|it| it["type"] == "Ready" && it["status"] == "True");
+        let is_ready = conditions
+            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
         ensure!(is_ready, "{node} is not ready");
     }
     Ok(())

@@ -137,7 +137,10 @@ fn relay_streams(
 ) {
     // On some systems, accepted sockets inherit the listener's non-blocking mode.
     let _ = client.set_nonblocking(false);
-    let (Ok(client_clone), Ok(upstream_clone)) = (client.try_clone(), upstream.try_clone()) else {
+    let Ok(client_clone) = client.try_clone() else {
+        return;
+    };
+    let Ok(upstream_clone) = upstream.try_clone() else {
         return;
     };
     for stream in [&client, &upstream] {

@@ -111,9 +111,9 @@ impl Workload for Etcd {
     fn judge(&self, events: &[Event]) -> Verdict {
         let steps = events
             .iter()
-            .filter(|it| it.process.is_some() && it.kind != Type::Invoke);
+            .filter(|event| event.process.is_some() && event.kind != Type::Invoke);
         let observations = match steps
-            .map(|it| serde_json::from_value(it.value.clone()))
+            .map(|event| serde_json::from_value(event.value.clone()))
             .collect::<Result<Vec<Vec<Observation>>, _>>()
         {
             Ok(all) => all.concat(),

@@ -75,12 +75,14 @@ impl Workload for Set {
     fn judge(&self, events: &[Event]) -> Verdict {
         let operations = operations(events).remove(KEY).unwrap_or_default();
         let added = |outcome: Outcome| -> BTreeSet<u64> {
-            let adds = operations.iter().filter(|it| it.outcome == outcome);
-            adds.filter_map(|it| it.input.as_u64()).collect()
+            let adds = operations.iter().filter(|add| add.outcome == outcome);
+            adds.filter_map(|add| add.input.as_u64()).collect()
         };
         let acknowledged = added(Outcome::Done);
         let indeterminate = added(Outcome::Unknown);
-        let reads = operations.iter().filter_map(|it| it.output.as_array());
+        let reads = operations
+            .iter()
+            .filter_map(|operation| operation.output.as_array());
         if acknowledged.is_empty() || reads.clone().next().is_none() {
             return Verdict::Unknown("no write or no final read succeeded".into());
         }

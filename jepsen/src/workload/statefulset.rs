@@ -73,7 +73,10 @@ async fn update_stateful_set(worker: &mut Worker) {
                 worker.process.invoke("change", "", operation.clone());
                 let json = "application/json";
                 let response = worker.client.send(Method::DELETE, &path, json, None).await;
-                (operation, response.map(drop).map_err(|it| it.to_string()))
+                (
+                    operation,
+                    response.map(drop).map_err(|error| error.to_string()),
+                )
             }
         };
         match changed {
@@ -152,7 +155,10 @@ impl Workload for StatefulSet {
             // Scale the StatefulSet back to its full size on every attempt, because an earlier patch may have been
             // lost.
             let scaled = patch(&mut worker, &json!({"spec": {"replicas": REPLICAS}})).await;
-            if let (Ok(()), Ok(response)) = (scaled, worker.client.get(&path).await) {
+            let response = worker.client.get(&path).await;
+            if scaled.is_ok()
+                && let Ok(response) = response
+            {
                 let status = &response.body["status"];
                 let metadata = &response.body["metadata"];
                 let is_new = status["observedGeneration"] == metadata["generation"];

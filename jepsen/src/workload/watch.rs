@@ -276,7 +276,7 @@ impl Workload for Watch {
                 for operation in operations {
                     let value = &operation.output[0];
                     let revision = &operation.output[1];
-                    let (Some(value), Some(revision)) = (value.as_u64(), revision.as_u64()) else {
+                    let Some((value, revision)) = value.as_u64().zip(revision.as_u64()) else {
                         return Verdict::Unknown(format!(
                             "the outcome of a write to {key} is unknown"
                         ));
