@@ -49,7 +49,9 @@ impl KnownServers {
     /// different order.
     #[must_use]
     pub fn first<'a>(&'a self, configured: &'a [String]) -> Option<&'a String> {
-        let member = configured.iter().find(|it| self.members.contains(it));
+        let member = configured
+            .iter()
+            .find(|address| self.members.contains(address));
         let known = self.others.first().or(member).or(self.members.first());
         known.or(configured.first())
     }
@@ -58,7 +60,7 @@ impl KnownServers {
     /// contains no valid address is ignored.
     pub fn replace_members(&mut self, members: &[String], source: &str) -> bool {
         let mut next = KnownServers::configured(&self.others);
-        if !next.others.iter().any(|it| it == source) {
+        if !next.others.iter().any(|other| other == source) {
             next.others.push(source.to_owned());
         }
         next.add_members(members);
@@ -73,7 +75,7 @@ impl KnownServers {
     /// changed.
     pub fn add_members(&mut self, members: &[String]) -> bool {
         let before = self.members.len();
-        for address in members.iter().filter(|it| is_address(it)) {
+        for address in members.iter().filter(|member| is_address(member)) {
             if self.members.len() < MAX_MEMBERS && !self.members.contains(address) {
                 self.members.push(address.clone());
                 self.others.retain(|other| other != address);

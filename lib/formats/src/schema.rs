@@ -246,7 +246,7 @@ fn social_security(text: &str) -> bool {
 fn color(text: &str) -> bool {
     let inner = text
         .strip_prefix("rgb(")
-        .and_then(|it| it.strip_suffix(')'));
+        .and_then(|rest| rest.strip_suffix(')'));
     let Some(inner) = inner else {
         return false;
     };

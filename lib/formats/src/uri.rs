@@ -137,7 +137,9 @@ impl Uri {
         let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for pair in self.query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            if let (Some(name), Some(value)) = (unescaped(name), unescaped(value)) {
+            if let Some(name) = unescaped(name)
+                && let Some(value) = unescaped(value)
+            {
                 all.entry(name).or_default().push(value);
             }
         }

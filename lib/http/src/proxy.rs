@@ -14,7 +14,7 @@ fn variable(name: &str) -> Option<String> {
     [name.to_owned(), name.to_lowercase()]
         .iter()
         .flat_map(std::env::var)
-        .find(|it| !it.is_empty())
+        .find(|value| !value.is_empty())
 }
 
 fn exclusions() -> String {
@@ -61,7 +61,7 @@ pub async fn connect_through_proxy(url: &Uri) -> Option<io::Result<TcpStream>> {
         tunnel
             .call(url.clone())
             .await
-            .map(|it| it.into_inner())
+            .map(|stream| stream.into_inner())
             .map_err(failed),
     )
 }

@@ -109,7 +109,7 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         }
         let parsed = ParsedCertificate::try_from(leaf)?;
-        if self.trusted.iter().any(|it| it == leaf) {
+        if self.trusted.iter().any(|trusted| trusted == leaf) {
             let (_, fields) =
                 X509Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
             let now = ASN1Time::from_timestamp(now.as_secs().cast_signed());

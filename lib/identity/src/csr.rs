@@ -61,7 +61,7 @@ fn unreadable(error: impl ToString) -> CsrError {
 fn attribute_strings<'a, 'b: 'a>(
     all: impl Iterator<Item = &'a AttributeTypeAndValue<'b>>,
 ) -> Result<Vec<String>, CsrError> {
-    all.map(|it| it.as_str().map(str::to_owned).map_err(unreadable))
+    all.map(|attribute| attribute.as_str().map(str::to_owned).map_err(unreadable))
         .collect()
 }
 

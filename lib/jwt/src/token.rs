@@ -77,7 +77,10 @@ impl Token {
 
         let header = decode_object("header", header, dialect)?;
         let name = header["alg"].as_str().ok_or(ParseError::MissingAlgorithm)?;
-        let algorithm = accepted.iter().copied().find(|it| it.name() == name);
+        let algorithm = accepted
+            .iter()
+            .copied()
+            .find(|algorithm| algorithm.name() == name);
         if envoy && algorithm.is_none() {
             return Err(ParseError::UnacceptedAlgorithm);
         }

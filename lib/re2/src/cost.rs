@@ -73,8 +73,8 @@ impl Cost {
                     Some('D' | 'S' | 'W') => (WIDE_STATES, u32::from(char::MAX)),
                     Some('x' | 'u' | 'U') => {
                         let digits = characters.as_str().trim_start_matches('{').chars();
-                        let digits = digits.map_while(|it| it.to_digit(16));
-                        let point = digits.fold(0_u32, |sum, it| sum.saturating_mul(16) | it);
+                        let digits = digits.map_while(|digit| digit.to_digit(16));
+                        let point = digits.fold(0_u32, |sum, digit| sum.saturating_mul(16) | digit);
                         skip_braces(&mut characters);
                         (4, point.min(u32::from(char::MAX)))
                     }
@@ -104,8 +104,8 @@ impl Cost {
                 ('(', None) => {
                     let flags = rest.strip_prefix('?').unwrap_or_default().chars();
                     folds |= flags
-                        .take_while(|it| !":)<(".contains(*it))
-                        .any(|it| it == 'i');
+                        .take_while(|flag| !":)<(".contains(*flag))
+                        .any(|flag| flag == 'i');
                     outer.push(std::mem::take(&mut group));
                     continue;
                 }
@@ -116,7 +116,10 @@ impl Cost {
                 }
                 ('{', None) => match super::repetition(rest) {
                     Some(bounds) => {
-                        let times = bounds.split(',').filter_map(|it| it.parse().ok()).max();
+                        let times = bounds
+                            .split(',')
+                            .filter_map(|bound| bound.parse().ok())
+                            .max();
                         group.repeat(times.unwrap_or(u64::MAX));
                         characters = rest[bounds.len() + 1..].chars();
                         continue;
@@ -144,7 +147,7 @@ impl Cost {
             }
         }
 
-        let unclosed: u64 = outer.iter().map(|it| it.states).sum();
+        let unclosed: u64 = outer.iter().map(|group| group.states).sum();
         Cost {
             states: (group.states + unclosed + class.unwrap_or(0)).min(MAX_STATES),
             classes,
@@ -160,7 +163,7 @@ impl Cost {
 /// Skips the braced argument of an escape, such as `{Greek}` after `\p` or `{10FFFF}` after `\x`, if there is one.
 fn skip_braces(characters: &mut std::str::Chars<'_>) {
     if characters.as_str().starts_with('{') {
-        characters.find(|it| *it == '}');
+        characters.find(|character| *character == '}');
     }
 }
 

@@ -167,10 +167,10 @@ fn ascii_class(ch: char, in_class: bool) -> Option<&'static str> {
 
 /// Returns the bounds of a counted repetition (`2`, `2,` or `2,3`), given the text after its opening brace.
 fn repetition(rest: &str) -> Option<&str> {
-    let end = rest.find(|it: char| !it.is_ascii_digit() && it != ',')?;
+    let end = rest.find(|character: char| !character.is_ascii_digit() && character != ',')?;
     let bounds = &rest[..end];
     let is_valid = rest[end..].starts_with('}')
-        && bounds.starts_with(|it: char| it.is_ascii_digit())
+        && bounds.starts_with(|first: char| first.is_ascii_digit())
         && bounds.matches(',').count() <= 1;
     is_valid.then_some(bounds)
 }
@@ -179,7 +179,8 @@ fn repetition(rest: &str) -> Option<&str> {
 /// that follows a `[` inside a bracketed class.
 fn posix_class(rest: &str) -> Option<&str> {
     let name = rest.strip_prefix(':')?;
-    let after = name.trim_start_matches(|it: char| it.is_ascii_lowercase() || it == '^');
+    let after = name
+        .trim_start_matches(|character: char| character.is_ascii_lowercase() || character == '^');
     let after = after.strip_prefix(":]")?;
     Some(&rest[..rest.len() - after.len()])
 }
@@ -221,7 +222,9 @@ mod tests {
             "error parsing regexp: unclosed group: `a(`"
         );
         assert!(compile("(?:(?:(?:a{1000}){1000}){1000})").is_err());
-        assert!(compile_full_match(r"/v\w{8}/[^/]+").is_ok_and(|it| it.is_match("/vabcdefgh/x")));
+        assert!(
+            compile_full_match(r"/v\w{8}/[^/]+").is_ok_and(|regex| regex.is_match("/vabcdefgh/x"))
+        );
         assert!(compile_full_match("a{1000}{1000}").is_err());
     }
 }

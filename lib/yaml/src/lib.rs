@@ -137,10 +137,10 @@ fn with_unique_anchors(text: &str, end: usize) -> String {
     let mut renamed = String::with_capacity(text.len());
     let mut copied = 0;
     for (number, reference) in (1_usize..).zip(Parser::new(text).references(end)) {
-        let (Some(before), Some(name)) = (
-            text.get(copied..reference.name.start),
-            text.get(reference.name.clone()),
-        ) else {
+        let Some(before) = text.get(copied..reference.name.start) else {
+            break;
+        };
+        let Some(name) = text.get(reference.name.clone()) else {
             break;
         };
         if reference.is_anchor {
@@ -298,9 +298,9 @@ mod tests {
             |depth| "{a: ".repeat(depth) + &"}".repeat(depth),
             |depth| "[\"]\", ']', # ]\n".repeat(depth) + &"]".repeat(depth),
             |depth| "- ".repeat(depth) + "a",
-            |depth| (0..depth).map(|it| " ".repeat(it) + "a:\n").collect(),
+            |depth| (0..depth).map(|level| " ".repeat(level) + "a:\n").collect(),
             |depth| {
-                let link = |it| format!("- &a{it} [*a{}]\n", it - 1);
+                let link = |level| format!("- &a{level} [*a{}]\n", level - 1);
                 "- &a0 x\n".to_owned() + &(1..depth).map(link).collect::<String>()
             },
         ];
@@ -362,7 +362,9 @@ mod tests {
     #[test]
     fn tags_are_limited() {
         let directives = |count| {
-            let all: String = (0..count).map(|it| format!("%TAG !a{it}! x\n")).collect();
+            let all: String = (0..count)
+                .map(|index| format!("%TAG !a{index}! x\n"))
+                .collect();
             all + "--- a"
         };
         from_str::<Value>(&directives(MAX_TAG_DIRECTIVES))
