@@ -159,16 +159,19 @@ fn faults(names: &[String]) -> Result<Vec<&'static Fault>> {
     Ok(fault::ALL.iter().filter(is_selected).collect())
 }
 
-/// Ensures that a `trireme` binary is available. If no such binary is next to this executable, builds one in release
-/// mode and re-executes this process with `TRIREME_BINARY` set.
+/// Ensures that an optimized `trireme` binary is available. If no such binary is next to this executable, builds one
+/// with the release profile and re-executes this process with `TRIREME_BINARY` set.
 fn ensure_trireme_binary() -> Result<()> {
-    if e2e::cluster::trireme().is_ok() {
+    // The binary that `make up` leaves in Cargo's `debug` directory is too slow for the timeouts of the workloads.
+    let is_optimized = |binary: PathBuf| !binary.ends_with("debug/trireme");
+    let is_chosen = std::env::var_os("TRIREME_BINARY").is_some();
+    if is_chosen || e2e::cluster::trireme().is_ok_and(is_optimized) {
         return Ok(());
     }
     let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let script = checkout.join("scripts/build.sh");
     println!(
-        "jepsen: no trireme binary found next to this executable; building it with {}",
+        "jepsen: no optimized trireme binary found next to this executable; building it with {}",
         script.display()
     );
     let built = Command::new(&script)
