@@ -226,10 +226,11 @@ impl<'a> Reader<'a> {
             }
             Some('?') => {
                 let message = self.read_until(Some('}'))?;
-                set.ok_or_else(|| match message.is_empty() {
-                    true => ExpansionError::Unset { name },
-                    false => ExpansionError::UnsetWithMessage { name, message },
-                })
+                match set {
+                    Some(value) => Ok(value),
+                    None if message.is_empty() => Err(ExpansionError::Unset { name }),
+                    None => Err(ExpansionError::UnsetWithMessage { name, message }),
+                }
             }
             Some(side @ ('#' | '%')) if !colon => {
                 let longest = self.peek() == Some(side);
