@@ -14,8 +14,6 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 
-use crate::rest;
-
 /// Interval between health checks of a server.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for a health check. A server without a leader responds slowly.
@@ -97,7 +95,7 @@ async fn check_ready(
         Some(cached) => cached,
         None => {
             let stream = TcpStream::connect(address).await?;
-            rest::handshake(tls, ServerName::from(address.ip()), stream).await?
+            trireme_rest::handshake_http1(tls, ServerName::from(address.ip()), stream).await?
         }
     };
     connection.ready().await?;

@@ -103,6 +103,7 @@ const RANK: &[(&str, u8)] = &[
     ("trireme-device-selector", 2),
     ("trireme-envoy", 2),
     ("trireme-http", 2),
+    ("trireme-rest", 2),
     ("trireme-http-codec", 2),
     ("trireme-identity", 2),
     ("trireme-model", 2),
