@@ -484,7 +484,7 @@ impl Checker {
     }
 
     fn report_if_error(&mut self, offset: usize, found: Result<(), EvalError>) {
-        if let Err(EvalError::Error(message)) = found {
+        if let Err(EvalError::Error(message) | EvalError::NoSuchOverload(message)) = found {
             self.report(offset, message);
         }
     }

@@ -30,7 +30,7 @@ pub type Operation = for<'a> fn(&Call, Vec<Value<'a>>, &Meter) -> EvalResult<'a>
 pub fn no_such_overload<'a>(call: &Call, values: &[Value<'a>]) -> EvalResult<'a> {
     let types: Vec<&str> = values.iter().map(Value::type_name).collect();
     let types = types.join(", ");
-    Err(EvalError::Error(format!(
+    Err(EvalError::NoSuchOverload(format!(
         "no such overload: {}({types})",
         call.name
     )))

@@ -5,7 +5,10 @@ use std::cell::Cell;
 /// An error that prevents an expression from producing a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EvalError {
+    /// An operation failed, with cel-go's message.
     Error(String),
+    /// No overload of a function or operator accepts the argument types, with cel-go's message.
+    NoSuchOverload(String),
     /// The evaluation exceeded its cost, work or memory limit.
     CostLimitExceeded,
 }

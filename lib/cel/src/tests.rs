@@ -82,7 +82,9 @@ fn value(text: &str) -> String {
         Ok(Value::Int(number)) => number.to_string(),
         Ok(Value::String(text)) => String::from(&*text),
         Ok(other) => other.type_name().to_owned(),
-        Err(EvalError::Error(error)) => format!("error: {error}"),
+        Err(EvalError::Error(error) | EvalError::NoSuchOverload(error)) => {
+            format!("error: {error}")
+        }
         Err(EvalError::CostLimitExceeded) => "too costly".to_owned(),
     }
 }

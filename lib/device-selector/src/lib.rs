@@ -118,7 +118,9 @@ impl Selector {
         let result = match self.0.evaluate_with(variables, &meter) {
             Ok(Value::Bool(is_match)) => Ok(is_match),
             Ok(other) => Err(SelectorError::ResultType(other.type_name().to_string())),
-            Err(EvalError::Error(message)) => Err(SelectorError::Evaluation(message)),
+            Err(EvalError::Error(message) | EvalError::NoSuchOverload(message)) => {
+                Err(SelectorError::Evaluation(message))
+            }
             Err(EvalError::CostLimitExceeded) => Err(SelectorError::CostLimit),
         };
         (result, meter.cost())

@@ -147,7 +147,7 @@ fn add<'a>(one: Value<'a>, other: Value<'a>) -> EvalResult<'a> {
             one.checked_add(*other).map(Value::Duration)
         }
         (Value::Double(one), Value::Double(other)) => Some(Value::Double(one + other)),
-        _ => return Err(EvalError::error("no such overload")),
+        _ => return Err(EvalError::NoSuchOverload("no such overload".to_owned())),
     };
     sum.ok_or_else(|| EvalError::error("integer overflow"))
 }

@@ -171,7 +171,7 @@ pub fn find<'a>(of: &Value<'a>, key: &Value<'a>) -> Result<Option<Value<'a>>, Ev
         }
         Value::Optional(Some(value)) => find(value, key),
         Value::Optional(None) => Ok(None),
-        _ => Err(EvalError::error("no such overload")),
+        _ => Err(EvalError::NoSuchOverload("no such overload".to_owned())),
     }
 }
 

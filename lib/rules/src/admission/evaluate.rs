@@ -76,7 +76,7 @@ impl<'a> Evaluator<'a> {
             Err(EvalError::CostLimitExceeded) => {
                 "operation cancelled: actual cost limit exceeded".to_owned()
             }
-            Err(EvalError::Error(error)) => error,
+            Err(EvalError::Error(error) | EvalError::NoSuchOverload(error)) => error,
         };
         let text = &expression.text;
         Err(format!("expression '{text}' resulted in error: {message}"))
@@ -100,7 +100,7 @@ impl<'a> Evaluator<'a> {
                 Err(error) => Err(EvalError::Error(error.to_string())),
             };
             let value = value.map_err(|error| match error {
-                EvalError::Error(message) => {
+                EvalError::Error(message) | EvalError::NoSuchOverload(message) => {
                     let name = name.trim_start_matches("variables.");
                     let message =
                         format!("composited variable {name:?} fails to evaluate: {message}");

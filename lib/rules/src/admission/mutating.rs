@@ -93,7 +93,7 @@ impl Mutation {
         let (Mutation::Apply(expression) | Mutation::Patch(expression)) = self;
         let result = evaluator.run(expression)?.to_json().map_err(|error| {
             let message = match error {
-                EvalError::Error(message) => message,
+                EvalError::Error(message) | EvalError::NoSuchOverload(message) => message,
                 EvalError::CostLimitExceeded => "actual cost limit exceeded".to_owned(),
             };
             format!(

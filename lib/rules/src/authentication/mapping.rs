@@ -16,7 +16,9 @@ fn evaluate<'a>(
 ) -> Result<cel::Value<'a>, ClaimError> {
     let result = program.evaluate(vec![(variable, value)], &Meter::new(MAX_COST));
     result.map_err(|error| match error {
-        EvalError::Error(message) => ClaimError::Evaluation { message },
+        EvalError::Error(message) | EvalError::NoSuchOverload(message) => {
+            ClaimError::Evaluation { message }
+        }
         EvalError::CostLimitExceeded => ClaimError::CostLimit,
     })
 }

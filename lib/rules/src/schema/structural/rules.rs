@@ -313,7 +313,7 @@ impl RuleEvaluator<'_> {
                 );
                 return self.invalid(path, schema, reason);
             }
-            Err(EvalError::Error(error)) if error.starts_with("no such overload") => {
+            Err(EvalError::NoSuchOverload(error)) => {
                 let reason = format!(
                     "'{error}': call arguments did not match a supported operator, function or macro signature for rule: {name}"
                 );
