@@ -9,7 +9,7 @@ export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}"
 # Arguments: the bug, the test binary, the start of the test's name, and a part of the expected failure.
 check() {
   local output
-  if ! output=$(TRIREME_PLANTED_BUG=$1 cargo test --locked --workspace --test "$2" "$3" 2>&1) &&
+  if ! output=$(TRIREME_PLANTED_BUG=$1 cargo test --locked --release --workspace --test "$2" "$3" 2>&1) &&
     [[ $output == *"$4"*'0 passed; 1 failed'* ]]; then
     echo "$1: found by $2"
   else

@@ -1,6 +1,6 @@
 //! Generates `docs/reference/flags-and-environment.md` from the command-line parser, and tests that it is current.
 //!
-//! To update the page, run `UPDATE_GOLDEN=1 cargo test --release -p trireme --bin trireme reference`.
+//! To update the page, run `UPDATE_GOLDEN=1 cargo test -p trireme --bin trireme reference`.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
