@@ -88,6 +88,17 @@ impl TestTunnel {
     }
 }
 
+/// Returns `length` bytes that repeat one random block, because the generator is too slow for all of them in the dev
+/// profile. The block's length is prime, so no buffer size is a multiple of it and reordered buffers are still noticed.
+fn random_bytes(rng: &mut rand_chacha::ChaCha8Rng, length: usize) -> Vec<u8> {
+    const BLOCK_BYTES: usize = 65_521;
+    let mut block = vec![0; BLOCK_BYTES.min(length)];
+    rng.fill_bytes(&mut block);
+    let mut bytes = block.repeat(length.div_ceil(BLOCK_BYTES));
+    bytes.truncate(length);
+    bytes
+}
+
 /// Writes random data in chunks of random size and then closes the writing end. The other end starts reading either
 /// immediately or only after the socket buffers have filled. Returns the number of bytes transferred.
 async fn transfer(
@@ -97,8 +108,8 @@ async fn transfer(
 ) -> u64 {
     let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(seed);
     let max_chunk = [100, 3000, MAX_MESSAGE_BYTES + 1, 100_000][rng.random_range(0..4)];
-    let mut bytes = vec![0; max_chunk * rng.random_range(0..100)];
-    rng.fill_bytes(&mut bytes);
+    let length = max_chunk * rng.random_range(0..100);
+    let bytes = random_bytes(&mut rng, length);
     let late = rng.random_range(0..200);
     let mut received = Vec::new();
     let writing = async {
