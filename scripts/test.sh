@@ -67,7 +67,7 @@ step 'quick start (dev)' scripts/programs.sh 1 '' --test e2e_quick_start -- --te
 # assert the latency and the resource usage of what is shipped.
 step 'build (release)' scripts/build.sh programs release
 export TRIREME_BINARY="$CARGO_TARGET_DIR/release/trireme" TRIREME_PROXY="$CARGO_TARGET_DIR/release/trireme-proxy"
-step 'simulator tests' scripts/programs.sh 3 regression_seeds --release --test regression_seeds --test simulator --
+step 'optimized tests' scripts/programs.sh 3 regression_seeds --release --test regression_seeds --test simulator --test optimized -- --include-ignored
 start_background simulation scripts/simulate.sh "$mode"
 step 'Envoy parity' cargo test --locked --workspace --test envoy_parity --no-fail-fast -- --nocapture
 step 'simulation' wait_for simulation

@@ -19,6 +19,6 @@ mod replicas;
 mod roles;
 mod rollout;
 mod scheduling;
+mod script_files;
 mod statefulsets;
 mod storage;
-mod throughput;

@@ -113,6 +113,7 @@ fn measure(workload: &str, pods: usize, spec: Value, bound_pods_per_second: f64)
 }
 
 #[test]
+#[ignore = "needs the release profile"]
 fn pods_are_placed_on_five_thousand_nodes() {
     measure("basic", 10_000, json!({}), 2700.0);
     let selector = json!({"matchLabels": {"all": "yes"}});
@@ -141,6 +142,7 @@ fn pods_are_placed_on_five_thousand_nodes() {
 
 /// Measures the fixed cost of one scheduling pass by scheduling a single pod per pass, as on a quiet cluster.
 #[test]
+#[ignore = "needs the release profile"]
 fn a_single_pod_is_placed_in_milliseconds() {
     let view = cluster(1, &json!({}));
     let start = thread_cpu_time();
