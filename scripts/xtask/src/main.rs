@@ -30,7 +30,6 @@ use anyhow::{Context, Result, bail};
 /// sockets, clocks or system randomness in them.
 const PURE: &[&str] = &[
     "lib/patches/rust-criu",
-    "lib/patches/display-more",
     "lib/patches/base2histogram",
     "lib/re2",
     "lib/yaml",
@@ -96,7 +95,6 @@ const RANK: &[(&str, u8)] = &[
     ("trireme-cel", 1),
     ("base2histogram", 2),
     ("bindgen", 2),
-    ("display-more", 2),
     ("rust-criu", 2),
     ("trireme-atomic-file", 2),
     ("trireme-check", 2),

@@ -1,6 +1,6 @@
 //! Minimal replacement for `bindgen`: the subset that librocksdb-sys uses to generate bindings for RocksDB's C header.
 //!
-//! The original crate parses arbitrary C with libclang, which must be installed, and pulls in thirty crates that
+//! The original crate parses arbitrary C with libclang, which must be installed, and pulls in nine crates that
 //! nothing else needs. RocksDB's header has only four kinds of declaration: opaque structs, anonymous enums, functions
 //! and function pointer parameters. For the installed version of the header, this crate generates the same items as the
 //! original crate.
