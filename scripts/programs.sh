@@ -32,7 +32,7 @@ run() {
 export -f run
 export log_dir arguments
 status=0
-grep -E "^($serial_pattern) " <<< "$programs" | xargs -rL1 bash -c 'run "$@"' - || status=1
+awk -v serial="^($serial_pattern)$" '$1 ~ serial' <<< "$programs" | xargs -rL1 bash -c 'run "$@"' - || status=1
 # Reverse order starts the slowest binaries first: their names sort last.
-grep -vE "^($serial_pattern) " <<< "$programs" | sort -r | xargs -rL1 -P "$max_jobs" bash -c 'run "$@"' - || status=1
+awk -v serial="^($serial_pattern)$" '$1 !~ serial' <<< "$programs" | sort -r | xargs -rL1 -P "$max_jobs" bash -c 'run "$@"' - || status=1
 exit "$status"
