@@ -43,15 +43,16 @@ thread_local! {
 static CLASSES: [(u16, u16); MAX_CLASS_BYTES / ALIGN + 1] = {
     let mut classes = [(0, ALIGN as u16); MAX_CLASS_BYTES / ALIGN + 1];
     let mut units = 1;
-    let mut stack = 0;
+    let mut index = 0;
     let mut size = ALIGN;
     let mut steps = 0;
     while units < classes.len() {
         if units * ALIGN > size {
             steps += (size == STEPS[steps].0) as usize;
-            (stack, size) = (stack + 1, size + STEPS[steps].1);
+            index += 1;
+            size += STEPS[steps].1;
         }
-        classes[units] = (stack, size as u16);
+        classes[units] = (index, size as u16);
         units += 1;
     }
     classes
@@ -59,8 +60,8 @@ static CLASSES: [(u16, u16); MAX_CLASS_BYTES / ALIGN + 1] = {
 
 #[inline]
 fn class(layout: Layout) -> Option<(usize, usize)> {
-    let (stack, size) = CLASSES.get(layout.size().div_ceil(ALIGN))?;
-    (layout.align() <= ALIGN).then_some((usize::from(*stack), usize::from(*size)))
+    let (index, size) = CLASSES.get(layout.size().div_ceil(ALIGN))?;
+    (layout.align() <= ALIGN).then_some((usize::from(*index), usize::from(*size)))
 }
 
 /// Returns the layout to request from mimalloc. The size is rounded up to its size class, so that any allocation of
@@ -127,8 +128,8 @@ impl FreeList {
 /// per pod, so the blocks would otherwise leak.
 impl Drop for ThreadCache {
     fn drop(&mut self) {
-        for stack in &self.0 {
-            while let Some(block) = stack.pop(0) {
+        for list in &self.0 {
+            while let Some(block) = list.pop(0) {
                 // SAFETY: the block was allocated by mimalloc, which does not need the layout to free it.
                 unsafe { MiMalloc.dealloc(block, Layout::new::<u128>()) };
             }
@@ -142,7 +143,7 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let cached = class(layout)
-            .and_then(|(stack, size)| CACHE.try_with(|cached| cached.0[stack].pop(size)).ok()?);
+            .and_then(|(index, size)| CACHE.try_with(|cached| cached.0[index].pop(size)).ok()?);
         // SAFETY: the caller guarantees a non-zero size.
         cached.unwrap_or_else(|| unsafe { alloc_uncached(layout) })
     }
@@ -154,9 +155,9 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        let cached = class(layout).is_some_and(|(stack, size)| {
+        let cached = class(layout).is_some_and(|(index, size)| {
             // SAFETY: the caller gives up a block that this allocator returned for `layout`.
-            CACHE.try_with(|cached| unsafe { cached.0[stack].push(block, size) }) == Ok(true)
+            CACHE.try_with(|cached| unsafe { cached.0[index].push(block, size) }) == Ok(true)
         });
         if !cached {
             // SAFETY: the caller gives up a block that this allocator returned for `layout`.
@@ -195,9 +196,9 @@ mod tests {
     fn every_size_fits_its_class() {
         let mut sizes = [0; CLASS_COUNT];
         for size in 1..=2048 {
-            let (stack, bytes) = class(Layout::from_size_align(size, 8).unwrap()).unwrap();
+            let (index, bytes) = class(Layout::from_size_align(size, 8).unwrap()).unwrap();
             assert!(bytes >= size && bytes % ALIGN == 0, "{size}");
-            assert!([0, bytes].contains(&std::mem::replace(&mut sizes[stack], bytes)));
+            assert!([0, bytes].contains(&std::mem::replace(&mut sizes[index], bytes)));
         }
         assert!(!sizes.contains(&0));
         assert_eq!(class(Layout::from_size_align(2049, 8).unwrap()), None);
