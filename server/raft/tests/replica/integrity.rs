@@ -25,13 +25,18 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// Creates a copy of a store for the test to damage.
+/// Creates a copy of a store for the test to damage. SST files are hard links, because they are large and RocksDB never
+/// modifies them. To damage one, replace it.
 fn copy(files: &BTreeMap<PathBuf, Vec<u8>>, from: &Path) -> TempDir {
     let directory = TempDir::new().unwrap();
-    for (path, bytes) in files {
-        let path = directory.path().join(path.strip_prefix(from).unwrap());
+    for (source, bytes) in files {
+        let path = directory.path().join(source.strip_prefix(from).unwrap());
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-        std::fs::write(path, bytes).unwrap();
+        if source.extension() == Some("sst".as_ref()) {
+            std::fs::hard_link(source, path).unwrap();
+        } else {
+            std::fs::write(path, bytes).unwrap();
+        }
     }
     directory
 }
@@ -86,6 +91,7 @@ async fn truncate_every_file(store: &Path, id: u64, clean_shutdown: bool) {
         for length in truncation_lengths(bytes.len()) {
             let damaged = copy(&intact, store);
             let path = damaged.path().join(path.strip_prefix(store).unwrap());
+            std::fs::remove_file(&path).unwrap();
             std::fs::write(&path, &bytes[..length]).unwrap();
             let before = contents(damaged.path());
             let case = format!("{name} truncated to {length} of {} bytes", bytes.len());

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngCore, SeedableRng};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 use trireme_raft::damage::damage_of;
@@ -52,8 +52,9 @@ fn running_store() -> (TempDir, RocksEngine) {
     let mut random = StdRng::seed_from_u64(1);
     let keys = (0..20).map(|number| Bytes::from(format!("test/{number}")));
     for key in keys.clone() {
-        let value = (0..100_000).map(|_| random.random::<u8>()).collect();
-        persist(&engine, Column::State, key, value);
+        let mut value = vec![0; 100_000];
+        random.fill_bytes(&mut value);
+        persist(&engine, Column::State, key, value.into());
     }
     assert_eq!(scrub(&engine), None);
     for key in keys {
