@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use futures_util::StreamExt;
 use tempfile::TempDir;
 use trireme_raft::{Member, OpenError, Release, Replica, ReplicaConfig, Storage, Timing};
 
@@ -41,7 +43,7 @@ fn copy(files: &BTreeMap<PathBuf, Vec<u8>>, from: &Path) -> TempDir {
     directory
 }
 
-async fn open(store: &Path, id: u64) -> Result<std::sync::Arc<Replica>, OpenError> {
+async fn open(store: &Path, id: u64) -> Result<Arc<Replica>, OpenError> {
     Replica::open(ReplicaConfig {
         storage: Storage::Directory(store.to_owned()),
         cluster: Some("this".into()),
@@ -51,7 +53,7 @@ async fn open(store: &Path, id: u64) -> Result<std::sync::Arc<Replica>, OpenErro
     .await
 }
 
-async fn close(replica: std::sync::Arc<Replica>, store: &Path) {
+async fn close(replica: Arc<Replica>, store: &Path) {
     replica.shutdown().await;
     drop(replica);
     wait_until_closed(store).await;
@@ -76,72 +78,135 @@ fn is_optional(path: &Path) -> bool {
     is_informational || copy || matches!(name, "IDENTITY" | "LOCK" | "synced")
 }
 
-/// Truncates every file of a store to several lengths, and tries to open the store after each truncation. The store
-/// must either be rejected and left unchanged, or open with only its most recent writes missing. Missing writes are
-/// allowed only if a WAL was truncated, because the tail of a WAL may never have been synced.
-async fn truncate_every_file(store: &Path, id: u64, clean_shutdown: bool) {
-    let intact = contents(store);
-    let mut rejections = 0;
-    let mut prefixes = 0;
-    let original = copy(&intact, store);
-    let original = original.path();
-    let replica = open(original, id).await.unwrap();
-    for (path, bytes) in &intact {
-        let name = path.file_name().unwrap().to_str().unwrap();
-        for length in truncation_lengths(bytes.len()) {
-            let damaged = copy(&intact, store);
-            let path = damaged.path().join(path.strip_prefix(store).unwrap());
-            std::fs::remove_file(&path).unwrap();
-            std::fs::write(&path, &bytes[..length]).unwrap();
-            let before = contents(damaged.path());
-            let case = format!("{name} truncated to {length} of {} bytes", bytes.len());
-            match open(damaged.path(), id).await {
-                Err(error) => {
-                    rejections += 1;
-                    assert!(!is_optional(&path), "{case}: {error}");
-                    let after = contents(damaged.path());
-                    let names: Vec<_> = after.keys().collect();
-                    assert!(
-                        before == after,
-                        "{case}: the store was modified after {error}; its files are {names:?}"
-                    );
-                    assert!(error.to_string().contains("damaged"), "{case}: {error}");
-                }
-                Ok(opened) => {
-                    let end_of_log = name.ends_with(".log") && !clean_shutdown;
-                    assert!(
-                        end_of_log || is_optional(&path),
-                        "{case}: the store should have been rejected"
-                    );
-                    prefixes += u64::from(end_of_log);
-                    let revision = opened.revision();
-                    assert!(revision <= replica.revision(), "{case}");
-                    if is_optional(&path) {
-                        assert_eq!(objects(&opened), objects(&replica), "{case}");
-                    }
-                    let at = trireme_state::RangeRequest {
-                        start: "/".into(),
-                        end: "0".into(),
-                        revision: Some(revision),
-                        ..Default::default()
-                    };
-                    if revision >= replica.compacted() {
-                        let then = replica.range(&at);
-                        let now = opened.range(&at);
-                        assert!(then.unwrap().kvs == now.unwrap().kvs, "{case}");
-                    }
-                    close(opened, damaged.path()).await;
-                }
-            }
-        }
-    }
+/// The number of truncated copies that are open at once. Opening a store mostly waits for the disk.
+const CONCURRENT_COPIES: usize = 4;
 
-    assert!(rejections > 20, "{rejections}");
-    assert_eq!(prefixes > 0, !clean_shutdown);
-    close(replica, original).await;
+/// An undamaged store, against which the truncated copies are checked.
+struct IntactStore {
+    directory: PathBuf,
+    id: u64,
+    clean_shutdown: bool,
+    files: BTreeMap<PathBuf, Vec<u8>>,
+    /// A replica that runs on an undamaged copy.
+    replica: Arc<Replica>,
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// The result of opening a store with a truncated file.
+#[derive(Clone, Copy, PartialEq)]
+enum Outcome {
+    Rejected,
+    OpenedWithTruncatedWal,
+    OpenedWithoutOptionalFile,
+}
+
+impl IntactStore {
+    /// Opens a copy in which `file` is truncated to `length`. The copy must either be rejected and left unchanged, or
+    /// open with only its most recent writes missing. Missing writes are allowed only if a WAL was truncated, because
+    /// the tail of a WAL may never have been synced.
+    async fn open_truncated(self: Arc<Self>, file: PathBuf, length: usize) -> Outcome {
+        let bytes = &self.files[&file];
+        let name = file.file_name().unwrap().to_str().unwrap();
+        let case = format!("{name} truncated to {length} of {} bytes", bytes.len());
+
+        let damaged = copy(&self.files, &self.directory);
+        let path = damaged
+            .path()
+            .join(file.strip_prefix(&self.directory).unwrap());
+        std::fs::remove_file(&path).unwrap();
+        std::fs::write(&path, &bytes[..length]).unwrap();
+        let before = contents(damaged.path());
+
+        let opened = match open(damaged.path(), self.id).await {
+            Ok(opened) => opened,
+            Err(error) => {
+                assert!(!is_optional(&path), "{case}: {error}");
+                let after = contents(damaged.path());
+                let names: Vec<_> = after.keys().collect();
+                assert!(
+                    before == after,
+                    "{case}: the store was modified after {error}; its files are {names:?}"
+                );
+                assert!(error.to_string().contains("damaged"), "{case}: {error}");
+                return Outcome::Rejected;
+            }
+        };
+
+        let outcome = if is_optional(&path) {
+            assert_eq!(objects(&opened), objects(&self.replica), "{case}");
+            Outcome::OpenedWithoutOptionalFile
+        } else {
+            let is_unsynced_wal = name.ends_with(".log") && !self.clean_shutdown;
+            assert!(
+                is_unsynced_wal,
+                "{case}: the store should have been rejected"
+            );
+            Outcome::OpenedWithTruncatedWal
+        };
+        self.assert_has_earlier_state(&opened, &case);
+        close(opened, damaged.path()).await;
+        outcome
+    }
+
+    /// Asserts that `opened` has exactly the objects that the intact store had at the same revision.
+    fn assert_has_earlier_state(&self, opened: &Replica, case: &str) {
+        let revision = opened.revision();
+        assert!(revision <= self.replica.revision(), "{case}");
+        if revision < self.replica.compacted() {
+            return;
+        }
+
+        let everything = trireme_state::RangeRequest {
+            start: "/".into(),
+            end: "0".into(),
+            revision: Some(revision),
+            ..Default::default()
+        };
+        let expected = self.replica.range(&everything).unwrap();
+        let actual = opened.range(&everything).unwrap();
+        assert!(actual.kvs == expected.kvs, "{case}");
+    }
+}
+
+/// Truncates every file of a store to several lengths, and checks each result with [`IntactStore::open_truncated`].
+async fn truncate_every_file(store: &Path, id: u64, clean_shutdown: bool) {
+    let files = contents(store);
+    let original = copy(&files, store);
+    let replica = open(original.path(), id).await.unwrap();
+    let intact = Arc::new(IntactStore {
+        directory: store.to_owned(),
+        id,
+        clean_shutdown,
+        files,
+        replica: replica.clone(),
+    });
+
+    let mut cases = Vec::new();
+    for (file, bytes) in &intact.files {
+        for length in truncation_lengths(bytes.len()) {
+            cases.push(intact.clone().open_truncated(file.clone(), length));
+        }
+    }
+    let outcomes: Vec<Outcome> = futures_util::stream::iter(cases)
+        .map(tokio::spawn)
+        .buffer_unordered(CONCURRENT_COPIES)
+        .map(Result::unwrap)
+        .collect()
+        .await;
+
+    let rejections = outcomes
+        .iter()
+        .filter(|outcome| **outcome == Outcome::Rejected)
+        .count();
+    assert!(rejections > 20, "{rejections}");
+    assert_eq!(
+        outcomes.contains(&Outcome::OpenedWithTruncatedWal),
+        !clean_shutdown
+    );
+    drop(intact);
+    close(replica, original.path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn truncation_of_a_first_release_store_is_detected() {
     let recorded = RecordedStores::unpack(FIRST);
     let name = "server-2";
@@ -149,7 +214,7 @@ async fn truncation_of_a_first_release_store_is_detected() {
 }
 
 /// Starts a replica and writes enough data that its store contains every kind of file, including a Raft snapshot.
-async fn populate(store: &Path) -> std::sync::Arc<Replica> {
+async fn populate(store: &Path) -> Arc<Replica> {
     let config = ReplicaConfig {
         storage: Storage::Directory(store.to_owned()),
         cluster: Some("this".into()),
@@ -175,7 +240,7 @@ async fn populate(store: &Path) -> std::sync::Arc<Replica> {
     replica
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn truncation_after_a_clean_shutdown_is_detected() {
     let store = TempDir::new().unwrap();
     let replica = populate(store.path()).await;
