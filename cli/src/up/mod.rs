@@ -280,7 +280,7 @@ async fn start_machines(
             report(format!("{name} at {}: starting", machine.address));
             // The other machines need the token and CA that this server creates on its first start.
             ready::token(first, state).await?;
-            report(format!("{name}: created the cluster CA and join token"));
+            report(format!("{name}: the cluster CA and join token are ready"));
         }
     }
     Ok(started)
