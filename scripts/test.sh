@@ -61,7 +61,7 @@ step 'build budget' scripts/build-budget.sh
 step 'download test clients' wait_for peers
 step 'Python package' scripts/python.sh
 step 'unit and property tests' scripts/programs.sh 3 '' --exclude e2e --exclude envoy-parity --exclude simulation --tests --
-step 'quick start (dev)' scripts/programs.sh 1 '' --test e2e_quick_start -- --test-threads=1 --nocapture
+step 'end-to-end tests (dev)' scripts/programs.sh 2 '' --test e2e_quick_start --test e2e_nesting -- --test-threads=1 --nocapture
 
 # The remaining steps run the release binaries: the simulator is too slow without optimization, and the end-to-end tests
 # assert the latency and the resource usage of what is shipped.

@@ -263,7 +263,7 @@ fn run(command: Command) -> Result<()> {
         libc::mallopt(libc::M_TRIM_THRESHOLD, trim_threshold);
     }
 
-    let runtime = build_runtime(workers(&command))?;
+    let runtime = build_runtime(&command)?;
     let result = runtime.block_on(run_with_background_tasks(command));
     runtime.shutdown_background();
 
@@ -278,7 +278,8 @@ fn raise_open_file_limit() -> nix::Result<()> {
     setrlimit(Resource::RLIMIT_NOFILE, raised, hard)
 }
 
-fn build_runtime(workers: usize) -> std::io::Result<tokio::runtime::Runtime> {
+fn build_runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> {
+    let workers = workers(command);
     // With a single worker, use Tokio's current-thread runtime. It needs no shared queue and runs tasks in the order in
     // which they were woken. A task that writes to a connection therefore runs after all tasks that were woken before
     // it, and can send their output in one batch.
@@ -286,6 +287,9 @@ fn build_runtime(workers: usize) -> std::io::Result<tokio::runtime::Runtime> {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
+    if matches!(command, Command::Server(_)) {
+        builder.thread_stack_size(trireme_daemon::STACK_BYTES);
+    }
     builder.worker_threads(workers).enable_all().build()
 }
 

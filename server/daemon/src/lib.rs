@@ -73,5 +73,6 @@ pub use kubeconfig::{KUBECONFIG_CONTEXT, kubeconfig};
 pub use node_options::NodeOptions;
 pub use repair::RestartToRepair;
 pub use server::{ServerOptions, Start, run};
+pub use threads::STACK_BYTES;
 pub use trireme_api::ETCD_USER_PREFIX;
 pub use trireme_raft::{HEARTBEAT_MIN_MS, Timing};

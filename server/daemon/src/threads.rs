@@ -6,6 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinError;
 
+/// The stack size of every thread that validates objects or evaluates CEL, which is as large as a main thread's. Both
+/// recurse as deeply as the input is nested. In an unoptimized build, an expression at the nesting limit alone needs more
+/// than the default of 2 MiB. Only the pages that a thread touches use memory.
+pub const STACK_BYTES: usize = 8 << 20;
+
 /// When the CPUs are saturated, a thread of the controllers gets a third of the time of an API or Raft thread.
 const NICE_INCREMENT: i32 = 5;
 
@@ -18,6 +23,7 @@ static WRITE_RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
         .on_thread_start(lower_priority(NICE_INCREMENT)?)
         .worker_threads(workers)
         .thread_name("controllers")
+        .thread_stack_size(STACK_BYTES)
         .enable_all()
         .build()
 });
