@@ -17,9 +17,10 @@ const UP_LIMIT: Duration = Duration::from_secs(15);
 const MEMORY_LIMIT_BYTES: u64 = 100_000_000;
 /// Limit for the median pod startup time. The target is 300 ms.
 const POD_LIMIT: Duration = Duration::from_secs(1);
-/// Limit for a server's idle CPU usage, in percent of a core. The performance target is 2 %; the limit leaves room for
-/// slow hosts. `make bench release` compares the idle CPU usage with that of the latest release.
-const CPU_LIMIT_PERCENT: f64 = 3.0;
+/// Limit for a server's idle CPU usage, in percent of a core. An idle server's cost is mostly that of its wakeups, which
+/// differs twofold between hosts. The limit is twice a leader's usual 2.5 %, so it catches polling and busy loops.
+/// `make bench release` finds smaller regressions, by comparing with the latest release on the same host.
+const CPU_LIMIT_PERCENT: f64 = 5.0;
 /// Length of one measurement of idle CPU usage. It is much longer than the 10 ms resolution of the CPU times in
 /// `/proc`.
 const IDLE_WINDOW: Duration = Duration::from_secs(10);
@@ -98,7 +99,7 @@ fn check_idle_usage(cluster: &Cluster) -> Result<()> {
         let percent = server.percent;
         let resident = server.resident()?;
         println!(
-            "{name} idle: {:.1} MB resident (limit 100), {percent:.2} % of a core (limit 3)",
+            "{name} idle: {:.1} MB resident (limit 100), {percent:.2} % of a core (limit {CPU_LIMIT_PERCENT})",
             resident as f64 / 1e6
         );
     }
