@@ -16,7 +16,10 @@ pub fn exec() -> Result<()> {
         .iter()
         .map(|name| executable.with_file_name(name))
         .find(|path| path.is_file())
-        .context("the simulator is not installed; install the Debian package, or run `make simulator` in a checkout")?;
+        .context(
+            "the simulator is not installed next to this binary; install the Debian package, or run `make simulator` in \
+             a checkout and use release/trireme in the target directory",
+        )?;
 
     let error = Command::new(&program)
         .args(std::env::args_os().skip(1))
