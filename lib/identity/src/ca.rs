@@ -127,8 +127,19 @@ impl CertificateAuthority {
 
     /// Generates a key and issues a certificate for it.
     pub fn issue(&self, subject: &Subject) -> Result<Credential, AuthorityError> {
+        self.issue_at(subject, SystemTime::now())
+    }
+
+    /// Like [`issue`](Self::issue), with a lifetime that starts at `now`.
+    pub fn issue_at(
+        &self,
+        subject: &Subject,
+        now: SystemTime,
+    ) -> Result<Credential, AuthorityError> {
         let key = KeyPair::generate()?;
-        let certificate = leaf(subject, self.lifetime)?.signed_by(&key, &self.issuer)?;
+        let mut parameters = leaf(subject, self.lifetime)?;
+        set_validity_at(&mut parameters, self.lifetime, now);
+        let certificate = parameters.signed_by(&key, &self.issuer)?;
         Ok(Credential {
             certificate_pem: self.chain(&certificate.pem()),
             key_pem: key.serialize_pem(),
@@ -289,7 +300,10 @@ fn leaf(subject: &Subject, lifetime: Duration) -> Result<CertificateParams, Auth
 }
 
 pub(crate) fn set_validity(parameters: &mut CertificateParams, lifetime: Duration) {
-    let now = SystemTime::now();
+    set_validity_at(parameters, lifetime, SystemTime::now());
+}
+
+fn set_validity_at(parameters: &mut CertificateParams, lifetime: Duration, now: SystemTime) {
     parameters.not_before = (now - CLOCK_SKEW).into();
     parameters.not_after = (now + lifetime).into();
 }

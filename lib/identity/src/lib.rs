@@ -17,6 +17,7 @@
 mod ca;
 mod csr;
 mod encryption_at_rest;
+mod integrity;
 mod reloadable;
 mod renewal_proof;
 mod trust;
@@ -32,6 +33,7 @@ pub use encryption_at_rest::{
     EncryptionError, EncryptionKey, KeyMaterial, derived_material, encryption_key_number,
     new_material,
 };
+pub use integrity::{IntegrityError, check_ca_bundle, check_private_key, fingerprint};
 #[allow(deprecated)]
 pub use reloadable::Live;
 pub use reloadable::ReloadableCertificate;

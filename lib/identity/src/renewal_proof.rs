@@ -52,15 +52,16 @@ impl RenewalProof {
     }
 
     /// Verifies that this renewal request comes from the holder of a certificate that the cluster issued. Returns that
-    /// certificate's subject and validity period. An expired certificate is accepted: its chain is verified as of the
-    /// last second in which it was valid.
+    /// certificate's subject and validity period. A certificate that has expired or is not valid yet is accepted:
+    /// its chain is verified as of the nearest time at which it is valid.
     pub fn check(&self, verifier: &OptionalClientAuth) -> Result<(Subject, Validity), ProofError> {
         let chain = certificates(&self.certificate_pem)?;
         let validity = Validity::of(&self.certificate_pem)?;
         let last_moment = validity.ends.min(SystemTime::now()) - Duration::from_secs(1);
-        let last_moment = last_moment.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let moment = last_moment.max(validity.begins);
+        let moment = moment.duration_since(UNIX_EPOCH).unwrap_or_default();
         verifier
-            .verify_chain(&chain, UnixTime::since_unix_epoch(last_moment))
+            .verify_chain(&chain, UnixTime::since_unix_epoch(moment))
             .map_err(ProofError::Foreign)?;
         let (subject, key) = with_first_certificate(&self.certificate_pem, |certificate| {
             let key = certificate.public_key().subject_public_key.data.to_vec();
@@ -152,6 +153,21 @@ mod tests {
             foreign.check(&verifier),
             Err(ProofError::Foreign(_))
         ));
+    }
+
+    #[test]
+    fn certificate_from_the_future_can_be_renewed() {
+        let ca = CertificateAuthority::generate("trireme-cluster").unwrap();
+        let verifier =
+            OptionalClientAuth::new(crate::TrustStore::of(ca.certificate_pem()).unwrap());
+        let now = SystemTime::now();
+        let future = now + crate::CERTIFICATE_LIFETIME * 5;
+        let last = ca.issue_at(&Subject::default(), future).unwrap();
+
+        let (proof, _) = RenewalProof::make(&last).unwrap();
+        let (_, validity) = proof.check(&verifier).unwrap();
+        assert!(!validity.contains(now) && validity.needs_renewal(now));
+        assert!(validity.contains(future) && !validity.needs_renewal(future));
     }
 
     #[test]

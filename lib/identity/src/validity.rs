@@ -22,8 +22,24 @@ impl Validity {
 
     /// Returns the time at which the certificate should be renewed: after two thirds of its lifetime.
     pub fn renewal_time(&self) -> SystemTime {
-        let lifetime = self.ends.duration_since(self.begins).unwrap_or_default();
-        self.ends - lifetime.saturating_sub(CLOCK_SKEW) / 3
+        self.ends - self.lifetime() / 3
+    }
+
+    /// Returns the lifetime with which the certificate was issued, which excludes the backdating for clock skew.
+    pub fn lifetime(&self) -> Duration {
+        let period = self.ends.duration_since(self.begins).unwrap_or_default();
+        period.saturating_sub(CLOCK_SKEW)
+    }
+
+    /// Returns true if `now` is within the validity period.
+    pub fn contains(&self, now: SystemTime) -> bool {
+        self.begins <= now && !self.is_expired(now)
+    }
+
+    /// Returns true if the certificate is due for renewal, or is not valid yet because it was issued by a server whose
+    /// clock was ahead.
+    pub fn needs_renewal(&self, now: SystemTime) -> bool {
+        now < self.begins || self.is_due(now)
     }
 
     pub fn is_due(&self, now: SystemTime) -> bool {
