@@ -1,10 +1,20 @@
 //! Certificate rotation for a server. The server holds the CA keys, and uses them to issue its own certificates and the
 //! administrator's certificate. It renews these certificates while it runs.
+//!
+//! These leaf certificates can always be issued again, so a damaged one is replaced. The CAs and the service account
+//! key cannot, so damage to them is an error and their files are left as they are.
+//!
+//! A server cannot tell whether its clock is right. It keeps its certificates valid for the time that the clock shows,
+//! and reissues them when the clock is corrected.
 
-use std::sync::{Arc, PoisonError, RwLock};
+mod files;
+#[cfg(test)]
+mod tests;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trireme_identity::{
@@ -14,13 +24,16 @@ use trireme_identity::{
 use crate::directory::{Directory, Identity};
 use crate::endpoint::{NAMES_FILE, StableEndpoint};
 use crate::kubeconfig::with_endpoint;
-use crate::server_certificates::issue_server_certificates;
+use crate::server_certificates::{peer_subject, server_subject};
+pub use files::required;
+use files::{check_service_account_key, load_ca, load_leaf};
 
-/// Maximum interval between checks for certificates that are due for renewal. A longer sleep could miss the renewal
-/// time if the machine is suspended or its clock is changed.
-const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// Interval between comparisons of the certificates' dates with the clock, which read no file. It bounds the delay
+/// after the clock has been corrected.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay after a failed renewal, for example on a full disk.
-const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const KUBECONFIG: &str = "kubeconfig";
 
 pub struct Credentials {
     pub directory: Directory,
@@ -39,11 +52,14 @@ pub struct Credentials {
     pub peer: Arc<ReloadableCertificate>,
     lifetime: Duration,
     endpoint: StableEndpoint,
+    /// The validity of the certificate in the kubeconfig, or `None` until the kubeconfig has been written. The lock is
+    /// held while any credential is written, so that a renewal cannot interleave with a CA rotation.
+    admin: Mutex<Option<Validity>>,
 }
 
 impl Credentials {
-    /// Loads the credentials from the data directory. Certificates are reissued first if they are due for renewal or
-    /// the server's address has changed, so a server can start even if its certificates expired while it was down.
+    /// Loads the credentials from the data directory. Certificates are reissued first if they are damaged, need renewal
+    /// or do not cover the server's address, so a server can start even if its certificates expired while it was down.
     pub fn open(
         directory: &Directory,
         identity: &Identity,
@@ -51,38 +67,41 @@ impl Credentials {
         address_changed: bool,
         endpoint: &StableEndpoint,
     ) -> Result<Credentials> {
-        let load_ca = |name: &str| -> Result<Arc<CertificateAuthority>> {
-            let credential = required(directory, name)?;
-            let ca =
-                CertificateAuthority::from_pem(&credential.certificate_pem, &credential.key_pem)?;
-            Ok(Arc::new(ca.with_lifetime(lifetime)))
-        };
-        let ca = load_ca("ca")?;
-        let peer_ca = load_ca("peer-ca")?;
+        let ca = Arc::new(load_ca(directory, "ca")?.with_lifetime(lifetime));
+        let peer_ca = Arc::new(load_ca(directory, "peer-ca")?.with_lifetime(lifetime));
+        check_service_account_key(directory)?;
+
+        let names = endpoint.names();
+        let names_text = names.join("\n");
+        let stored_names = directory.read(NAMES_FILE).map(Option::unwrap_or_default);
+        let names_changed = stored_names.ok().as_ref() != Some(&names_text);
 
         let now = SystemTime::now();
-        let due = |name| is_due(directory, name, lifetime, now);
-        let names = endpoint.names().join("\n");
-        let names_changed = directory.read(NAMES_FILE)?.unwrap_or_default() != names;
+        let open = |leaf: Leaf<'_>| -> Result<Arc<ReloadableCertificate>> {
+            let credential = match address_changed || names_changed {
+                true => leaf.issue(directory, now)?,
+                false => leaf.load_or_issue(directory, lifetime, now)?,
+            };
+            Ok(ReloadableCertificate::new(&credential)?)
+        };
+        let server = open(Leaf::server(&ca, identity, &names))?;
+        let peer = open(Leaf::peer(&peer_ca, identity))?;
         if names_changed {
-            directory.write(NAMES_FILE, &names)?;
+            directory.write(NAMES_FILE, &names_text)?;
         }
 
-        if address_changed || names_changed || due("server")? || due("peer")? {
-            tracing::info!("renewing this server's certificates");
-            issue_server_certificates(directory, identity, &ca, &peer_ca)?;
-        }
         Ok(Credentials {
             trust: TrustStore::of(ca.certificate_pem())?,
             ca: RwLock::new(ca),
             ca_rotations: watch::Sender::new(0),
-            server: load_reloadable(directory, "server")?,
-            peer: load_reloadable(directory, "peer")?,
+            server,
+            peer,
             directory: directory.clone(),
             identity: identity.clone(),
             peer_ca,
             lifetime,
             endpoint: endpoint.clone(),
+            admin: Mutex::new(None),
         })
     }
 
@@ -101,25 +120,26 @@ impl Credentials {
     pub fn rotate_ca(&self, ca: &Credential) -> Result<()> {
         let next = CertificateAuthority::from_pem(&ca.certificate_pem, &ca.key_pem)?;
         let next = Arc::new(next.with_lifetime(self.lifetime));
+        let mut admin = self.lock_admin();
         self.directory.write_credential("ca", ca)?;
         // Trust the new CA before issuing any certificate from it.
         self.trust.replace(next.certificate_pem())?;
         *self.ca.write().unwrap_or_else(PoisonError::into_inner) = next.clone();
-        issue_server_certificates(&self.directory, &self.identity, &next, &self.peer_ca)?;
-        self.server.replace(&required(&self.directory, "server")?)?;
-        self.directory
-            .write_credential("admin", &issue_admin(&next)?)?;
-        self.write_kubeconfig()?;
+
+        let now = SystemTime::now();
+        let server = Leaf::server(&next, &self.identity, &self.endpoint.names());
+        self.server.replace(&server.issue(&self.directory, now)?)?;
+        *admin = Some(self.refresh_kubeconfig(now)?);
         self.ca_rotations.send_modify(|count| *count += 1);
         tracing::info!("rotated the cluster CA");
         Ok(())
     }
 
-    /// Renews certificates when they are due, until shutdown.
+    /// Renews certificates when they are due or the clock has been corrected, until shutdown.
     pub async fn run_renewal(self: Arc<Self>, shutdown: CancellationToken) {
         loop {
-            let delay = match self.renew() {
-                Ok(next) => next,
+            let delay = match self.renew(SystemTime::now()) {
+                Ok(()) => CHECK_INTERVAL,
                 Err(error) => {
                     tracing::error!(
                         error = format!("{error:#}"),
@@ -135,82 +155,119 @@ impl Credentials {
         }
     }
 
-    /// Renews the certificates that are due, and returns the delay until the next check.
-    fn renew(&self) -> Result<Duration> {
-        let now = SystemTime::now();
-        let due = |name| is_due(&self.directory, name, self.lifetime, now);
-        if due("server")? || due("peer")? {
-            let Credentials {
-                directory,
-                identity,
-                peer_ca,
-                ..
-            } = self;
-            issue_server_certificates(directory, identity, &self.ca(), peer_ca)?;
-            for (name, live) in [("server", &self.server), ("peer", &self.peer)] {
-                live.replace(&required(directory, name)?)?;
-            }
-            tracing::info!("renewed this server's certificates");
+    /// Reissues the certificates that need renewal at `now`.
+    fn renew(&self, now: SystemTime) -> Result<()> {
+        let mut admin = self.lock_admin();
+        if self.peer.validity().needs_renewal(now) {
+            let leaf = Leaf::peer(&self.peer_ca, &self.identity);
+            self.peer.replace(&leaf.issue(&self.directory, now)?)?;
         }
-        self.write_kubeconfig()?;
-        let admin = load_reloadable(&self.directory, "admin")?;
-        let next = [&self.server, &self.peer, &admin].map(|live| live.validity().renewal_time());
-        let next = next.into_iter().min().unwrap_or(now);
-        let delay = next.duration_since(now).unwrap_or_default();
-        Ok(delay.clamp(Duration::from_secs(1), MAX_CHECK_INTERVAL))
+        if self.server.validity().needs_renewal(now) {
+            let ca = self.ca();
+            let leaf = Leaf::server(&ca, &self.identity, &self.endpoint.names());
+            self.server.replace(&leaf.issue(&self.directory, now)?)?;
+        }
+        if admin.is_some_and(|validity| validity.needs_renewal(now)) {
+            *admin = Some(self.refresh_kubeconfig(now)?);
+        }
+        Ok(())
     }
 
-    /// Writes the administrator's kubeconfig, renewing the administrator's certificate if it is due. Every server
+    /// Writes the administrator's kubeconfig, renewing the administrator's certificate if necessary. Every server
     /// writes a kubeconfig, in case the first server is lost.
     pub fn write_kubeconfig(&self) -> Result<()> {
-        let now = SystemTime::now();
-        let stored = self.directory.credential("admin")?;
-        let admin = match stored {
-            Some(admin) if !is_due(&self.directory, "admin", self.lifetime, now)? => admin,
-            _ => {
-                let admin = issue_admin(&self.ca())?;
-                self.directory.write_credential("admin", &admin)?;
-                admin
-            }
-        };
+        let mut admin = self.lock_admin();
+        *admin = Some(self.refresh_kubeconfig(SystemTime::now())?);
+        Ok(())
+    }
+
+    /// Brings the kubeconfig up to date, and returns the validity of its client certificate.
+    fn refresh_kubeconfig(&self, now: SystemTime) -> Result<Validity> {
         let ca = self.ca();
+        let admin = Leaf::admin(&ca).load_or_issue(&self.directory, self.lifetime, now)?;
         let text = with_endpoint(
             &self.identity.api_address,
             &self.endpoint,
             ca.certificate_pem(),
             &admin,
         );
-        if self.directory.read("kubeconfig")?.as_ref() != Some(&text) {
-            self.directory.write("kubeconfig", &text)?;
+        let stored = self.directory.read(KUBECONFIG).unwrap_or_default();
+        if stored.as_ref() != Some(&text) {
+            self.directory.write(KUBECONFIG, &text)?;
         }
-        Ok(())
+        Ok(Validity::of(&admin.certificate_pem)?)
+    }
+
+    fn lock_admin(&self) -> MutexGuard<'_, Option<Validity>> {
+        self.admin.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn issue_admin(ca: &CertificateAuthority) -> Result<Credential> {
-    Ok(ca.issue(&Subject {
-        common_name: "kubernetes-admin".to_owned(),
-        organization: Some("system:masters".to_owned()),
-        addresses: vec![],
-    })?)
+/// A certificate that the server issues for itself or for the administrator.
+struct Leaf<'a> {
+    /// The certificate is stored as `tls/NAME.pem`, and its key as `tls/NAME-key.pem`.
+    name: &'static str,
+    ca: &'a CertificateAuthority,
+    subject: Subject,
 }
 
-/// Loads a credential that every server must have.
-pub fn required(directory: &Directory, name: &str) -> Result<Credential> {
-    let credential = directory.credential(name)?;
-    credential.with_context(|| format!("tls/{name}.pem is missing from the data directory"))
-}
+impl<'a> Leaf<'a> {
+    fn server(ca: &'a CertificateAuthority, identity: &Identity, names: &[String]) -> Self {
+        Leaf {
+            name: "server",
+            ca,
+            subject: server_subject(identity, names),
+        }
+    }
 
-fn load_reloadable(directory: &Directory, name: &str) -> Result<Arc<ReloadableCertificate>> {
-    Ok(ReloadableCertificate::new(&required(directory, name)?)?)
-}
+    fn peer(ca: &'a CertificateAuthority, identity: &Identity) -> Self {
+        Leaf {
+            name: "peer",
+            ca,
+            subject: peer_subject(identity),
+        }
+    }
 
-/// Returns true if a certificate is missing, is past two thirds of its lifetime, or expires later than the configured
-/// lifetime allows.
-fn is_due(directory: &Directory, name: &str, lifetime: Duration, now: SystemTime) -> Result<bool> {
-    let Some(credential) = directory.credential(name)? else {
-        return Ok(true);
-    };
-    let validity = Validity::of(&credential.certificate_pem)?;
-    Ok(validity.is_due(now) || validity.ends > now + lifetime)
+    fn admin(ca: &'a CertificateAuthority) -> Self {
+        Leaf {
+            name: "admin",
+            ca,
+            subject: Subject {
+                common_name: "kubernetes-admin".to_owned(),
+                organization: Some("system:masters".to_owned()),
+                addresses: vec![],
+            },
+        }
+    }
+
+    /// Returns the stored certificate, unless it is unusable, needs renewal, or has more than the configured lifetime.
+    fn load_or_issue(
+        &self,
+        directory: &Directory,
+        lifetime: Duration,
+        now: SystemTime,
+    ) -> Result<Credential> {
+        match load_leaf(directory, self.name, self.ca, &self.subject) {
+            Ok(Some(stored)) => {
+                let validity = Validity::of(&stored.certificate_pem)?;
+                if !validity.needs_renewal(now) && validity.lifetime() <= lifetime {
+                    return Ok(stored);
+                }
+            }
+            Ok(None) => {}
+            Err(error) => tracing::info!(
+                certificate = self.name,
+                reason = format!("{error:#}"),
+                "the stored certificate cannot be used"
+            ),
+        }
+        self.issue(directory, now)
+    }
+
+    fn issue(&self, directory: &Directory, now: SystemTime) -> Result<Credential> {
+        let credential = self.ca.issue_at(&self.subject, now)?;
+        directory.write_credential(self.name, &credential)?;
+        tracing::info!(certificate = self.name, "issued a new certificate");
+        Ok(credential)
+    }
 }

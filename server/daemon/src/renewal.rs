@@ -12,8 +12,8 @@ use trireme_state::RangeRequest;
 
 const NODE_USER_PREFIX: &str = "system:node:";
 
-/// Verifies a node's proof that it holds the private key of its current certificate, and issues a new certificate. An
-/// expired certificate can be renewed as long as the node's Node object exists.
+/// Verifies a node's proof that it holds the private key of its current certificate, and issues a new certificate. A
+/// certificate that has expired or is not valid yet can be renewed as long as the node's Node object exists.
 pub async fn renew(
     replica: &Replica,
     ca: &CertificateAuthority,
@@ -32,10 +32,10 @@ pub async fn renew(
                 subject.common_name
             ))
         })?;
-    if validity.is_expired(SystemTime::now()) && !node_exists(replica, name).await? {
+    if !validity.contains(SystemTime::now()) && !node_exists(replica, name).await? {
         return Err(Status::permission_denied(format!(
-            "the certificate has expired and Node {name:?} no longer exists: empty the data directory, and join \
-             again with a token"
+            "the certificate has expired or is not valid yet, and Node {name:?} no longer exists: stop the node \
+             agent, run `trireme leave`, which keeps volume data, and join again with a new token"
         )));
     }
     tracing::info!(name, "renewed a node's certificate");

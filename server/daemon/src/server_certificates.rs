@@ -22,31 +22,31 @@ pub fn issue_server_certificates(
     cluster: &CertificateAuthority,
     peer: &CertificateAuthority,
 ) -> Result<(), IssueError> {
-    let addresses = own_addresses(identity);
     let additional = directory.read(NAMES_FILE)?.unwrap_or_default();
-    let names: Vec<_> = additional
-        .lines()
-        .map(str::to_owned)
-        .chain(addresses.clone())
-        .collect();
-
-    directory.write_credential(
-        "server",
-        &cluster.issue(&Subject {
-            common_name: format!("system:server:{}", identity.name),
-            organization: Some("system:masters".to_owned()),
-            addresses: serving_addresses(identity, &names),
-        })?,
-    )?;
-    directory.write_credential(
-        "peer",
-        &peer.issue(&Subject {
-            common_name: identity.name.clone(),
-            organization: None,
-            addresses,
-        })?,
-    )?;
+    let additional: Vec<_> = additional.lines().map(str::to_owned).collect();
+    let server = cluster.issue(&server_subject(identity, &additional))?;
+    directory.write_credential("server", &server)?;
+    directory.write_credential("peer", &peer.issue(&peer_subject(identity))?)?;
     Ok(())
+}
+
+/// Returns the subject of the serving certificate, which also covers the `additional` names and addresses.
+pub fn server_subject(identity: &Identity, additional: &[String]) -> Subject {
+    let names = [additional, &own_addresses(identity)].concat();
+    Subject {
+        common_name: format!("system:server:{}", identity.name),
+        organization: Some("system:masters".to_owned()),
+        addresses: serving_addresses(identity, &names),
+    }
+}
+
+/// Returns the subject of the certificate for Raft traffic.
+pub fn peer_subject(identity: &Identity) -> Subject {
+    Subject {
+        common_name: identity.name.clone(),
+        organization: None,
+        addresses: own_addresses(identity),
+    }
 }
 
 /// Returns the names and addresses that this server's certificates must cover: the server's name, and the host parts of

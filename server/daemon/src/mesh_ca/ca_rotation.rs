@@ -42,11 +42,19 @@ pub(super) fn next_step(
     let Some((certificate, key)) = text(&secret, CERTIFICATE).zip(text(&secret, KEY)) else {
         return Ok(None);
     };
+    // A next root that was generated while the clock was ahead must never sign, and its step would be due far too late.
+    let is_valid = |pem: &str| Validity::of(pem).is_ok_and(|period| period.contains(now.into()));
+    let must_restart = is_valid(&certificate)
+        && text(&secret, NEXT_CERTIFICATE).is_some_and(|next| !is_valid(&next));
+
     let requested = meta::annotations(&secret).remove(ROTATE_ANNOTATION);
     let due: Option<Timestamp> = requested.as_ref().and_then(|time| time.parse().ok());
-    if due.is_some_and(|due| now < due)
-        || (requested.is_none() && !Validity::of(&certificate)?.is_due(now.into()))
-    {
+    let is_due = match (requested, due) {
+        (_, Some(due)) => now >= due,
+        (Some(_), None) => true,
+        (None, None) => Validity::of(&certificate)?.is_due(now.into()),
+    };
+    if !is_due && !must_restart {
         return Ok(None);
     }
 
@@ -54,7 +62,7 @@ pub(super) fn next_step(
         now.checked_add(lifetime())?.to_string().into();
     let pending = text(&secret, NEXT_CERTIFICATE).zip(text(&secret, NEXT_KEY));
     let data = match (pending, text(&secret, TRUST_BUNDLE)) {
-        (Some((certificate, key)), Some(both)) => {
+        (Some((certificate, key)), Some(both)) if !must_restart => {
             vec![(CERTIFICATE, certificate), (KEY, key), (TRUST_BUNDLE, both)]
         }
         (None, Some(both)) if both != certificate => {
@@ -87,6 +95,34 @@ pub(super) fn next_step(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn next_root_from_the_future_is_replaced() {
+        const YEAR: Duration = trireme_identity::CERTIFICATE_LIFETIME;
+        let current = CertificateAuthority::generate("current").unwrap();
+        let now = Timestamp::now();
+        let future = now + YEAR * 8;
+        let next = current
+            .issue_at(&Default::default(), future.into())
+            .unwrap();
+        let secret = json!({
+            "metadata": {"annotations": {ROTATE_ANNOTATION: future.to_string()}},
+            "data": {
+                CERTIFICATE: STANDARD.encode(current.certificate_pem()),
+                KEY: STANDARD.encode(current.key_pem()),
+                NEXT_CERTIFICATE: STANDARD.encode(&next.certificate_pem),
+                NEXT_KEY: STANDARD.encode(&next.key_pem),
+                TRUST_BUNDLE: STANDARD.encode(&next.certificate_pem),
+            },
+        });
+        let step = |secret: &Value, time| next_step(secret.clone(), || YEAR / 365, time).unwrap();
+
+        let restarted = step(&secret, now).unwrap();
+        assert_eq!(text(&restarted, KEY), text(&secret, KEY));
+        assert_ne!(text(&restarted, NEXT_KEY), text(&secret, NEXT_KEY));
+        assert_eq!(step(&restarted, now), None);
+        assert_eq!(step(&restarted, now - YEAR), None);
+    }
 
     #[test]
     fn root_is_trusted_one_lifetime_before_and_after_it_signs() {
