@@ -6,7 +6,7 @@
 //! ConfigMap. Deleting the Secret rotates the CA, and the ConfigMap then publishes the new CA certificate.
 
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -64,6 +64,7 @@ impl Certificate {
         if let Some(cached) = issued.as_ref()
             && cached.revision == stored.mod_revision
             && cached.issued_at.elapsed() < RENEWAL_INTERVAL
+            && !cached.live.validity().needs_renewal(SystemTime::now())
         {
             return Ok(cached.live.clone());
         }

@@ -26,6 +26,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::auth::authenticate;
 use crate::endpoints::grpc;
@@ -43,6 +44,10 @@ use failover::Failover;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Interval and timeout of HTTP/2 pings. A dead client is detected within twice this time.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// A connection whose client certificate has expired or is not valid yet is closed gracefully after this time. The
+/// certificate is checked only in the handshake, so the client must reconnect once it has been renewed or the clock has
+/// been corrected.
+const MISDATED_CONNECTION_LIFETIME: Duration = Duration::from_secs(3);
 /// The HTTP/2 stream window, as in kube-apiserver. This is the maximum amount of data that is buffered for a request
 /// whose handler is not reading the body.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
@@ -156,6 +161,7 @@ async fn serve_tls(
     let limit = port.api.handler.limits.header_timeout;
     let stream = tokio::time::timeout(limit, acceptor.accept(io)).await??;
     let (_, session) = stream.get_ref();
+    let mut is_misdated = false;
     let trusted_chain = session.peer_certificates().filter(|chain| {
         let verifier = port.api.client_verifier.as_ref();
         let verified = verifier.map_or(Ok(()), |verifier| {
@@ -163,6 +169,7 @@ async fn serve_tls(
         });
         if let Err(error) = &verified {
             tracing::debug!(%error, "ignoring an untrusted client certificate");
+            is_misdated = is_outside_validity_period(error);
         }
         verified.is_ok()
     });
@@ -185,8 +192,30 @@ async fn serve_tls(
     // first request within the header timeout. This is enforced separately from hyper's header timeout, which starts
     // only after the first byte.
     let allow_idle = http2 && identity.is_some();
-    port.serve_connection(stream, identity, allow_idle, shutdown)
+    let close = match is_misdated {
+        true => shutdown.child_token(),
+        false => shutdown,
+    };
+    let _closer = is_misdated.then(|| cancel_after(MISDATED_CONNECTION_LIFETIME, close.clone()));
+    port.serve_connection(stream, identity, allow_idle, close)
         .await
+}
+
+fn is_outside_validity_period(error: &rustls::Error) -> bool {
+    use rustls::CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
+    matches!(
+        error,
+        rustls::Error::InvalidCertificate(
+            Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. }
+        )
+    )
+}
+
+fn cancel_after(delay: Duration, token: CancellationToken) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        tokio::time::sleep(delay).await;
+        token.cancel();
+    }))
 }
 
 /// The REST API, gRPC services and dashboard that are served on the API port. They can be served over any kind of

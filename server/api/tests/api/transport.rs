@@ -38,7 +38,12 @@ impl TestCa {
     }
 
     pub fn issue(&self, user: &str, group: &str) -> Pair {
+        self.issue_from_year(user, group, 1975)
+    }
+
+    fn issue_from_year(&self, user: &str, group: &str, year: i32) -> Pair {
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
+        params.not_before = rcgen::date_time_ymd(year, 1, 1);
         params.distinguished_name.push(DnType::CommonName, user);
         params
             .distinguished_name
@@ -78,12 +83,20 @@ async fn serve(adjust: impl FnOnce(&mut trireme_api::ApiConfig)) -> TestServer {
 
 pub async fn serve_cluster(cluster: Cluster) -> TestServer {
     let ca = TestCa::new();
-    let (certificates, key) = chain(&ca.issue("server", "servers"));
     let verifier =
         rustls::server::WebPkiClientVerifier::builder_with_provider(ca.roots(), provider())
             .allow_unauthenticated()
             .build()
             .unwrap();
+    serve_with_verifier(cluster, ca, verifier).await
+}
+
+async fn serve_with_verifier(
+    cluster: Cluster,
+    ca: TestCa,
+    verifier: Arc<dyn rustls::server::danger::ClientCertVerifier>,
+) -> TestServer {
+    let (certificates, key) = chain(&ca.issue("server", "servers"));
     let mut tls = rustls::ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -602,6 +615,28 @@ async fn connections_beyond_the_limit_are_queued() {
         .await
         .unwrap()
         .unwrap();
+}
+
+#[tokio::test]
+async fn connection_with_a_misdated_certificate_is_closed() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let ca = TestCa::new();
+    let trust = trireme_identity::TrustStore::of(&ca.issuer.pem()).unwrap();
+    let verifier = trireme_identity::OptionalClientAuth::new(trust);
+    let cluster = Cluster::with(|config| {
+        config.client_verifier = Some(verifier.clone());
+        config.limits.header_timeout = TEST_TIMEOUT * 2;
+    });
+    let server = serve_with_verifier(cluster.await, ca, verifier.clone()).await;
+
+    let client = server.ca.issue_from_year("root", "system:masters", 3000);
+    let mut stream = server.dial(Some(&client), false).await;
+    let request = format!("GET {CONFIG_MAPS} HTTP/1.1\r\nhost: server\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = Vec::new();
+    let closed = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut response)).await;
+    assert!(closed.is_ok(), "the connection is still open");
+    assert!(response.starts_with(b"HTTP/1.1 401"));
 }
 
 #[tokio::test]
