@@ -18,6 +18,7 @@
 
 #![forbid(unsafe_code)]
 
+mod clock_steps;
 pub mod mesh;
 pub mod registry;
 pub mod service;

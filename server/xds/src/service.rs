@@ -2,7 +2,7 @@
 //! and generates responses when the gRPC transport polls it for the next response.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use futures_util::stream::{Stream, unfold};
@@ -18,6 +18,7 @@ use trireme_proxy_xds::pb::envoy::service::discovery::v3::aggregated_discovery_s
     AggregatedDiscoveryService, AggregatedDiscoveryServiceServer,
 };
 
+use crate::clock_steps;
 use crate::registry::{Registered, Registry, WorkloadStatus};
 use crate::session::{Protocol, Response, Session, SessionError};
 use crate::source::{Source, SourceError, Workload};
@@ -49,6 +50,8 @@ pub struct Ads {
     /// A token that the server cancels in order to close all xDS streams.
     pub closing: CancellationToken,
     streams: Arc<Semaphore>,
+    /// Notified when the system clock is stepped. The first stream starts the monitoring.
+    clock_steps: Arc<OnceLock<watch::Receiver<()>>>,
 }
 
 impl Ads {
@@ -66,6 +69,7 @@ impl Ads {
             registry,
             closing,
             streams: Arc::new(Semaphore::new(MAX_STREAMS)),
+            clock_steps: Arc::default(),
         }
     }
 
@@ -86,7 +90,10 @@ impl Ads {
             ))
         })?;
         let (_, extensions, requests) = request.into_parts();
+        let mut clock_steps = self.clock_steps.get_or_init(clock_steps::monitor).clone();
+        clock_steps.mark_unchanged();
         let stream = OpenStream::<W> {
+            clock_steps,
             ads: self.clone(),
             requests,
             extensions,
@@ -192,6 +199,7 @@ struct OpenStream<W: Wire> {
     /// When the client last requested a certificate.
     certificate_requested: Instant,
     expires: Instant,
+    clock_steps: watch::Receiver<()>,
     ended: bool,
     _slot: OwnedSemaphorePermit,
 }
@@ -242,6 +250,9 @@ impl<W: Wire> OpenStream<W> {
                 is_open = changed => (!is_open).then(|| Status::unavailable("the xDS configuration source has shut down")),
                 () = tokio::time::sleep_until(self.expires.min(deadline)) => Some(Status::unavailable(
                     "the stream has reached its maximum age; reconnect to authenticate again",
+                )),
+                Ok(()) = self.clock_steps.changed() => Some(Status::unavailable(
+                    "the server's clock was changed; reconnect to get a new certificate",
                 )),
                 () = self.ads.closing.cancelled() => Some(Status::unavailable("the server is shutting down")),
             };
