@@ -5,14 +5,20 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trireme_client::{KnownServers, client_config, tcp_dialer};
 use trireme_daemon::Directory;
 use trireme_identity::{Credential, ReloadableCertificate, RenewalProof, TrustStore, Validity};
 
-/// Maximum interval between checks of the certificate. The limit ensures that a due renewal is noticed after the
-/// machine was suspended or its clock was changed.
-const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// Interval between checks whether the cluster CA has been rotated.
+const CA_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// Interval between comparisons of the certificate's dates with the clock. It bounds the delay after the clock has been
+/// corrected.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Delay before retrying while the certificate is not valid. Either the node or a server may have a wrong clock, and the
+/// node cannot see when a server's clock is corrected.
+const INVALID_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Maximum delay before retrying a failed renewal. When a renewal becomes due, a third of the certificate's lifetime
 /// remains for retries.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -68,7 +74,9 @@ impl Renewal {
     /// certificate.
     pub async fn renew_if_expired(&self, shutdown: &CancellationToken) -> Result<()> {
         while self.identity.validity().is_expired(SystemTime::now()) {
-            tracing::warn!("the node certificate has expired; requesting a new one");
+            tracing::warn!(
+                "the node certificate has expired, or this machine's clock is ahead; requesting a new certificate"
+            );
             match self.renew(None).await {
                 Ok(()) => break,
                 Err(error) if is_permanent(&error) => return Err(error),
@@ -95,10 +103,9 @@ impl Renewal {
                 );
                 None
             });
-            let now = SystemTime::now();
-            let validity = self.identity.validity();
+            let needs_renewal = self.identity.validity().needs_renewal(SystemTime::now());
             let mut failed = false;
-            if (validity.is_due(now) || next.is_some())
+            if (needs_renewal || next.is_some())
                 && let Err(error) = self.renew(next.as_deref()).await
             {
                 failed = true;
@@ -109,9 +116,23 @@ impl Renewal {
                 );
             }
             tokio::select! {
-                () = tokio::time::sleep(next_check_delay(&validity, now, failed)) => {}
+                () = self.wait_for_next_check(failed) => {}
                 () = shutdown.cancelled() => return,
             }
+        }
+    }
+
+    /// Waits until the next check is due. The delay is recomputed regularly, because the clock may be changed.
+    async fn wait_for_next_check(&self, failed: bool) {
+        let validity = self.identity.validity();
+        let started = Instant::now();
+        loop {
+            let delay = next_check_delay(&validity, SystemTime::now(), failed);
+            let remaining = delay.saturating_sub(started.elapsed());
+            if remaining.is_zero() {
+                return;
+            }
+            tokio::time::sleep(remaining.min(CLOCK_CHECK_INTERVAL)).await;
         }
     }
 
@@ -152,19 +173,19 @@ impl Renewal {
     }
 }
 
-/// Returns how long to wait before checking again whether the node certificate needs renewal. `failed` is true if the
+/// Returns the minimum time between the last check and the next one, if the clock shows `now`. `failed` is true if the
 /// last renewal attempt failed.
 fn next_check_delay(validity: &Validity, now: SystemTime, failed: bool) -> Duration {
-    if failed {
+    if !validity.contains(now) {
+        return INVALID_RETRY_DELAY;
+    }
+    // A certificate that has just been renewed is due again if this machine's clock is ahead of the server's.
+    if failed || validity.is_due(now) {
         // Retry several times before expiry, however short the certificate's lifetime is.
         let remaining = validity.ends.duration_since(now).unwrap_or_default();
         return (remaining / 8).clamp(Duration::from_secs(1), MAX_RETRY_DELAY);
     }
-    let due = validity
-        .renewal_time()
-        .duration_since(now)
-        .unwrap_or_default();
-    due.min(MAX_CHECK_INTERVAL)
+    CA_CHECK_INTERVAL
 }
 
 /// Returns true if the cluster rejected the request, so that retrying is pointless.
@@ -189,19 +210,27 @@ mod tests {
         // A CA rotation triggers a renewal even if the certificate is valid for many more months. If that renewal
         // fails, it must still be retried soon.
         assert_eq!(next_check_delay(&year, begins, true), MAX_RETRY_DELAY);
-        assert_eq!(next_check_delay(&year, begins, false), MAX_CHECK_INTERVAL);
-        assert_eq!(
-            next_check_delay(&year, begins + day * 300, false),
-            Duration::ZERO
-        );
+        assert_eq!(next_check_delay(&year, begins, false), CA_CHECK_INTERVAL);
         let short = Validity {
             begins,
             ends: begins + second * 80,
         };
         assert_eq!(next_check_delay(&short, begins, true), second * 10);
-        assert_eq!(
-            next_check_delay(&short, begins + second * 100, true),
-            second
-        );
+        assert_eq!(next_check_delay(&short, begins + second * 79, true), second);
+    }
+
+    #[test]
+    fn wrong_clock_causes_neither_a_long_wait_nor_a_busy_loop() {
+        let day = Duration::from_secs(86_400);
+        let begins = SystemTime::now();
+        let year = Validity {
+            begins,
+            ends: begins + day * 365,
+        };
+        for now in [begins - day, begins + day * 1000] {
+            assert_eq!(next_check_delay(&year, now, false), INVALID_RETRY_DELAY);
+        }
+        let due = begins + day * 300;
+        assert_eq!(next_check_delay(&year, due, false), MAX_RETRY_DELAY);
     }
 }

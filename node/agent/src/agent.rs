@@ -324,6 +324,8 @@ pub(crate) async fn run(
         pod_manager.clone(),
         reference_changes,
     ))));
+    let token_checks = volume_refresh::renew_misdated_tokens(pod_manager.clone());
+    tasks.spawn(until_shutdown(Box::pin(token_checks)));
     let context = &pod_manager.context;
     tasks.spawn(dispatcher::run(
         WorkerContext::new(

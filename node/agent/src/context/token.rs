@@ -3,7 +3,7 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, ServiceAccountTokenProjection};
 use serde_json::json;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use trireme_client::Client;
 use trireme_model::kinds;
@@ -14,6 +14,8 @@ const DEFAULT_TTL_SECONDS: i64 = 3600;
 const RENEW_PERCENT: i64 = 80;
 /// The maximum age of a token before it is renewed, regardless of the token's lifetime.
 const MAX_TOKEN_AGE_SECONDS: i64 = 24 * 3600;
+/// How far a server's clock may be ahead of this node's. Servers accept tokens with the same skew.
+const MAX_CLOCK_SKEW_SECONDS: i64 = 3600;
 
 /// Identifies a cached token by pod UID, projected volume name and the token's file path in that volume.
 type Key = (String, String, String);
@@ -29,8 +31,21 @@ pub(crate) enum TokenError {
 
 struct Token {
     text: String,
+    /// When to renew the token, on the monotonic clock of [`trireme_client::now`].
     renew_at: Timestamp,
     expires_at: Timestamp,
+    /// The requested lifetime.
+    ttl_seconds: i64,
+    /// True once [`Tokens::expire_misdated`] has reported the token.
+    is_misdated: bool,
+}
+
+impl Token {
+    /// Returns true if the token is valid at a time of the system clock.
+    fn is_valid_at(&self, time: Timestamp) -> bool {
+        let remaining = self.expires_at.duration_since(time);
+        remaining.is_positive() && remaining.as_secs() <= self.ttl_seconds + MAX_CLOCK_SKEW_SECONDS
+    }
 }
 
 /// Cache of the service account tokens of this node's pods.
@@ -83,6 +98,7 @@ impl Tokens {
         let now = trireme_client::now();
         if let Some(token) = self.cache().get(&key)
             && token.renew_at > now
+            && token.is_valid_at(Timestamp::now())
         {
             return Ok((token.text.clone(), token.expires_at));
         }
@@ -93,7 +109,9 @@ impl Tokens {
                 Ok(result)
             }
             Err(error) => match self.cache().get(&key) {
-                Some(token) if token.expires_at > now => Ok((token.text.clone(), token.expires_at)),
+                Some(token) if token.expires_at > Timestamp::now() => {
+                    Ok((token.text.clone(), token.expires_at))
+                }
                 _ => Err(error),
             },
         }
@@ -153,14 +171,35 @@ impl Tokens {
         let expires_at = response
             .pointer("/status/expirationTimestamp")
             .and_then(|at| at.as_str()?.parse().ok())
-            .unwrap_or_else(|| later(now, ttl));
-        let ttl = expires_at.duration_since(now).as_secs().max(0);
-        let renew = (ttl * RENEW_PERCENT / 100).min(MAX_TOKEN_AGE_SECONDS);
+            .unwrap_or_else(|| later(Timestamp::now(), ttl));
+        let remaining = expires_at.duration_since(Timestamp::now());
+        // If the token appears to have expired already, a clock is wrong, and `expire_misdated` paces the renewals.
+        let lifetime = match remaining.is_positive() {
+            true => remaining.as_secs(),
+            false => ttl,
+        };
+        let renew = (lifetime * RENEW_PERCENT / 100).min(MAX_TOKEN_AGE_SECONDS);
         Ok(Token {
             text,
             renew_at: later(now, renew),
             expires_at,
+            ttl_seconds: ttl,
+            is_misdated: false,
         })
+    }
+
+    /// Makes the tokens due for renewal that are not valid at `time` on the system clock, because they were issued while
+    /// a clock was wrong. Returns the UIDs of their pods. Each token is reported once.
+    pub fn expire_misdated(&self, time: Timestamp) -> BTreeSet<String> {
+        let mut pods = BTreeSet::new();
+        for ((uid, _, _), token) in self.cache().iter_mut() {
+            if !token.is_misdated && !token.is_valid_at(time) {
+                token.is_misdated = true;
+                token.renew_at = trireme_client::now();
+                pods.insert(uid.clone());
+            }
+        }
+        pods
     }
 
     /// Returns the earliest renewal time among a pod's tokens.
@@ -181,4 +220,27 @@ impl Tokens {
 fn later(at: Timestamp, seconds: i64) -> Timestamp {
     at.checked_add(SignedDuration::from_secs(seconds))
         .unwrap_or(Timestamp::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_from_a_wrong_clock_is_not_valid() {
+        let now = Timestamp::now();
+        let issued_with_error = |seconds| Token {
+            text: String::new(),
+            renew_at: now,
+            expires_at: later(now, seconds + DEFAULT_TTL_SECONDS),
+            ttl_seconds: DEFAULT_TTL_SECONDS,
+            is_misdated: false,
+        };
+        for seconds in [-600, 0, 600] {
+            assert!(issued_with_error(seconds).is_valid_at(now));
+        }
+        for seconds in [-7200, 7200] {
+            assert!(!issued_with_error(seconds).is_valid_at(now));
+        }
+    }
 }

@@ -8,10 +8,14 @@ use crate::pod::backend::{PodState, later};
 use crate::volumes;
 use jiff::{SignedDuration, Timestamp};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use trireme_node_lifecycle::VolumeState;
 
 const RETRY_INTERVAL: SignedDuration = SignedDuration::from_secs(10);
+/// Interval between checks for tokens that were issued while a clock was wrong. It also limits the rate of renewals
+/// while the clock is still wrong.
+const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct VolumeRefresh {
@@ -28,6 +32,16 @@ pub(crate) async fn forward_changes(
 ) {
     while let Some(reference) = changes.recv().await {
         for uid in manager.references.referencing_pods(&reference) {
+            manager.pods.send(&uid, PodMessage::ReferenceChanged).await;
+        }
+    }
+}
+
+/// Renews the service account tokens that were issued while a clock was wrong. Never returns.
+pub(crate) async fn renew_misdated_tokens(manager: Arc<PodManager>) {
+    loop {
+        tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
+        for uid in manager.tokens.expire_misdated(Timestamp::now()) {
             manager.pods.send(&uid, PodMessage::ReferenceChanged).await;
         }
     }
