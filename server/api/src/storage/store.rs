@@ -279,6 +279,15 @@ impl Store {
         }
     }
 
+    /// Returns true once this server has applied `revision`, and false if the cluster has not committed it. A client can
+    /// know such a revision only if the store was restored from an older copy.
+    pub async fn has_reached(&self, revision: Revision) -> Result<bool, Status> {
+        if self.revision() < revision {
+            self.ensure_fresh(Freshness::Linearizable).await?;
+        }
+        Ok(self.revision() >= revision)
+    }
+
     async fn catch_up(&self, revision: Revision) -> Result<(), Status> {
         let deadline = tokio::time::Instant::now() + CATCH_UP_TIMEOUT;
         while self.replica.revision() < revision {
@@ -339,6 +348,9 @@ impl Store {
 
     /// Calls `visit` for each object in a key range, and returns the revision at which all of them were read. Unlike
     /// [`Store::read_prefix`], this method holds only one chunk of the objects in memory at a time.
+    ///
+    /// If that revision is compacted during the scan, which is likely while the store is short of space, the remaining
+    /// objects are read in their current state. A watch from the returned revision then fails.
     pub fn scan(
         &self,
         (start, end): (Bytes, Bytes),
@@ -351,9 +363,14 @@ impl Store {
             skip_count: true,
             ..RangeRequest::default()
         };
+        let mut first_revision = None;
         loop {
-            let reply = self.range(&request).map_err(range_error)?;
-            let revision = *request.revision.get_or_insert(reply.revision);
+            let reply = match self.range(&request) {
+                Err(RangeError::Compacted { .. }) if request.revision.take().is_some() => continue,
+                reply => reply.map_err(range_error)?,
+            };
+            request.revision.get_or_insert(reply.revision);
+            let revision = *first_revision.get_or_insert(reply.revision);
             reply.kvs.iter().try_for_each(&mut visit)?;
             match reply.kvs.last() {
                 Some(last) if reply.more => request.start = next_key(&last.key),

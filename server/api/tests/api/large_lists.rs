@@ -244,6 +244,44 @@ async fn delete_collection_has_deleted_everything_when_its_response_starts() {
 }
 
 #[tokio::test]
+async fn delete_collection_survives_compaction_and_spares_newer_objects() {
+    let cluster = large_collection().await;
+    let revision = cluster.replica.revision();
+    let path = format!("{CONFIG_MAPS}?watch=1&resourceVersion={revision}");
+    let mut watch = cluster.watch(&path).await;
+    let request = Request::delete(CONFIG_MAPS).body(Bytes::new()).unwrap();
+    let mut deleting = Box::pin(cluster.raw(Some(admin()), request));
+
+    // The request makes no progress while it is not polled.
+    tokio::select! {
+        biased;
+        event = watch.next_summary() => assert_eq!(event, "DELETED c00"),
+        _ = &mut deleting => panic!("the deletion ended before its first event"),
+    }
+    write_and_compact(&cluster).await;
+    let response = deleting.await;
+    assert_eq!(response.status(), 200);
+
+    let revision = cluster.replica.revision();
+    let compact = Command::Compact { revision };
+    cluster.replica.propose(compact).await.unwrap();
+    assert_eq!(names(&decode(response).await), all_names());
+    assert_eq!(names(&cluster.get(CONFIG_MAPS).await.ok()), ["new"]);
+}
+
+#[tokio::test]
+async fn delete_collection_deletes_the_objects_that_its_response_leaves_out() {
+    let cluster = Cluster::start().await;
+    for index in 0..10 {
+        let object = config_map(&name(index), &"x".repeat(1_000_000));
+        cluster.call("POST", CONFIG_MAPS, object).await.ok();
+    }
+    let deleted = cluster.call("DELETE", CONFIG_MAPS, Value::Null).await.ok();
+    assert!((6..=8).contains(&names(&deleted).len()));
+    assert!(names(&cluster.get(CONFIG_MAPS).await.ok()).is_empty());
+}
+
+#[tokio::test]
 async fn custom_resources_are_converted_chunk_by_chunk() {
     let cluster = Cluster::start().await;
     let webhook = crate::conversion_webhook::webhook().await;

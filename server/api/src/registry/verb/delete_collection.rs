@@ -1,5 +1,7 @@
 //! The deletecollection verb: deletes every object that matches the selectors.
 
+use std::collections::VecDeque;
+
 use trireme_model::kinds::Kind;
 use trireme_model::meta;
 use trireme_model::status::Status;
@@ -11,8 +13,14 @@ use crate::request::delete_options::DeleteOptions;
 use crate::request::route::Target;
 use crate::storage::document::Document;
 
-/// Deletes the matching objects, and returns each object's state after its deletion. If they are too many to hold in
-/// memory, returns the objects as they were listed before the deletion, as Kubernetes does.
+/// The response of a large deletion leaves out the objects beyond this total size. It is held in memory, because the
+/// deleted objects may be compacted before it has been sent.
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
+
+/// Deletes the matching objects, and returns each object's state after its deletion. If they are too many to encode at
+/// once, returns the objects as they were listed before the deletion, as Kubernetes does.
+///
+/// The deletion does not depend on the history, which is compacted every second while the store is short of space.
 pub(crate) async fn delete_collection(
     caller: &Caller<'_>,
     target: &Target,
@@ -30,18 +38,24 @@ pub(crate) async fn delete_collection(
         selection,
         ..ListRequest::of(target.clone())
     };
-    let mut cursor = Cursor::open(caller.registry, request).await?;
+    let cursor = Cursor::open(caller.registry, request).await?;
+    let mut cursor = cursor.without_snapshot();
     if cursor.fill(MAX_BUFFERED_BYTES).await? {
         let mut listing = cursor.next_chunk().await?;
         listing.items = delete_each(caller, &target.kind, listing.items, options).await?;
         return Ok(Listed::Complete(listing));
     }
-    let response = cursor.clone();
+
+    let mut response = VecDeque::new();
     while !cursor.is_done() {
         let chunk = cursor.next_chunk().await?;
+        let fits = response.is_empty() || cursor.matched_bytes() <= MAX_RESPONSE_BYTES;
+        if fits && !chunk.items.is_empty() {
+            response.push_back(chunk.items.clone());
+        }
         delete_each(caller, &target.kind, chunk.items, options).await?;
     }
-    Ok(Listed::Large(response))
+    Ok(Listed::Large(cursor.replay(response)))
 }
 
 /// Deletes the listed objects one by one, and returns those that still existed.

@@ -1,5 +1,6 @@
 //! Reads the objects of a list request in chunks of bounded size, all at the same revision.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -42,6 +43,10 @@ pub(crate) struct Cursor {
     buffered: Vec<Document>,
     /// True if the collection has objects from `next_key` on, or if nothing has been read yet.
     has_more: bool,
+    /// False if the cursor reads objects in their current state instead of at `revision`.
+    is_snapshot: bool,
+    /// Chunks that are returned from memory; see [`Cursor::replay`].
+    replayed: VecDeque<Vec<Document>>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -88,7 +93,31 @@ impl Cursor {
             matched: Amount::default(),
             buffered: Vec::new(),
             has_more: true,
+            is_snapshot: true,
+            replayed: VecDeque::new(),
         })
+    }
+
+    /// Makes the cursor read each object in its current state, so that compaction cannot fail it. Objects that are
+    /// created after the first read are still left out.
+    pub fn without_snapshot(self) -> Cursor {
+        Cursor {
+            is_snapshot: false,
+            ..self
+        }
+    }
+
+    /// Makes a cursor that is done return `chunks`, without reading the store again.
+    pub fn replay(self, chunks: VecDeque<Vec<Document>>) -> Cursor {
+        Cursor {
+            replayed: chunks,
+            ..self
+        }
+    }
+
+    /// Returns the total stored size of the matching objects that have been read.
+    pub fn matched_bytes(&self) -> usize {
+        self.matched.bytes
     }
 
     /// Reads ahead until the list ends or the matching objects total at least `bytes`. Returns true if the list has
@@ -103,7 +132,9 @@ impl Cursor {
     /// Returns the next objects, which may be none if the selectors filter them all out. The `continue` token and
     /// `remainingItemCount` are set only in the last chunk.
     pub async fn next_chunk(&mut self) -> Result<Listing, Status> {
-        if self.buffered.is_empty() && !self.has_read_all() {
+        if let Some(chunk) = self.replayed.pop_front() {
+            self.buffered = chunk;
+        } else if self.buffered.is_empty() && !self.has_read_all() {
             self.read_chunk().await?;
         }
         // The caller is about to encode the objects, which is too much work for the async runtime if the list is large.
@@ -125,7 +156,7 @@ impl Cursor {
 
     /// Returns true if [`Cursor::next_chunk`] has returned all objects.
     pub fn is_done(&self) -> bool {
-        self.has_read_all() && self.buffered.is_empty()
+        self.has_read_all() && self.buffered.is_empty() && self.replayed.is_empty()
     }
 
     /// Returns the revision of the list. Valid after the first read.
@@ -136,6 +167,11 @@ impl Cursor {
     /// Returns true if the request has a `limit`, so that the list's metadata is known only after the last chunk.
     pub fn is_paginated(&self) -> bool {
         self.request.limit > 0
+    }
+
+    /// Returns the revision at which to read the next chunk, or `None` for the current one.
+    fn read_revision(&self) -> Option<Revision> {
+        self.revision.filter(|_| self.is_snapshot)
     }
 
     fn has_read_all(&self) -> bool {
@@ -199,6 +235,9 @@ impl Cursor {
     /// Counts one stored object as scanned, and appends it to `buffered` if it matches the selectors.
     fn select(&mut self, kv: &KeyValue, document: Document) -> Result<(), Status> {
         self.scanned.add(kv.value.len());
+        if !self.is_snapshot && kv.create_revision > self.revision() {
+            return Ok(());
+        }
         let kind = &self.request.target.kind;
         let selection = &self.request.selection;
         if selection.is_everything() || selection.matches(kind, &*document.decode_partial()?) {
@@ -232,7 +271,7 @@ impl Cursor {
         let mut range = RangeRequest {
             start: self.next_key.clone(),
             end: prefix_range(&self.prefix).1,
-            revision: self.revision,
+            revision: self.read_revision(),
             limit,
             limit_bytes: match is_first {
                 true => FIRST_CHUNK_BYTES,
@@ -276,7 +315,7 @@ impl Cursor {
             }
             let reply = self.range(&RangeRequest {
                 start: key.clone(),
-                revision: self.revision,
+                revision: self.read_revision(),
                 ..RangeRequest::default()
             })?;
             self.revision.get_or_insert(reply.revision);
