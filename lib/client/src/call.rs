@@ -3,6 +3,7 @@
 
 use std::error::Error as _;
 use std::future::Future;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -64,6 +65,8 @@ pub(crate) struct Servers {
     tracker: OnceLock<JoinHandle<()>>,
     deadline: Duration,
     pub(crate) authentication: Authentication,
+    /// Number of attempts that failed because no connection could be established.
+    failed_connections: AtomicU64,
 }
 
 /// The action to take after a failed attempt.
@@ -106,6 +109,20 @@ impl Servers {
             tracker: OnceLock::new(),
             deadline,
             authentication: Authentication::default(),
+            failed_connections: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns a counter that increases whenever a call cannot connect to a server.
+    pub(crate) fn failed_connections(&self) -> u64 {
+        self.failed_connections.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if the client knows of only one server in the cluster.
+    pub(crate) fn is_single_server(&self) -> bool {
+        match self.pool.known.borrow().members.len() {
+            0 => self.pool.configured.len() == 1,
+            members => members == 1,
         }
     }
 
@@ -321,6 +338,10 @@ impl Servers {
         // timeout too, and report the server to the pool as slow.
         if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) {
             self.pool.suspect(connection);
+        }
+
+        if not_sent {
+            self.failed_connections.fetch_add(1, Ordering::Relaxed);
         }
 
         if not_sent || (transport && repeat == Repeat::Safe) {

@@ -1,5 +1,8 @@
 //! Informer: lists a kind once, then watches it, resuming the watch after server failures. Similar to client-go's
 //! reflector.
+//!
+//! The informer lists again if its resource version is no longer available, and after an outage of a cluster's only
+//! server, which may return with an older copy of its store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -82,6 +85,7 @@ impl Informer {
             changes,
             position,
             known: BTreeMap::new(),
+            failed_connections: 0,
         };
         let informer = Informer {
             kind: kind.clone(),
@@ -150,13 +154,16 @@ struct Reflector {
     /// The objects that the informer has delivered to its consumer, by namespace and name. After a relist, an entry
     /// that is missing from the new list identifies a deleted object.
     known: BTreeMap<(String, String), ObjectVersion>,
+    /// The client's count of failed connections at the time of the last list or watch request that succeeded.
+    failed_connections: u64,
 }
 
 /// The reason why a list or watch stopped.
 enum StopReason {
     /// The consumer dropped its receiver.
     Closed,
-    /// The server has compacted the resource version that the watch needs (410 Gone), so the informer must list again.
+    /// The server does not have the resource version that the watch needs (410 Gone), or may have been restored, so the
+    /// informer must list again.
     Expired,
     /// The watch failed and must be resumed.
     Broken(Error),
@@ -244,6 +251,8 @@ impl Reflector {
                 }
             })?;
 
+        self.failed_connections = self.client.servers.failed_connections();
+
         let mut previous = std::mem::take(&mut self.known);
         let mut items = list.items;
         // Deliver the listed objects in resource version order. A consumer that waits to see its own write relies on
@@ -329,6 +338,10 @@ impl Reflector {
             Err(error) if error.is_gone() => return StopReason::Expired,
             Err(error) => return StopReason::Broken(error),
         };
+        if self.may_have_been_restored() {
+            return StopReason::Expired;
+        }
+
         loop {
             let next = tokio::select! {
                 next = watch.next_with(meta::read_unmanaged) => next,
@@ -345,6 +358,14 @@ impl Reflector {
                 return stop;
             }
         }
+    }
+
+    /// Returns true if the cluster's only server was unreachable since the last call or list. If it was restored from
+    /// an older copy in that time, it reuses resource versions for other writes, and a resumed watch would skip them.
+    fn may_have_been_restored(&mut self) -> bool {
+        let servers = &self.client.servers;
+        let before = std::mem::replace(&mut self.failed_connections, servers.failed_connections());
+        before != self.failed_connections && servers.is_single_server()
     }
 
     async fn deliver(&mut self, event: WatchEvent) -> Result<(), StopReason> {

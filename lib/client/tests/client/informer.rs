@@ -178,3 +178,28 @@ async fn informer_stops_when_receiver_is_dropped() {
         .await
         .expect("the informer task should exit");
 }
+
+#[tokio::test]
+async fn restored_single_server_is_listed_again_even_if_its_revision_is_higher() {
+    let cluster = FakeCluster::start(1);
+    cluster.change(|store| store.put("lost", "u1", ""));
+    let client = cluster.client_with_deadline(Duration::from_millis(500));
+    let (_informer, mut changes) = Informer::start(
+        client.clone(),
+        kinds::CONFIG_MAP,
+        InformerOptions::default(),
+    );
+    assert_eq!(until(&mut changes, 1).await, ["+lost@1"]);
+
+    cluster.servers[0].kill();
+    let outage = client.get(kinds::CONFIG_MAP, "default", "lost").await;
+    assert!(outage.is_err());
+    cluster.change(|store| {
+        *store = Default::default();
+        store.put("a", "u2", "");
+        store.put("b", "u3", "");
+    });
+    cluster.servers[0].revive();
+
+    assert_eq!(until(&mut changes, 2).await, ["-lost", "+a@1", "+b@2"]);
+}

@@ -56,6 +56,7 @@ impl Mirror {
             context,
             pod,
             cached: None,
+            watched_revision: 0,
         };
         Mirror {
             desired,
@@ -85,6 +86,8 @@ struct MirrorSyncer {
     pod: Value,
     /// The latest known mirror pod.
     cached: Option<Arc<Value>>,
+    /// The revision of the last mirror pod that the watch delivered.
+    watched_revision: u64,
 }
 
 impl MirrorSyncer {
@@ -132,8 +135,11 @@ impl MirrorSyncer {
         let version = |object: &Value| revision(meta::resource_version(object));
         match event {
             Some(MirrorEvent::Present(object)) => {
+                // The watch goes back to an older revision only if the store was restored from an older copy.
+                let was_restored = version(&object) < self.watched_revision;
+                self.watched_revision = version(&object);
                 let cached = self.cached.as_ref();
-                if cached.is_none_or(|cached| version(cached) < version(&object)) {
+                if was_restored || cached.is_none_or(|cached| version(cached) < version(&object)) {
                     self.cached = Some(object);
                 }
             }

@@ -158,10 +158,14 @@ impl Task {
         written: watch::Sender<u64>,
     ) {
         let mut backoff = INITIAL_BACKOFF;
+        let mut watched_revision = revision_of(&self.baseline);
         loop {
             let (version, status) = next_status(&mut desired).await;
             let base = self.base.borrow_and_update().clone();
-            if revision_of(&base) >= revision_of(&self.baseline) {
+            // The watch goes back to an older revision only if the store was restored from an older copy.
+            let was_restored = revision_of(&base) < watched_revision;
+            watched_revision = revision_of(&base);
+            if was_restored || watched_revision >= revision_of(&self.baseline) {
                 self.set_baseline(base);
             }
 

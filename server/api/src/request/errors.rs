@@ -93,6 +93,19 @@ pub fn version_too_large(requested: u64, current: u64) -> Status {
     )
 }
 
+/// Returns the error for a watch from a resourceVersion that the cluster has never reached. The status is 410 Gone,
+/// because that is the only status after which every client library lists again.
+pub fn version_from_the_future(requested: u64, current: u64) -> Status {
+    Status {
+        details: Some(json!({
+            "causes": [{ "reason": "ResourceVersionTooLarge", "message": "Too large resource version" }],
+        })),
+        ..Status::expired(format!(
+            "Too large resource version: {requested}, current: {current}"
+        ))
+    }
+}
+
 fn retry_after() -> Option<Value> {
     Some(json!({ "retryAfterSeconds": RETRY_AFTER_SECONDS }))
 }

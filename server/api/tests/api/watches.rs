@@ -166,6 +166,27 @@ async fn selector_transitions_become_added_and_deleted_events() {
 }
 
 #[tokio::test]
+async fn a_version_that_the_cluster_has_not_reached_is_expired() {
+    let cluster = Cluster::start().await;
+    let future = cluster.replica.revision() + 1000;
+    for collection in [
+        format!("{CONFIG_MAPS}?"),
+        format!("{PODS}?fieldSelector=spec.nodeName=n1&"),
+    ] {
+        let path = format!("{collection}watch=true&resourceVersion={future}");
+        let mut watch = cluster.watch(&path).await;
+        let (event_type, status) = watch.next().await.unwrap();
+        assert_eq!(event_type, "ERROR");
+        assert_eq!(status["code"], 410);
+        assert_eq!(
+            status["details"]["causes"][0]["reason"],
+            "ResourceVersionTooLarge"
+        );
+        assert_eq!(watch.next_summary().await, "end");
+    }
+}
+
+#[tokio::test]
 async fn a_compacted_version_is_expired() {
     let cluster = Cluster::start().await;
     let list = cluster.get(CONFIG_MAPS).await.ok();

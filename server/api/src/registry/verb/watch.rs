@@ -21,8 +21,8 @@ use super::list::{Cursor, ListRequest, MAX_BUFFERED_BYTES, VersionMatch};
 use super::{Caller, Selection, parse_version};
 use crate::metrics::GaugeGuard;
 use crate::registry::Registry;
-use crate::request::offload;
 use crate::request::route::Target;
+use crate::request::{errors, offload};
 use crate::storage::document::Document;
 use crate::storage::store::{Freshness, event_bytes, node_name, range_error};
 
@@ -103,11 +103,6 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
     let sends_initial = request
         .send_initial_events
         .unwrap_or(version.unwrap_or(0) == 0);
-    let freshness = match version {
-        None => Freshness::Linearizable,
-        Some(0) => Freshness::Any,
-        Some(revision) => Freshness::NotOlderThan(revision),
-    };
     let mut failure = None;
     let mut initial = None;
     let mut starts_large = false;
@@ -124,22 +119,30 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         let cursor = initial.insert(Box::new(Cursor::open(caller.registry, list).await?));
         starts_large = !cursor.fill(MAX_BUFFERED_BYTES).await?;
         cursor.revision()
-    } else {
-        store.ensure_fresh(freshness).await?;
-        match version {
-            Some(revision) if revision > 0 => revision,
-            _ => store.revision(),
+    } else if let Some(revision) = version.filter(|revision| *revision > 0) {
+        // Do not wait for the cluster to reach the revision: the watch would skip the writes up to it.
+        if !store.has_reached(revision).await? {
+            failure = Some(errors::version_from_the_future(revision, store.revision()));
         }
+        revision
+    } else {
+        let freshness = match version {
+            None => Freshness::Linearizable,
+            Some(_) => Freshness::Any,
+        };
+        store.ensure_fresh(freshness).await?;
+        store.revision()
     };
 
-    let source = match Source::open(caller.registry, &request, after) {
-        Ok(source) => Some(source),
-        // As in kube-apiserver, an error that occurs after the request has been validated is sent as an `ERROR` watch
-        // event instead of an HTTP error.
-        Err(error) => {
-            failure = Some(range_error(error));
-            None
-        }
+    // As in kube-apiserver, an error that occurs after the request has been validated is sent as an `ERROR` watch event
+    // instead of an HTTP error.
+    let opened = match failure {
+        Some(status) => Err(status),
+        None => Source::open(caller.registry, &request, after).map_err(range_error),
+    };
+    let (source, failure) = match opened {
+        Ok(source) => (Some(source), None),
+        Err(status) => (None, Some(status)),
     };
     let timeout = request
         .timeout
