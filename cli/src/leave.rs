@@ -12,6 +12,7 @@ use clap::Args;
 
 use crate::cleanup::{remove_empty_parents, remove_file, remove_tree, unmount, unshare};
 use crate::local_cluster::state::lock;
+use crate::node::removal;
 use crate::node_record;
 
 /// The file that identifies a node's data directory. The file is deleted last, so that `trireme leave` can be run again
@@ -30,11 +31,12 @@ const STATE_DIRECTORIES: [&str; 9] = [
     "volume-records",
 ];
 /// Files that contain the agent's state.
-const STATE_FILES: [&str; 7] = [
+const STATE_FILES: [&str; 8] = [
     "apparmor.profile",
     "device-drivers.json",
     "devices.json",
     "ipv6.json",
+    removal::TOKEN_FINGERPRINT_FILE,
     "pod-cidr.json",
     "tls/node.pem",
     "tls/node-key.pem",
@@ -96,6 +98,10 @@ pub fn run(options: Options) -> Result<()> {
         remove_containers(&root.unwrap_or_else(|| format!("/trireme/{name}")))?;
         trireme_network::teardown::clear(&data.join("netns"))?;
         trireme_agent::remove_pod_logs(&data).context("failed to remove the container logs")?;
+        // A run that was interrupted has already written the marker, from files that may be gone by now.
+        if !data.join(removal::MARKER_FILE).exists() {
+            removal::record(&data)?;
+        }
         remove_state(&data)?;
         println!(
             "node {name} has left this machine: its containers, network, rules and credentials were removed; run \
@@ -203,6 +209,14 @@ fn describe_kept(data: &Path) -> Result<String> {
     let volumes = volumes(data)?;
     let mut others = entries(data)?;
     let mut text = String::new();
+    let marker = data.join(removal::MARKER_FILE);
+    if marker.exists() {
+        others.retain(|path| *path != marker);
+        text += &format!(
+            "the node will not rejoin by itself; to let it join again, delete the file {} or give it a new token\n",
+            marker.display()
+        );
+    }
     if !volumes.is_empty() {
         others.retain(|path| !path.ends_with(VOLUMES));
         text += &format!(

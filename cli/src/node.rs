@@ -1,6 +1,7 @@
 //! `trireme node`: joins the cluster on first start, then runs the node agent.
 
 mod local_server;
+pub mod removal;
 mod renewal;
 
 use std::collections::BTreeMap;
@@ -162,6 +163,10 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
     }
 
     let directory = Directory::open(&options.data)?;
+    if is_removed(&options, &directory)? {
+        stay_removed(&directory, &shutdown).await;
+        return Ok(());
+    }
     let Ok(_lock) = lock(&options.data) else {
         bail!(
             "another node is already running with data directory {}",
@@ -265,6 +270,30 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
     trireme_agent::run(config, shutdown)
         .await
         .context("the node agent failed")
+}
+
+/// Returns true if the node has left the cluster, and the flags offer no new way to join.
+fn is_removed(options: &Options, directory: &Directory) -> Result<bool> {
+    let has_marker = directory.path(removal::MARKER_FILE).exists();
+    if !has_marker || NodeRecord::load(directory)?.is_some() {
+        return Ok(false);
+    }
+    let token = match options.join.is_empty() {
+        true => None,
+        false => read_token(options.token.clone(), options.token_file.clone(), false)?,
+    };
+    removal::forbids_join(directory, token.as_ref())
+}
+
+/// Does nothing until shutdown. If the process exited, systemd would restart it every second.
+async fn stay_removed(directory: &Directory, shutdown: &CancellationToken) {
+    tracing::warn!(
+        "this node has left the cluster and does not rejoin by itself; to join again, delete the file {} or \
+         configure --join with a new token, and restart the node agent",
+        directory.path(removal::MARKER_FILE).display()
+    );
+    notify::ready().notify_one();
+    shutdown.cancelled().await;
 }
 
 /// Fails if the flags describe another node than the one that has joined with this data directory.
@@ -442,6 +471,7 @@ async fn join(
         cluster_dns: reply.cluster_dns,
         second: secondary,
     };
+    removal::record_join(directory, token)?;
     joined.save(directory)?;
     Ok(joined)
 }

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use trireme_client::JoinToken;
 use trireme_daemon::Identity;
 
 use crate::connect::{ClusterFlags, SERVER_DIRECTORY};
@@ -15,6 +16,18 @@ pub(super) fn address(node_address: IpAddr) -> Option<String> {
 
     let api_address: SocketAddr = identity.api_address.parse().ok()?;
     (api_address.ip() == node_address).then_some(identity.api_address)
+}
+
+/// Returns the service account key, which identifies the server's cluster: it survives CA rotations and forced
+/// recoveries, but not a restore from a backup.
+pub(super) fn cluster_key() -> Option<Vec<u8>> {
+    std::fs::read(Path::new(SERVER_DIRECTORY).join("tls/service-account-key.pem")).ok()
+}
+
+/// Returns the token with which the server joined. The node reads the same token from a shared configuration file.
+pub(super) fn join_token() -> Option<JoinToken> {
+    let text = std::fs::read_to_string(Path::new(SERVER_DIRECTORY).join("token")).ok()?;
+    text.parse().ok()
 }
 
 /// Creates a node token that is valid for an hour.
