@@ -3,6 +3,8 @@
 use std::io;
 use std::time::Duration;
 
+use reqwest::redirect::Policy;
+
 use crate::TlsOptions;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -17,11 +19,23 @@ pub struct Client {
 }
 
 impl Client {
+    /// Returns a client that follows redirects.
     pub fn new(tls: &TlsOptions) -> io::Result<Client> {
+        Client::with_redirect_policy(tls, Policy::default)
+    }
+
+    /// Returns a client that passes redirects to its caller. Following a 303 turns an upload into a `GET`, whose success
+    /// says nothing about the upload.
+    pub fn without_redirects(tls: &TlsOptions) -> io::Result<Client> {
+        Client::with_redirect_policy(tls, Policy::none)
+    }
+
+    fn with_redirect_policy(tls: &TlsOptions, policy: fn() -> Policy) -> io::Result<Client> {
         let tls = tls.config()?;
         let build = |builder: reqwest::ClientBuilder| {
             let builder = builder
                 .user_agent(concat!("trireme/", env!("CARGO_PKG_VERSION")))
+                .redirect(policy())
                 .connect_timeout(CONNECT_TIMEOUT)
                 .tcp_user_timeout(IDLE_TIMEOUT)
                 .tls_backend_preconfigured(tls.clone());
