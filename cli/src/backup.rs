@@ -110,15 +110,29 @@ impl LocalBackup {
 }
 
 impl Location {
+    /// Returns the bucket, or `None` if the backup is a local file.
+    fn bucket(self) -> Result<Option<Bucket>> {
+        if self.is_remote {
+            return require_bucket(self.s3).map(Some);
+        }
+        if let Some(flag) = self.s3.explicit_settings().first() {
+            bail!("{flag} has no effect on a local file; add --s3 to use a bucket");
+        }
+        Ok(None)
+    }
+
     /// Downloads the backup `file` if it is in the bucket.
     async fn fetch(self, file: &Path) -> Result<LocalBackup> {
-        if !self.is_remote {
+        let Some(bucket) = self.bucket()? else {
             return Ok(LocalBackup::File(file.to_owned()));
-        }
+        };
 
-        let mut copy = NamedTempFile::new()?;
-        let bucket = require_bucket(self.s3)?;
-        bucket.download(&file.to_string_lossy(), &mut copy).await?;
+        let name = file.to_string_lossy();
+        let copy = NamedTempFile::new()?;
+        bucket.download(&name, copy.path()).await?;
+        // Later errors would name the temporary file instead of the object.
+        Backup::open(copy.path())
+            .with_context(|| format!("the download of {name} is not a usable backup"))?;
         Ok(LocalBackup::Downloaded(copy))
     }
 }
@@ -131,8 +145,7 @@ pub async fn run(options: Options) -> Result<()> {
             cluster,
             location,
         } => {
-            let description = if location.is_remote {
-                let bucket = require_bucket(location.s3)?;
+            let description = if let Some(bucket) = location.bucket()? {
                 save_to_bucket(&bucket, &file.to_string_lossy(), without_key, &cluster).await?
             } else {
                 save_to_file(&file, without_key, &cluster).await?
@@ -161,7 +174,7 @@ pub async fn run(options: Options) -> Result<()> {
             let header = restore(&Restore {
                 file: backup.path().to_owned(),
                 data: data.clone(),
-                name,
+                name: name.clone(),
                 address,
                 api_port,
                 peer_port,
@@ -171,8 +184,8 @@ pub async fn run(options: Options) -> Result<()> {
             let data = data.display();
             println!(
                 "restored {} as the first server of a new cluster: {}\nStart the server with `trireme server \
-                 --data {data}`. Other servers and nodes join with an empty data directory and the token that \
-                 `trireme token --data {data}` prints.",
+                 --data {data} --name {name}`. Other servers and nodes join with an empty data directory and the \
+                 token that `trireme token --data {data}` prints.",
                 data,
                 describe(&header)
             );
@@ -191,7 +204,7 @@ async fn list(bucket: &Bucket, output: Format) -> Result<()> {
     Ok(())
 }
 
-/// Saves a backup to a temporary file and uploads it. Returns its description.
+/// Saves a backup to a temporary file, uploads it and verifies the upload. Returns its description.
 async fn save_to_bucket(
     bucket: &Bucket,
     name: &str,

@@ -18,7 +18,7 @@ mod stream;
 
 pub use file::{Backup, Header};
 pub use restore::{Restore, restore};
-pub use s3::{Bucket, BucketOptions};
+pub use s3::{Addressing, Bucket, BucketOptions, S3Error, TransferOptions};
 pub use schedule::Schedule;
 pub(crate) use schedule::cluster_id;
 pub(crate) use stream::{BackupStream, send};
@@ -44,35 +44,39 @@ pub(crate) fn write(
     let mut written = Err(io::Error::other(
         "failed to read the local replica's state for the backup",
     ));
-    replica.with_state(&mut |view| {
-        written = trireme_state::meta(view)
-            .map_err(io::Error::other)
-            .and_then(|meta| {
-                let header = Header {
-                    taken: Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
-                    server: identity.name.clone(),
-                    revision: meta.revision,
-                    level: meta.cluster_version,
-                    program: env!("CARGO_PKG_VERSION").to_owned(),
-                    cluster_cidr: identity.cluster_cidr.clone(),
-                    service_cidr: identity.service_cidr.clone(),
-                    cluster_domain: identity.cluster_domain.clone(),
-                    cluster_dns: identity.cluster_dns.clone(),
-                    ipv6: identity.ipv6.clone(),
-                    secrets: match meta.cluster_version < ENCRYPTION_CLUSTER_VERSION {
-                        true => Root::default(),
-                        false => root.clone(),
-                    },
-                    scheduled_by: scheduled_by.to_owned(),
-                };
-                let pairs = view.scan(&[], &[0xFF]);
-                file::write(
-                    &header,
-                    pairs.map(|pair| pair.map_err(io::Error::other)),
-                    &mut *out,
-                )?;
-                Ok(header)
-            });
-    });
+    replica.with_state(&mut |view| written = write_view(view, identity, root, scheduled_by, out));
     written
+}
+
+/// Writes a backup of the state in `view`.
+pub(crate) fn write_view(
+    view: &dyn trireme_state::View,
+    identity: &Identity,
+    root: &Root,
+    scheduled_by: &str,
+    out: &mut dyn Write,
+) -> io::Result<Header> {
+    let meta = trireme_state::meta(view).map_err(io::Error::other)?;
+    let header = Header {
+        taken: Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
+        server: identity.name.clone(),
+        revision: meta.revision,
+        level: meta.cluster_version,
+        program: env!("CARGO_PKG_VERSION").to_owned(),
+        cluster_cidr: identity.cluster_cidr.clone(),
+        service_cidr: identity.service_cidr.clone(),
+        cluster_domain: identity.cluster_domain.clone(),
+        cluster_dns: identity.cluster_dns.clone(),
+        ipv6: identity.ipv6.clone(),
+        secrets: match meta.cluster_version < ENCRYPTION_CLUSTER_VERSION {
+            true => Root::default(),
+            false => root.clone(),
+        },
+        scheduled_by: scheduled_by.to_owned(),
+    };
+
+    let pairs = view.scan(&[], &[0xFF]);
+    let pairs = pairs.map(|pair| pair.map_err(io::Error::other));
+    file::write(&header, pairs, out)?;
+    Ok(header)
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use anyhow::Context;
 use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
@@ -70,7 +71,8 @@ impl Schedule {
             cluster_id,
         };
 
-        // With a bucket, a backup counts once it is uploaded. An outage of the bucket must not affect the local series.
+        // With a bucket, a backup counts once it is verified there. An outage of the bucket must not affect the local
+        // series.
         let (last_backup, _uploads) = match self.bucket.clone() {
             Some(bucket) => {
                 let (written, receiver) = watch::channel(None);
@@ -159,19 +161,30 @@ impl Series {
         }
     }
 
-    /// Uploads the newest backup unless the bucket has it, and then deletes this server's oldest uploads.
+    /// Uploads the newest backup unless the bucket has an intact copy. Once that copy is verified, deletes this server's
+    /// oldest uploads.
     async fn upload_newest(&self, bucket: &Bucket) -> anyhow::Result<()> {
         let path = self
             .list()?
             .pop()
             .ok_or(io::Error::from(ErrorKind::NotFound))?;
+        // The file may have been damaged since it was written, and must then not replace an intact upload.
+        let checked = path.clone();
+        tokio::task::spawn_blocking(move || Backup::open(&checked).map(drop))
+            .await?
+            .with_context(|| format!("failed to read {}", path.display()))?;
+
         let folder = format!("{}/", self.cluster_id);
         let name = format!("{folder}{}", path.file_name().unwrap_or_default().display());
         let mut older = bucket.list(&folder).await?;
-        if older.iter().all(|object| object.name != name) {
+        if older.iter().any(|object| object.name == name) {
+            // An earlier attempt may have ended before it verified the object.
+            bucket.verify_or_replace(&path, &name).await?;
+        } else {
             bucket.upload(&path, &name).await?;
             tracing::info!(name, "uploaded a backup");
         }
+
         older.retain(|object| {
             object.name != name
                 && object
@@ -181,10 +194,7 @@ impl Series {
         });
         for object in older.iter().rev().skip(self.schedule.keep - 1) {
             if let Err(error) = bucket.delete(&object.name).await {
-                tracing::warn!(
-                    error = format!("{error:#}"),
-                    "failed to delete old backups from the bucket"
-                );
+                tracing::warn!(%error, "failed to delete old backups from the bucket");
                 break;
             }
         }
@@ -299,6 +309,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::backup::s3::mock::{MockServer, Operation, Response, State};
 
     fn series(directory: &Path, server: &str, cluster_id: &str) -> Series {
         Series {
@@ -371,5 +382,94 @@ mod tests {
         assert!(local.add(at(4), truncated).is_err());
         assert_eq!(local.list().unwrap(), written);
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2);
+    }
+
+    fn key(hour: i64) -> String {
+        format!("ours/s1-{}{EXTENSION}", at(hour).strftime(TIME_FORMAT))
+    }
+
+    fn put(server: &MockServer, key: &str, content: &[u8]) {
+        let mut state = server.state();
+        state.objects.insert(key.to_owned(), content.to_vec());
+    }
+
+    fn keys(server: &MockServer) -> Vec<String> {
+        server.state().objects.keys().cloned().collect()
+    }
+
+    #[tokio::test]
+    async fn retention_deletes_only_the_oldest_uploads_of_this_server() {
+        let directory = tempfile::tempdir().unwrap();
+        let local = series(directory.path(), "s1", "ours");
+        let server = MockServer::start(State::handle);
+        let foreign = key(1).replace("s1", "s2");
+        for key in [key(1), key(2), key(3), foreign.clone()] {
+            put(&server, &key, b"older");
+        }
+
+        add(&local, 4);
+        local.upload_newest(&server.bucket()).await.unwrap();
+        assert_eq!(keys(&server), [key(3), key(4), foreign]);
+    }
+
+    #[tokio::test]
+    async fn an_unverified_upload_deletes_nothing_even_when_it_is_retried() {
+        let directory = tempfile::tempdir().unwrap();
+        let local = series(directory.path(), "s1", "ours");
+        let server = MockServer::start(|state, request| match request.operation {
+            Operation::Get => Response::error(403, "AccessDenied"),
+            _ => state.handle(request),
+        });
+        put(&server, &key(1), b"older");
+        put(&server, &key(2), b"older");
+
+        add(&local, 3);
+        for _ in 0..2 {
+            assert!(local.upload_newest(&server.bucket()).await.is_err());
+            assert_eq!(server.state().count(Operation::Delete), 0);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_existing_upload_is_replaced_only_if_it_is_damaged() {
+        let directory = tempfile::tempdir().unwrap();
+        let local = series(directory.path(), "s1", "ours");
+        let server = MockServer::start(State::handle);
+        let content = std::fs::read(add(&local, 1)).unwrap();
+        put(&server, &key(1), &content[..10]);
+
+        for _ in 0..2 {
+            local.upload_newest(&server.bucket()).await.unwrap();
+            assert_eq!(server.state().objects[&key(1)], content);
+            assert_eq!(server.state().count(Operation::Put), 1);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_existing_upload_survives_a_proxy_that_alters_downloads() {
+        let directory = tempfile::tempdir().unwrap();
+        let local = series(directory.path(), "s1", "ours");
+        let server = MockServer::start(|state, request| match request.operation {
+            Operation::Get => Response::new(200, "<html>Sign in</html>"),
+            _ => state.handle(request),
+        });
+        let content = std::fs::read(add(&local, 1)).unwrap();
+        put(&server, &key(1), &content);
+
+        assert!(local.upload_newest(&server.bucket()).await.is_err());
+        assert_eq!(server.state().objects[&key(1)], content);
+    }
+
+    #[tokio::test]
+    async fn a_damaged_local_file_is_not_uploaded() {
+        let directory = tempfile::tempdir().unwrap();
+        let local = series(directory.path(), "s1", "ours");
+        let server = MockServer::start(State::handle);
+        let path = add(&local, 1);
+        let content = std::fs::read(&path).unwrap();
+        std::fs::write(&path, &content[..content.len() - 1]).unwrap();
+
+        assert!(local.upload_newest(&server.bucket()).await.is_err());
+        assert!(keys(&server).is_empty());
     }
 }

@@ -8,30 +8,32 @@ use sha2::{Digest, Sha256};
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 
 /// The credentials and the region with which requests are signed.
-pub(super) struct Signer<'a> {
-    pub region: &'a str,
-    pub access_key: &'a str,
-    pub secret_key: &'a str,
-    pub session_token: Option<&'a str>,
+pub(super) struct Signer {
+    pub region: String,
+    pub access_key: String,
+    pub secret_key: String,
+    pub session_token: Option<String>,
 }
 
 /// The parts of a request that its signature covers.
 pub(super) struct Request<'a> {
     pub method: &'a Method,
+    /// The URL, whose query must be encoded and sorted by name.
     pub url: &'a Url,
-    /// The query string, encoded and sorted by name.
-    pub query: &'a str,
+    /// Additional headers, with lowercase names.
+    pub headers: &'a [Header],
     /// The SHA-256 hash of the body, in hexadecimal.
     pub body_hash: &'a str,
 }
 
+#[derive(Clone)]
 pub(super) struct Header {
     pub name: &'static str,
     pub value: String,
 }
 
 impl Header {
-    fn new(name: &'static str, value: &str) -> Header {
+    pub fn new(name: &'static str, value: &str) -> Header {
         Header {
             name,
             value: value.to_owned(),
@@ -39,21 +41,23 @@ impl Header {
     }
 }
 
-impl Signer<'_> {
+impl Signer {
     /// Returns the headers that authenticate `request`: `authorization`, followed by the headers that it covers.
     pub fn sign(&self, request: &Request, now: Timestamp) -> Vec<Header> {
         let time = now.strftime("%Y%m%dT%H%M%SZ").to_string();
         let date = now.strftime("%Y%m%d").to_string();
 
-        // The canonical request needs the headers sorted by name.
         let mut headers = vec![
             Header::new("host", request.url.authority()),
             Header::new("x-amz-content-sha256", request.body_hash),
             Header::new("x-amz-date", &time),
         ];
-        if let Some(token) = self.session_token {
+        if let Some(token) = &self.session_token {
             headers.push(Header::new("x-amz-security-token", token));
         }
+        headers.extend_from_slice(request.headers);
+        // The canonical request needs the headers sorted by name.
+        headers.sort_by_key(|header| header.name);
 
         let scope = format!("{date}/{}/s3/aws4_request", self.region);
         let request_hash = Sha256::digest(canonical_request(request, &headers));
@@ -88,7 +92,7 @@ fn canonical_request(request: &Request, headers: &[Header]) -> String {
     [
         request.method.as_str(),
         request.url.path(),
-        request.query,
+        request.url.query().unwrap_or_default(),
         &header_lines,
         &header_names(headers),
         request.body_hash,
