@@ -1,7 +1,9 @@
 //! Restores a backup as the first server of a new cluster.
 
+mod staging;
+
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use trireme_identity::KeyMaterial;
@@ -13,11 +15,12 @@ use super::file::{Backup, Header};
 use crate::bootstrap::bootstrap;
 use crate::directory::{Directory, Identity};
 use crate::secrets::root;
+use staging::Staging;
 
 #[derive(Clone, Debug)]
 pub struct Restore {
     pub file: PathBuf,
-    /// Data directory of the new server; must be empty or not exist.
+    /// Data directory of the new server; must not contain the files of a server.
     pub data: PathBuf,
     pub name: String,
     pub address: IpAddr,
@@ -27,7 +30,8 @@ pub struct Restore {
     pub secrets_key: Option<PathBuf>,
 }
 
-/// Atomically creates a data directory from a backup, for the first server of a new cluster.
+/// Fills a data directory from a backup, for the first server of a new cluster. An interrupted restore leaves no
+/// `server.json`, and can be repeated.
 pub fn restore(options: &Restore) -> Result<Header> {
     let Restore { file, data, .. } = options;
     let file_name = file.display();
@@ -49,36 +53,20 @@ pub fn restore(options: &Restore) -> Result<Header> {
     let key_text = key_text.transpose()?;
     let key = header.secrets.find(key_text.as_deref());
     let key = key.with_context(|| file_name.to_string())?;
-    if std::fs::read_dir(data).is_ok_and(|mut entries| entries.next().is_some()) {
-        bail!(
-            "{} is not empty, but restoring creates a new server: use another --data",
-            data.display()
-        );
-    }
 
-    let mut staging = data.as_os_str().to_owned();
-    staging.push(".restoring");
-    let staging = Path::new(&staging);
-    if staging.exists() {
-        // Remove the staging directory that an interrupted restore left behind.
-        std::fs::remove_dir_all(staging)?;
-    }
-
-    let result = write_data_directory(options, backup, key, staging).and_then(|()| {
-        std::fs::rename(staging, data)
-            .with_context(|| format!("failed to create {}", data.display()))
-    });
+    let staging = Staging::create(data)?;
+    let result = write_files(options, backup, key, &staging).and_then(|()| staging.commit());
     if result.is_err() {
-        std::fs::remove_dir_all(staging).ok();
+        staging.discard();
     }
     result.map(|()| header)
 }
 
-fn write_data_directory(
+fn write_files(
     options: &Restore,
     backup: Backup,
     secrets_key: Option<KeyMaterial>,
-    staging: &Path,
+    staging: &Staging,
 ) -> Result<()> {
     let identity = Identity {
         id: 1,
@@ -97,15 +85,15 @@ fn write_data_directory(
     };
 
     let member = identity.as_member();
-    let directory = Directory::open(staging)?;
+    let directory = Directory::open(&staging.root())?;
     let mut pairs = backup.pairs()?;
     restore_store(
-        &directory.store(),
+        &staging.store(),
         &Owner::new(identity.id),
         member,
         &mut pairs,
     )
-    .with_context(|| format!("failed to write {}", directory.store().display()))?;
+    .with_context(|| format!("failed to write {}", staging.store().display()))?;
     if let Some(key) = secrets_key {
         directory.write(root::FILE, &root::text(&key))?;
     }
