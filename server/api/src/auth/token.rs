@@ -120,6 +120,13 @@ impl TokenKey {
         self.key.sign(&claims, &self.random)
     }
 
+    /// Returns true if `token` has this cluster's issuer, but was signed with another key.
+    pub fn is_signed_by_another_key(&self, token: &str) -> bool {
+        Token::parse(token, Dialect::Standard, &[SigningKey::ALGORITHM]).is_ok_and(|token| {
+            token.issuer() == Some(self.issuer()) && !token.is_signed_by(self.key.public_key())
+        })
+    }
+
     /// Verifies a service account token and returns its claims. Returns `None` unless this cluster signed the token, it
     /// has not expired, and it is intended for one of `audiences`. Tokens for the API server itself have the
     /// [`issuer`](Self::issuer) URL as their audience.

@@ -20,8 +20,8 @@ use crate::auth::authorize::Authorizer;
 use crate::auth::oidc::mesh_jwks::{FetchResult, MeshJwksClient};
 use crate::auth::token::TokenKey;
 use crate::config::ConfigError;
-use crate::controllers::availability;
 use crate::controllers::bootstrap::{self, BootstrapConfig};
+use crate::controllers::{availability, stale_tokens};
 use crate::egress::Egress;
 use crate::endpoints::grpc::{GrpcServices, LocalClient};
 use crate::endpoints::{Handler, rest};
@@ -227,14 +227,19 @@ impl Api {
     /// Runs the APIService controller until `cancel` is cancelled. The leader calls this method. The controller
     /// registers the locally served API groups and checks the availability of APIServices. It also publishes two CAs to
     /// extension API servers: the front-proxy CA, and `client_ca` (PEM).
+    ///
+    /// Alongside that controller, this method removes the tokens that a restore has invalidated from their Secrets.
     pub fn run_api_service_controller<'a>(
         self: &'a Arc<Self>,
         client_ca: &'a str,
         cancel: &'a CancellationToken,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let controller = availability::run(self.registry(), client_ca);
-            cancel.run_until_cancelled(controller).await;
+            let controllers = futures_util::future::join(
+                availability::run(self.registry(), client_ca),
+                stale_tokens::run(self.registry()),
+            );
+            cancel.run_until_cancelled(controllers).await;
         })
     }
 

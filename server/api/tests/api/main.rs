@@ -31,6 +31,7 @@ mod quotas;
 mod runtime_and_ingress_classes;
 mod served_kinds;
 mod services;
+mod stale_tokens;
 mod storage;
 mod transport;
 mod unsupported_fields;

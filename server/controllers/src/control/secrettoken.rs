@@ -1,6 +1,7 @@
 //! Service account token controller: populates each Secret of type `kubernetes.io/service-account-token` with a token
 //! for the ServiceAccount in its annotation, and deletes the Secret when that ServiceAccount is deleted. After a CA
-//! rotation, it updates `ca.crt` and keeps the token.
+//! rotation, it updates `ca.crt` and keeps the token. After a restore, the API server removes the tokens of the former
+//! cluster, and this controller issues new ones.
 
 use std::collections::BTreeMap;
 
