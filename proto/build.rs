@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "trireme/v1/members.proto",
         "trireme/v1/mesh.proto",
         "trireme/v2/objects.proto",
+        "trireme/raft/membership.proto",
         "trireme/raft/raft.proto",
     ];
     let descriptors = protox::compile(files, ["."])?;

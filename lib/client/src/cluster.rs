@@ -5,6 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use trireme_identity::RenewalProof;
+use trireme_proto::raft::membership_client::MembershipClient;
+use trireme_proto::raft::{MembershipView, RejoinReply};
 
 use crate::authentication::Channel;
 use crate::call::{Repeat, Servers};
@@ -173,6 +175,34 @@ impl Client {
                 .await?;
             Ok(reply.servers)
         })
+    }
+
+    /// Adds a server that has moved or has replaced its store, unless it has been removed. Only servers call this.
+    #[doc(hidden)]
+    pub fn rejoin(&self, server: v1::Server) -> BoxFuture<'_, Result<RejoinReply, Error>> {
+        Box::pin(
+            self.servers
+                .call("rejoin", Repeat::Safe, move |channel, timeout| {
+                    let request = with_timeout(server.clone(), timeout);
+                    async move { MembershipClient::new(channel).rejoin(request).await }
+                }),
+        )
+    }
+
+    /// Sends a server's view of the membership to another server, and returns that server's view. Only servers call this.
+    #[doc(hidden)]
+    pub fn exchange_views(
+        &self,
+        view: MembershipView,
+    ) -> BoxFuture<'_, Result<MembershipView, Error>> {
+        Box::pin(self.servers.call_configured(
+            "exchange membership views",
+            Repeat::Safe,
+            move |channel, timeout| {
+                let request = with_timeout(view.clone(), timeout);
+                async move { MembershipClient::new(channel).exchange(request).await }
+            },
+        ))
     }
 
     /// Replaces the CA that one server signs certificates with. The client must be configured with only that server's
