@@ -68,7 +68,7 @@ mod types;
 mod writes;
 
 pub use integrity::repair;
-pub use storage::{disk_space, engine, force_new_cluster, rocks};
+pub use storage::{disk_space, engine, force_new_cluster, rocks, salvage};
 pub use transport::dial;
 pub use types::damage;
 

@@ -399,6 +399,12 @@ impl Replica {
         Box::pin(self.quarantine.failed())
     }
 
+    /// Returns true if the replica has stopped because it has committed writes that the leader lacks. Its store may then
+    /// be the only copy of those writes.
+    pub fn has_unique_writes(&self) -> bool {
+        self.quarantine.has_unique_writes()
+    }
+
     /// Stops Raft and all background tasks, and terminates all watches. Acknowledged writes are already durable.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {

@@ -16,6 +16,7 @@ pub mod key_space;
 pub mod log;
 pub mod retention;
 pub mod rocks;
+pub mod salvage;
 pub mod snapshot;
 pub mod state_machine;
 pub mod store_check;

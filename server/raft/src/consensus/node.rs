@@ -38,6 +38,16 @@ impl RaftNode {
             .cloned()
     }
 
+    /// Returns true if this server is the leader, and the only voter of a membership that it has applied.
+    pub fn leads_alone(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = &metrics.membership_config;
+        metrics.current_leader == Some(self.id)
+            && membership.voter_ids().eq([self.id])
+            && metrics.last_applied >= *membership.log_id()
+    }
+
     /// Returns true if the voters that are not in `excluded` still form a quorum.
     pub fn is_quorum_without(&self, excluded: &[u64]) -> bool {
         let metrics = self.raft.metrics();

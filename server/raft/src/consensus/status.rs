@@ -75,6 +75,7 @@ impl StatusReporter {
                 .nodes()
                 .map(|(id, member)| (*id, member.clone()))
                 .collect(),
+            membership_index: index(metrics.membership_config.log_id()),
             voters: membership.voter_ids().collect(),
             in_joint_consensus: membership.get_joint_config().len() > 1,
             learners: membership.learner_ids().collect(),

@@ -11,7 +11,7 @@ use crate::consensus::node::RaftNode;
 use crate::fault_point::FaultPoint;
 use crate::protocol::message::ChangeResponse;
 use crate::storage::disk_space::DiskMonitor;
-use crate::transport::link::{DiskReport, Links};
+use crate::transport::link::{Links, PeerReport};
 
 /// How long the leader waits for the transferee to become the leader.
 pub const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,7 +23,7 @@ const TRANSFER_DELAY: Duration = Duration::from_millis(500);
 /// Leadership moves away from a slow disk only to a voter whose fsync latency is lower by this factor. The margin keeps
 /// leadership in place when all disks are slow.
 const MIN_SPEEDUP: u32 = 4;
-/// A peer's disk report is current for one heartbeat interval plus this time, which allows for a slow network.
+/// A peer's report is current for one heartbeat interval plus this time, which allows for a slow network.
 const REPORT_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// A latency fault of the leader's disk.
@@ -42,7 +42,7 @@ impl DiskFault {
     }
 
     /// Returns true if a current report shows that the peer's disk is clearly better than the leader's.
-    fn is_avoided_by(self, report: &DiskReport) -> bool {
+    fn is_avoided_by(self, report: &PeerReport) -> bool {
         let is_faster = |latency| MIN_SPEEDUP * latency <= self.latency();
         match self {
             DiskFault::Slow(_) => report.sync_latency.is_some_and(is_faster),
@@ -131,22 +131,13 @@ impl LeaderTransfer {
     /// Returns the most up-to-date voter whose disk is clearly better than this leader's, and whose log reaches
     /// `min_index`. Returns `None` if the other responding voters could not form a quorum without this server.
     fn faster_voter(&self, fault: DiskFault, min_index: u64) -> Option<u64> {
-        let voters: Vec<(u64, Option<u64>)> = {
-            let metrics = self.node.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let replication = metrics.replication.as_ref()?;
-            let matched = |id| Some((*replication.get(&id)?)?.index);
-            let voters = metrics.membership_config.voter_ids();
-            voters.map(|id| (id, matched(id))).collect()
-        };
-        let max_age = Duration::from_millis(self.node.timing.heartbeat_ms) + REPORT_GRACE_PERIOD;
+        let voters = self.match_indexes()?;
         let mut unusable = self.links.peers_with_full_disk();
         unusable.push(self.node.id);
 
         let mut best = None;
         for (id, matched) in voters {
-            let report = self.links.disk_report(id);
-            match report.filter(|report| report.received.elapsed() <= max_age) {
+            match self.current_report(id) {
                 Some(report) if !unusable.contains(&id) => {
                     if matched >= Some(min_index) && fault.is_avoided_by(&report) {
                         best = best.max(Some((matched, id)));
@@ -157,6 +148,46 @@ impl LeaderTransfer {
         }
         let (_, id) = best?;
         self.node.is_quorum_without(&unusable).then_some(id)
+    }
+
+    /// If the voters that can connect to this leader are not a quorum, returns the most up-to-date other voter. Returns
+    /// `None` if the other responding voters could not form a quorum without this server.
+    pub fn unreachable_leader_target(&self) -> Option<u64> {
+        let mut silent = Vec::new();
+        let mut cut_off = Vec::new();
+        let mut best = None;
+        for (id, matched) in self.match_indexes()? {
+            match self.current_report(id) {
+                _ if id == self.node.id => {}
+                None => silent.push(id),
+                Some(report) => {
+                    cut_off.extend(report.is_leader_unreachable.then_some(id));
+                    best = best.max(Some((matched, id)));
+                }
+            }
+        }
+
+        let is_quorum_without =
+            |more: &[u64]| self.node.is_quorum_without(&[&silent, more].concat());
+        let (_, id) = best?;
+        (!is_quorum_without(&cut_off) && is_quorum_without(&[self.node.id])).then_some(id)
+    }
+
+    /// Returns each voter's ID and match index, or `None` if this server is not the leader.
+    fn match_indexes(&self) -> Option<Vec<(u64, Option<u64>)>> {
+        let metrics = self.node.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let replication = metrics.replication.as_ref()?;
+        let matched = |id| Some((*replication.get(&id)?)?.index);
+        let voters = metrics.membership_config.voter_ids();
+        Some(voters.map(|id| (id, matched(id))).collect())
+    }
+
+    /// Returns a peer's last report, unless it is outdated.
+    fn current_report(&self, id: u64) -> Option<PeerReport> {
+        let max_age = Duration::from_millis(self.node.timing.heartbeat_ms) + REPORT_GRACE_PERIOD;
+        let report = self.links.peer_report(id)?;
+        (report.received.elapsed() <= max_age).then_some(report)
     }
 
     /// If this server is the leader and its disk is full, returns the server to transfer leadership to: the most

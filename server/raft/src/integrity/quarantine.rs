@@ -2,6 +2,7 @@
 //! for damage.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
@@ -31,6 +32,7 @@ pub struct Quarantine {
     measurements: Arc<Recorder>,
     /// The reason why this replica has been quarantined, if it has.
     reason: watch::Sender<Option<String>>,
+    has_unique_writes: AtomicBool,
 }
 
 impl Quarantine {
@@ -48,6 +50,7 @@ impl Quarantine {
             space: space.clone(),
             measurements: measurements.clone(),
             reason: watch::Sender::default(),
+            has_unique_writes: AtomicBool::new(false),
         }
     }
 
@@ -58,6 +61,17 @@ impl Quarantine {
             damage.get_or_insert(reason);
             is_first
         });
+    }
+
+    /// Takes this replica out of service because it has committed writes that the leader lacks.
+    pub fn activate_with_unique_writes(&self, reason: String) {
+        self.has_unique_writes.store(true, Ordering::Release);
+        self.activate(reason);
+    }
+
+    /// Returns true if this replica is known to have committed writes that the leader lacks.
+    pub fn has_unique_writes(&self) -> bool {
+        self.has_unique_writes.load(Ordering::Acquire)
     }
 
     /// Returns true once this replica has been quarantined.

@@ -5,7 +5,7 @@
 //!
 //! 1. The server leaves its store untouched and rejects all Raft requests ([`rejection_service`]), while it waits for
 //!    the other servers to confirm that they have a quorum without it ([`wait_for_intact_quorum`]).
-//! 2. The server deletes its store, takes a [new ID](new_server_id), and is added as a learner with its old name and
+//! 2. The server sets its store aside, takes a [new ID](new_server_id), and is added as a learner with its old name and
 //!    address. The leader refills it with a snapshot and the log.
 //! 3. When the learner has caught up, the leader promotes it and removes the old ID in one joint consensus change.
 //!

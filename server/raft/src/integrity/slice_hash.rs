@@ -120,6 +120,13 @@ impl SliceHasher {
             return None;
         }
 
+        // A replica that is ahead at the leader's index has additional writes, which no hash at the leader's revision
+        // shows.
+        let progress = self.applied.progress();
+        if !slice.etcd && progress.index == slice.index && progress.revision > slice.revision {
+            return Some(crc32c::crc32c(&progress.revision.to_be_bytes()));
+        }
+
         let space = if slice.etcd {
             KeySpace::Etcd
         } else {

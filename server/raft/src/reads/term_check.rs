@@ -145,7 +145,7 @@ impl TermCheck {
         voters.get(&self.node.id)?;
 
         let round_trip = |id: &u64| {
-            self.links.disk_report(*id).filter(|report| {
+            self.links.peer_report(*id).filter(|report| {
                 *id != self.node.id && report.received.elapsed() < QUORUM_LIFETIME
             })?;
             Some((self.links.round_trips.bounded(*id)?, *id))

@@ -29,6 +29,7 @@ use crate::elections::leader_transfer::LeaderTransfer;
 use crate::elections::observer::LeaderObserver;
 use crate::elections::timeouts::ElectionTimeouts;
 use crate::elections::timer::ElectionTimer;
+use crate::elections::unreachable_leader::transfer_when_unreachable;
 use crate::health::monitor::HealthMonitor;
 use crate::integrity::consistency::ConsistencyCheck;
 use crate::integrity::divergence::UndecidedDivergence;
@@ -95,7 +96,6 @@ impl Store {
                     cluster: config.cluster.clone(),
                     member: config.member,
                     max_cluster_version,
-                    accept_data_loss: false,
                 };
                 Arc::new(RocksEngine::open(directory, &owner)?)
             }
@@ -234,7 +234,15 @@ async fn start(config: ReplicaConfig, store: Store) -> Result<Replica, OpenError
     );
 
     // Replication.
-    let appends = AppendHandler::new(&node, &space, &log.syncs, round_trips, &quorum, &observer);
+    let appends = AppendHandler::new(
+        &node,
+        &space,
+        &log.syncs,
+        &links,
+        &quorum,
+        &observer,
+        &quarantine,
+    );
     let snapshots = Arc::new(SnapshotReceiver::new(
         &node,
         &engine,
@@ -363,17 +371,18 @@ async fn start(config: ReplicaConfig, store: Store) -> Result<Replica, OpenError
     tasks.spawn(consistency.run());
     tasks.spawn(versions.clone().run_finalizer());
     tasks.spawn(complete_joint_consensus(node.clone()));
-    tasks.spawn(transfer.transfer_when_disk_full());
+    tasks.spawn(transfer.clone().transfer_when_disk_full());
     tasks.spawn(election_timer.run());
     tasks.spawn(pause_heartbeats_without_quorum(
         node.clone(),
-        links,
+        links.clone(),
         timeouts,
     ));
     tasks.spawn(disk_health.run());
+    tasks.spawn(transfer_when_unreachable(node.clone(), links, transfer));
 
     let service = Arc::new(RaftService {
-        guard: RequestGuard::new(&quarantine, id, timing.release),
+        guard: RequestGuard::new(&node, &quarantine),
         status: status.clone(),
         lease,
         quarantine: quarantine.clone(),

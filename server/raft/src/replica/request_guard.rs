@@ -6,25 +6,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::{Request, Status};
 use trireme_state::ClusterVersion;
 
+use crate::consensus::node::RaftNode;
 use crate::integrity::quarantine::Quarantine;
 use crate::transport::link::{ENCODING_VERSION_HEADER, REJECTED_CODE, SERVER_ID_HEADER};
 use crate::types::release::Release;
 
 /// Rejects the requests that this server must not process.
 pub struct RequestGuard {
+    node: Arc<RaftNode>,
     quarantine: Arc<Quarantine>,
-    /// This server's ID.
-    id: u64,
-    release: Release,
     requires_recipient: AtomicBool,
 }
 
 impl RequestGuard {
-    pub fn new(quarantine: &Arc<Quarantine>, id: u64, release: Release) -> Self {
+    pub fn new(node: &Arc<RaftNode>, quarantine: &Arc<Quarantine>) -> Self {
         Self {
+            node: node.clone(),
             quarantine: quarantine.clone(),
-            id,
-            release,
             requires_recipient: AtomicBool::new(false),
         }
     }
@@ -58,7 +56,7 @@ impl RequestGuard {
                 false => Ok(()),
             };
         };
-        let id = self.id.to_string();
+        let id = self.node.id.to_string();
         if recipient.as_bytes() == id.as_bytes() {
             return Ok(());
         }
@@ -76,9 +74,20 @@ impl RequestGuard {
         }
     }
 
+    /// Rejects another server's votes, entries and snapshots while this server leads a cluster in which it is the only
+    /// voter. No other server can be a candidate or a leader of such a cluster. If one is, this server was reverted to a
+    /// copy from before the others joined, and its term must not disturb them.
+    pub fn check_can_follow(&self) -> Result<(), Status> {
+        if !self.node.leads_alone() {
+            return Ok(());
+        }
+        let message = format!("server {} is the only voter of its cluster", self.node.id);
+        Err(Status::new(REJECTED_CODE, message))
+    }
+
     /// Rejects an RPC that Trireme's first release does not have, if this replica emulates that release.
     pub fn check_implemented(&self) -> Result<(), Status> {
-        match self.release {
+        match self.node.timing.release {
             Release::First => Err(Status::unimplemented("")),
             _ => Ok(()),
         }
@@ -90,7 +99,7 @@ impl RequestGuard {
         version: Option<ClusterVersion>,
         description: &str,
     ) -> Result<(), Status> {
-        let max_version = self.release.max_cluster_version();
+        let max_version = self.node.timing.release.max_cluster_version();
         if version.is_some_and(|version| version <= max_version) {
             return Ok(());
         }
@@ -98,7 +107,7 @@ impl RequestGuard {
         let message = format!(
             "received {description} from a later release (cluster version {version}): server {} runs trireme {}, which \
              supports cluster versions up to {max_version}",
-            self.id,
+            self.node.id,
             env!("CARGO_PKG_VERSION")
         );
         Err(Status::new(REJECTED_CODE, message))

@@ -68,6 +68,7 @@ impl Raft for RaftService {
 
     async fn vote(&self, request: Request<Payload>) -> RpcResult {
         self.guard.check_headers(&request)?;
+        self.guard.check_can_follow()?;
         let response = self.lease.handle_vote(parse(request.get_ref())?).await;
         Ok(Response::new(payload(&response.map_err(internal)?)))
     }
@@ -88,12 +89,14 @@ impl Raft for RaftService {
         request: Request<Streaming<Payload>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         self.guard.check_headers(&request)?;
+        self.guard.check_can_follow()?;
         let responses = self.appends.handle(request.into_inner());
         Ok(Response::new(responses))
     }
 
     async fn install_snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> RpcResult {
         self.guard.check_headers(&request)?;
+        self.guard.check_can_follow()?;
         let mut chunks = request.into_inner();
         let first = chunks.message().await?.ok_or_else(truncated)?;
         self.guard

@@ -128,7 +128,7 @@ impl Stream {
                 }
             };
             self.unanswered = self.unanswered.saturating_sub(1);
-            link.record_disk_report(&response);
+            link.record_peer_report(&response);
             match (late, parse::<StreamAppendResult<Types>>(&response)?) {
                 (0, result) => {
                     link.record_round_trip(sent.elapsed());

@@ -253,7 +253,7 @@ impl RaftNetworkV2<Types> for PeerNetwork {
             let link = self.link.clone();
             let results = responses.map(move |response| {
                 let response = response.map_err(rpc_error)?;
-                link.record_disk_report(&response);
+                link.record_peer_report(&response);
                 parse(&response).map_err(rpc_error)
             });
             Ok(results.boxed())

@@ -10,6 +10,7 @@ mod open;
 mod open_rollback;
 mod options;
 mod reclaim;
+mod salvage;
 mod scrub;
 mod snapshot_install;
 mod snapshot_io;
@@ -33,8 +34,10 @@ use crate::fault_point::FaultPoint;
 use crate::locking::locked;
 use crate::storage::engine::{Checkpoint, Column, Done, Engine, IncomingCheckpoint, Tuning, Write};
 use crate::types::damage::{damaged, is_io_error};
-use lock::Lock;
+pub use lock::Lock;
 use options::{disable_perf_counters, family_options, version_marker_options};
+pub(crate) use salvage::DamagedStore;
+pub use salvage::Loss;
 use snapshot_install::RocksCheckpoint;
 use snapshot_io::{CheckpointReceiver, SnapshotIo};
 use store_metadata::{ShutdownState, StoreMetadata};
@@ -103,8 +106,6 @@ pub struct Owner {
     pub member: bool,
     /// The highest cluster version that this binary can read.
     pub max_cluster_version: ClusterVersion,
-    /// Open the store even if it has lost synced writes. Only for disaster recovery, when no intact copy is left.
-    pub accept_data_loss: bool,
 }
 
 impl Owner {
@@ -115,7 +116,6 @@ impl Owner {
             cluster: None,
             member: false,
             max_cluster_version: trireme_state::MAX_CLUSTER_VERSION,
-            accept_data_loss: false,
         }
     }
 }

@@ -18,13 +18,14 @@ use std::time::Duration;
 use hyper::client::conn::http2::SendRequest;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tonic::body::Body;
 use trireme_proto::raft::Payload;
 use trireme_proto::raft::raft_client::RaftClient;
 
 use crate::fault_point::FaultPoint;
+use crate::locking::locked;
 use crate::metrics;
 use crate::transport::dial::Dial;
 use crate::transport::round_trip::{RoundTrips, from_micros};
@@ -43,6 +44,8 @@ const TIMEOUT_ROUND_TRIPS: u32 = 4;
 /// Number of consecutive dial failures after which the peer is logged as unreachable. This many failures take about one
 /// second.
 const FAILURES_BEFORE_WARNING: u32 = 4;
+/// How long a failed dial counts as evidence that the peer is unreachable. It covers the slowest retry of a health check.
+const DIAL_FAILURE_EXPIRY: Duration = Duration::from_secs(5);
 /// Maximum size of a message between servers. The limit must allow for a batch of log entries in which one entry is
 /// very large.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
@@ -113,15 +116,19 @@ pub struct Links {
     pub heartbeats_paused: watch::Sender<bool>,
     /// The highest commit index that this server has sent to a peer.
     pub announced_commit: AtomicU64,
+    /// Notified when a follower reports that it cannot connect to this leader.
+    pub reported_unreachable: Arc<Notify>,
 }
 
-/// The state of a peer's disk, according to its last response to an append or a heartbeat. A peer responds only after it
-/// has synced all entries that it has received, so a recent report also shows that its disk has not stalled.
+/// The state of a peer, according to its last response to an append or a heartbeat. A peer responds only after it has
+/// synced all entries that it has received, so a recent report also shows that its disk has not stalled.
 #[derive(Clone, Copy, Debug)]
-pub struct DiskReport {
+pub struct PeerReport {
     pub received: Instant,
     /// The peer's expected fsync latency, or `None` if its release does not report it.
     pub sync_latency: Option<Duration>,
+    /// True if the peer fails to connect to this leader.
+    pub is_leader_unreachable: bool,
 }
 
 /// The kind of traffic that a link carries. Snapshots use a separate connection so that they do not delay heartbeats.
@@ -143,6 +150,7 @@ impl Links {
             round_trips: Arc::default(),
             heartbeats_paused: watch::Sender::default(),
             announced_commit: AtomicU64::new(0),
+            reported_unreachable: Arc::default(),
         }
     }
 
@@ -170,13 +178,24 @@ impl Links {
         full.map(|((id, _), _)| *id).collect()
     }
 
-    /// Returns the last disk report of a peer.
-    pub fn disk_report(&self, id: u64) -> Option<DiskReport> {
+    /// Returns the last report of a peer.
+    pub fn peer_report(&self, id: u64) -> Option<PeerReport> {
         let links = self
             .links
             .lock()
             .unwrap_or_else(|poisoned| poisoned.into_inner());
-        links.get(&(id, Purpose::Log))?.state().disk_report
+        links.get(&(id, Purpose::Log))?.state().peer_report
+    }
+
+    /// Returns true if the recent attempts to connect to a peer have all failed, including one that began after `since`.
+    pub fn is_unreachable(&self, id: u64, since: Instant) -> bool {
+        let links = locked(&self.links);
+        let Some(link) = links.get(&(id, Purpose::Log)) else {
+            return false;
+        };
+        let state = link.state();
+        let is_recent = |at: Instant| at > since && at.elapsed() < DIAL_FAILURE_EXPIRY;
+        state.failures >= FAILURES_BEFORE_WARNING && state.last_failure.is_some_and(is_recent)
     }
 
     fn link(&self, id: u64, member: &Member, purpose: Purpose) -> Arc<Link> {
@@ -192,6 +211,7 @@ impl Links {
             state: Mutex::new(State::of(member)),
             disk_full: AtomicBool::new(false),
             round_trips: self.round_trips.clone(),
+            reported_unreachable: self.reported_unreachable.clone(),
         })
     }
 }
@@ -211,6 +231,7 @@ pub struct Link {
     /// True if the peer has reported that it is short of disk space.
     disk_full: AtomicBool,
     round_trips: Arc<RoundTrips>,
+    reported_unreachable: Arc<Notify>,
 }
 
 struct State {
@@ -218,12 +239,14 @@ struct State {
     sender: Option<Sender>,
     dialing: Option<watch::Receiver<DialResult>>,
     failures: u32,
+    /// When the last failed dial began.
+    last_failure: Option<Instant>,
     /// True if the warning that this peer is unreachable has already been logged for the current outage.
     is_reported: bool,
     not_before: Option<Instant>,
     /// True if the last dial timed out.
     has_timed_out: bool,
-    disk_report: Option<DiskReport>,
+    peer_report: Option<PeerReport>,
 }
 
 impl State {
@@ -233,10 +256,11 @@ impl State {
             sender: None,
             dialing: None,
             failures: 0,
+            last_failure: None,
             is_reported: false,
             not_before: None,
             has_timed_out: false,
-            disk_report: None,
+            peer_report: None,
         }
     }
 }
@@ -259,13 +283,17 @@ impl Link {
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
-    /// Records the state of the peer's disk from its response to an append or a heartbeat.
-    pub fn record_disk_report(&self, response: &Payload) {
+    /// Records the state of the peer from its response to an append or a heartbeat.
+    pub fn record_peer_report(&self, response: &Payload) {
         self.disk_full.store(response.disk_full, Ordering::Release);
-        self.state().disk_report = Some(DiskReport {
+        self.state().peer_report = Some(PeerReport {
             received: Instant::now(),
             sync_latency: from_micros(response.sync_latency_us),
+            is_leader_unreachable: response.leader_unreachable,
         });
+        if response.leader_unreachable {
+            self.reported_unreachable.notify_one();
+        }
     }
 
     pub fn record_round_trip(&self, sample: Duration) {
@@ -385,6 +413,7 @@ impl Link {
                     let backoff = backoff.min(MAX_DIAL_BACKOFF_MS);
                     let backoff = rand::random_range(backoff / 2..=backoff);
                     state.failures += 1;
+                    state.last_failure = Some(start);
                     // Count the backoff from the start of the dial, so that a long dial timeout does not also delay
                     // the next attempt.
                     state.not_before = Some(start + Duration::from_millis(backoff));

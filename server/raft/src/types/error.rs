@@ -144,7 +144,25 @@ pub enum OpenError {
     Raft(String),
 }
 
+/// The store belongs to the right cluster, but to another server ID.
+#[derive(Debug, thiserror::Error)]
+#[error("the store belongs to another server (id {owner}; this server is {server})")]
+pub struct OtherServer {
+    pub owner: u64,
+    pub server: u64,
+}
+
 impl OpenError {
+    /// Returns true if the store belongs to another server ID, for example to an earlier ID of this server.
+    pub fn is_store_of_other_server(&self) -> bool {
+        let OpenError::Storage(error) = self else {
+            return false;
+        };
+        error
+            .get_ref()
+            .is_some_and(|inner| inner.is::<OtherServer>())
+    }
+
     /// Returns the cause of the damage if the replica failed to open because its store is damaged.
     pub fn damage(&self) -> Option<String> {
         match self {

@@ -61,6 +61,8 @@ pub struct ReplicaStatus {
     pub compacted: Revision,
     /// All members, both voters and learners.
     pub members: BTreeMap<u64, Member>,
+    /// The index of the log entry that contains the membership. The entry may not be committed yet.
+    pub membership_index: u64,
     /// The IDs of the voters. During joint consensus, these are the voters of both configurations.
     pub voters: Vec<u64>,
     /// True during joint consensus, when a quorum of the previous voters is also required.

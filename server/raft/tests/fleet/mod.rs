@@ -231,6 +231,11 @@ impl Fleet {
         );
     }
 
+    /// Closes a running server's Raft port. The server keeps the connections that it has opened itself.
+    pub fn close_raft_port(&self, id: u64) {
+        self.running[&id].stop.cancel();
+    }
+
     /// Stops a server and waits until its store is closed.
     pub async fn kill(&mut self, id: u64) {
         let running = self.running.remove(&id).unwrap();

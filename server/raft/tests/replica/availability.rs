@@ -199,3 +199,17 @@ async fn the_default_timings_work_from_a_cold_start_on_slow_links() {
     }
     fleet.kill_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_accepts_no_connections_transfers_leadership() {
+    let fleet = Fleet::of_three(Timing::default()).await;
+    fleet.converged().await;
+    let leader = fleet.leader().await;
+    let follower = fleet.at(leader % 3 + 1);
+    fleet.close_raft_port(leader);
+
+    let writing = async { while follower.propose(put("/key", "x")).await.is_err() {} };
+    let written = tokio::time::timeout(TIMEOUT, writing).await;
+    assert!(written.is_ok(), "the follower's writes keep failing");
+    assert_ne!(follower.status().leader, Some(leader));
+}

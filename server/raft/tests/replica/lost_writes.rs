@@ -494,19 +494,3 @@ fn a_bit_flip_in_the_wal_of_a_release_is_rejected() {
         );
     }
 }
-
-#[test]
-fn disaster_recovery_can_accept_the_loss() {
-    let mut image = crashed_after(8, 100);
-    let wal = files_with(&image, ".log").remove(0);
-    let wal = image.get_mut(&wal).unwrap();
-    let sixth_record = wal.len() / 8 * 5 + 20;
-    wal[sixth_record] ^= 1;
-    let store = restore(&image);
-    let owner = Owner {
-        accept_data_loss: true,
-        ..Owner::new(1)
-    };
-    drop(RocksEngine::open(store.path(), &owner).unwrap());
-    assert_eq!(open_as(&image_of(store.path()), &Owner::new(1)).unwrap(), 5);
-}

@@ -14,6 +14,8 @@ mod integrity;
 mod lost_writes;
 mod releases;
 mod repair;
+mod reverted;
+mod salvage;
 mod single;
 mod slow_disk;
 mod store_size;

@@ -18,6 +18,7 @@ use crate::locking::locked;
 
 static OPEN: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
+/// The lock on a database directory. Dropping it releases the lock.
 pub struct Lock {
     database: PathBuf,
     file: Option<File>,

@@ -73,15 +73,12 @@ impl RocksEngine {
         let new = is_new(&path)?;
         if new && (owner.member || metadata.is_some()) {
             return Err(damaged(
-                "this server is a cluster member, but its store is empty",
+                "this server is a cluster member, but its store is empty (is its disk mounted?)",
             ));
         }
 
-        let synced = match owner.accept_data_loss {
-            true => MarkerContent::default(),
-            false => MarkerContent::read(directory)?,
-        };
-        if !new && !owner.accept_data_loss {
+        let synced = MarkerContent::read(directory)?;
+        if !new {
             verify::verify_files(&path, &synced)?;
         }
 

@@ -117,7 +117,7 @@ pub(super) fn verify_database(
 
 /// Checks that no SST file has been truncated. RocksDB aborts the process if a direct read ends before the expected end
 /// of a file, so this check must come first.
-fn verify_sizes(path: &Path, database: &Database) -> io::Result<()> {
+pub(super) fn verify_sizes(path: &Path, database: &Database) -> io::Result<()> {
     for file in database.live_files().map_err(open_error)? {
         let name = file.name.trim_start_matches('/');
         let size = std::fs::metadata(path.join(name))?.len();

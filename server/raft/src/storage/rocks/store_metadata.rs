@@ -18,6 +18,7 @@ use trireme_state::ClusterVersion;
 
 use crate::storage::rocks::Owner;
 use crate::types::damage::damaged;
+use crate::types::error::OtherServer;
 
 const NAME: &str = "store.json";
 /// The field that holds the checksum of all other fields.
@@ -126,14 +127,14 @@ impl StoreMetadata {
             )));
         }
         if self.server != owner.server {
-            return Err(invalid_data(format!(
-                "the store belongs to another server (id {}; this server is {})",
-                self.server, owner.server
-            )));
+            let mismatch = OtherServer {
+                owner: self.server,
+                server: owner.server,
+            };
+            return Err(io::Error::new(io::ErrorKind::InvalidData, mismatch));
         }
         self.closed
             .as_ref()
-            .filter(|_| !owner.accept_data_loss)
             .map_or(Ok(()), |closed| closed.compare(database))
     }
 }

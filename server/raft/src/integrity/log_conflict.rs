@@ -1,0 +1,65 @@
+//! Detects a leader whose log lacks an entry that this replica has applied.
+//!
+//! Raft guarantees that a leader has every committed entry, but only if no server forgets what it has acknowledged. If a
+//! server is reverted to a VM snapshot, it can form a quorum with a lagging server and elect a leader that lacks
+//! committed entries. A replica that has those entries must not follow that leader: its log would be truncated, and its
+//! state would differ from the leader's without any error.
+
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::AppendEntriesRequest;
+
+use crate::consensus::node::RaftNode;
+use crate::protocol::entry::{LogId, Types};
+
+/// Returns a description of the conflict if `request` shows that its sender lacks this replica's last applied entry.
+/// `observed_term` is the highest term of a leader that has contacted this replica.
+pub fn find_conflict(
+    node: &RaftNode,
+    observed_term: Option<u64>,
+    request: &AppendEntriesRequest<Types>,
+) -> Option<String> {
+    let (applied, current_term) = {
+        let metrics = node.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        (metrics.last_applied?, metrics.current_term)
+    };
+    // A deposed leader may lack the entries that its successors have committed.
+    let term = request.vote.leader_id.term;
+    if term < current_term || Some(term) < observed_term {
+        return None;
+    }
+
+    let entries = request.entries.iter().map(|entry| entry.log_id);
+    let mut log_ids = request.prev_log_id.into_iter().chain(entries);
+    let conflicting = log_ids.find(|log_id| !can_share_a_log(applied, *log_id))?;
+    Some(format!(
+        "this server has applied Raft log entry {} of term {}, but the leader has entry {} of term {}, so the other \
+         servers have lost committed writes",
+        applied.index, applied.leader_id.term, conflicting.index, conflicting.leader_id.term
+    ))
+}
+
+/// Returns true if one Raft log can contain both entries. The terms in a log never decrease.
+fn can_share_a_log(one: LogId, other: LogId) -> bool {
+    let terms = one.leader_id.term.cmp(&other.leader_id.term);
+    terms.is_eq() || terms == one.index.cmp(&other.index)
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::vote::leader_id_std::CommittedLeaderId;
+
+    use super::*;
+
+    #[test]
+    fn entries_conflict_if_their_terms_and_indexes_are_ordered_differently() {
+        let log_id = |term, index| LogId::new(CommittedLeaderId::new(term), index);
+        let applied = log_id(5, 100);
+        for (term, index) in [(4, 99), (5, 99), (5, 100), (5, 101), (6, 101)] {
+            assert!(can_share_a_log(applied, log_id(term, index)));
+        }
+        for (term, index) in [(6, 99), (6, 100), (4, 100), (4, 101)] {
+            assert!(!can_share_a_log(applied, log_id(term, index)));
+        }
+    }
+}
