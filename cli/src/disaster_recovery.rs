@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Args;
-use trireme_daemon::{recover, survivor};
+use trireme_daemon::{Identity, Survivor, check_quorum_is_lost, recover, survivor};
+
+use crate::store::print_losses;
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -15,20 +17,48 @@ pub struct Options {
     /// changed
     #[arg(long, alias = "others-are-lost")]
     force_new_cluster: bool,
-    /// Use the store even if its write-ahead log is damaged, discarding all writes from the first damaged record
-    /// onward. Use this only if the cluster has no intact store and no recent backup
+    /// Keep the readable part of a damaged store, and list what is lost. The damaged store is set aside. Use this only
+    /// if the cluster has no intact store and no recent backup
     #[arg(long, requires = "force_new_cluster")]
     accept_data_loss: bool,
 }
 
 /// Runs `trireme recover`. Without `--force-new-cluster`, it only reports the server's revision, so that the operator
 /// can choose the most up-to-date of the surviving servers.
-pub fn run(options: &Options) -> Result<()> {
+pub async fn run(options: &Options) -> Result<()> {
     let data = options.data.display();
-    let (identity, found) = match options.force_new_cluster {
-        true => recover(&options.data, options.accept_data_loss)?,
-        false => survivor(&options.data)?,
+    if !options.force_new_cluster {
+        let (identity, found) = survivor(&options.data)?;
+        println!("{}", describe(&identity, &found, "all data"));
+        println!(
+            "Nothing was changed. If quorum can never be restored, choose the server with the highest revision, \
+             back up its data directory, and run: trireme recover --data {data} --force-new-cluster"
+        );
+        return Ok(());
+    }
+
+    check_quorum_is_lost(&options.data).await?;
+    let recovered = recover(&options.data, options.accept_data_loss)?;
+    let extent = match recovered.losses.is_empty() {
+        true => "all data",
+        false => "part of the data",
     };
+    println!(
+        "{}",
+        describe(&recovered.identity, &recovered.survivor, extent)
+    );
+    print_losses(&recovered.losses);
+    if let Some(original) = recovered.original {
+        println!("The original store is now in {}.", original.path.display());
+    }
+    println!(
+        "This server is now the only member of its cluster: start it as before. To rejoin another server, run \
+         `trireme store set-aside` on it, and start it with --join; `trireme token --data {data}` prints the token."
+    );
+    Ok(())
+}
+
+fn describe(identity: &Identity, found: &Survivor, extent: &str) -> String {
     let members: Vec<&str> = found.members.values().map(|member| &*member.name).collect();
     let unapplied = match found.unapplied {
         0 => String::new(),
@@ -36,22 +66,10 @@ pub fn run(options: &Options) -> Result<()> {
             format!(", plus {entries} later log entries that may never have been acknowledged")
         }
     };
-    println!(
-        "server {} (cluster members: {}) has all data up to revision {}{unapplied}",
+    format!(
+        "server {} (cluster members: {}) has {extent} up to revision {}{unapplied}",
         identity.name,
         members.join(", "),
         found.revision,
-    );
-    if options.force_new_cluster {
-        println!(
-            "This server is now the only member of its cluster: start it as before. Rejoin the other servers with \
-             empty data directories and --join; `trireme token --data {data}` prints the token."
-        );
-    } else {
-        println!(
-            "Nothing was changed. If quorum can never be restored, choose the server with the highest revision, \
-             back up its data directory, and run: trireme recover --data {data} --force-new-cluster"
-        );
-    }
-    Ok(())
+    )
 }

@@ -58,6 +58,7 @@ mod server;
 mod shim;
 mod simulator;
 mod status;
+mod store;
 mod support_bundle;
 mod token;
 mod up;
@@ -118,6 +119,8 @@ enum Command {
     Apply(apply::Options),
     /// Recover the cluster from one server after a permanent loss of quorum
     Recover(disaster_recovery::Options),
+    /// List, inspect, export and set aside the stores in a server's data directory
+    Store(store::Options),
     /// Inspect the service mesh's proxies and traffic, and bootstrap other xDS clients
     Mesh(mesh::Options),
     /// Build, pull, push and manage images for this machine's nodes
@@ -339,7 +342,8 @@ async fn dispatch(command: Command, shutdown: CancellationToken) -> Result<()> {
         Command::Backup(options) => backup::run(options).await,
         Command::Apply(options) => apply::run(options).await,
         Command::Import(options) => import::run(options).await,
-        Command::Recover(options) => disaster_recovery::run(&options),
+        Command::Recover(options) => disaster_recovery::run(&options).await,
+        Command::Store(options) => store::run(options),
         Command::Mesh(options) => mesh::run(options).await,
         Command::Image(options) => image::run(options, shutdown).await,
         Command::Explain(options) => explain::run(options).await,

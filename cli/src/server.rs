@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use trireme_daemon::backup::Schedule;
 use trireme_daemon::{
     HEARTBEAT_MIN_MS, NodeOptions, RestartToRepair, ServerOptions, StableEndpoint, Start, Timing,
-    is_disk_full,
+    contains_server, is_disk_full,
 };
 use trireme_identity::CERTIFICATE_LIFETIME;
 use trireme_model::cidr::IpRange;
@@ -27,14 +27,21 @@ use crate::notify;
 
 /// Pause before a server restarts because its disk is full. It limits the rate of restarts and of their log messages.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The environment variable of `--bootstrap-search-ms`.
+pub const BOOTSTRAP_SEARCH_VARIABLE: &str = "TRIREME_BOOTSTRAP_SEARCH_MS";
 /// IPv6's minimum MTU.
 const MIN_POD_MTU: u16 = 1280;
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Create a new cluster with this server as its first member
-    #[arg(long, conflicts_with = "join")]
+    /// Create a new cluster, unless this machine already belongs to one. With --join, only the first listed server
+    /// creates it, and only while it has no token
+    #[arg(long)]
     bootstrap: bool,
+    /// How long --bootstrap looks for an existing cluster, in milliseconds. The default exceeds the interval at which a
+    /// leader reconnects to a server
+    #[arg(long, hide = true, env = BOOTSTRAP_SEARCH_VARIABLE, default_value_t = 1200)]
+    bootstrap_search_ms: u64,
     /// Join an existing cluster through any of its servers, as HOST:PORT[,HOST:PORT...]
     #[arg(long, value_delimiter = ',', value_parser = server_address)]
     join: Vec<String>,
@@ -44,7 +51,7 @@ pub struct Options {
     /// File that contains the join token
     #[arg(long, conflicts_with = "token")]
     token_file: Option<PathBuf>,
-    /// Name of this server [default: the hostname]
+    /// Name of this server [default: the hostname at its first start]
     #[arg(long)]
     name: Option<String>,
     /// IP address at which other machines reach this server. Restarting with a different address updates this server's
@@ -156,7 +163,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         None => host_name()?,
     };
     let identity_file = options.data.join("server.json");
-    let has_joined = identity_file.exists();
+    let has_joined = contains_server(&options.data);
     let start = options.start(has_joined)?;
     if options.address.is_none() && !has_joined {
         bail!("--address is required: the IP address at which other machines reach this server");
@@ -164,7 +171,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
 
     let timing = options.timing()?;
     let nodes = options.node_options()?;
-    if options.bootstrap && !has_joined {
+    if options.bootstrap && start.token.is_none() && !has_joined {
         options.check_cidrs_of_new_cluster()?;
     }
 
@@ -199,6 +206,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         maintenance: crate::maintenance::serve,
         data: options.data,
         name,
+        is_default_name: options.name.is_none(),
         address: options.address,
         api_port: options.api_port,
         peer_port: options.peer_port,
@@ -230,20 +238,21 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
 }
 
 impl Options {
-    /// Returns how the server starts: as the first of a new cluster, by joining one, or with its existing state.
+    /// Returns how a new server becomes part of a cluster.
     fn start(&self, has_joined: bool) -> Result<Start> {
-        if self.bootstrap {
-            return Ok(Start::Bootstrap);
-        }
-        let servers = self.join.clone();
-        if servers.is_empty() {
-            return Ok(Start::Resume { servers });
-        }
-
-        match read_token(self.token.clone(), self.token_file.clone(), has_joined)? {
-            Some(token) => Ok(Start::Join { servers, token }),
-            None => Ok(Start::Resume { servers }),
-        }
+        // The token does not exist yet when the first server creates the cluster.
+        let has_token_file = self.token_file.as_ref().is_some_and(|file| file.exists());
+        let may_be_first = self.bootstrap && self.token.is_none() && !has_token_file;
+        let token = match self.join.is_empty() || may_be_first {
+            true => None,
+            false => read_token(self.token.clone(), self.token_file.clone(), has_joined)?,
+        };
+        Ok(Start {
+            bootstrap: self.bootstrap,
+            servers: self.join.clone(),
+            token,
+            search_timeout: Duration::from_millis(self.bootstrap_search_ms),
+        })
     }
 
     fn timing(&self) -> Result<Timing> {

@@ -372,10 +372,10 @@ pub fn text(status: &Status) -> String {
                 if_reachable(server.term),
                 if_reachable(server.applied_index),
                 if_reachable(server.lag),
-                if server.healthy {
-                    "healthy".to_owned()
-                } else {
-                    server.message.clone()
+                match (server.healthy, &server.message) {
+                    (true, warning) if warning.is_empty() => "healthy".to_owned(),
+                    (true, warning) => format!("healthy; {warning}"),
+                    (false, problem) => problem.clone(),
                 },
                 server
                     .memory_bytes

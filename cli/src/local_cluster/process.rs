@@ -124,6 +124,8 @@ pub fn start(
     command
         .args(arguments)
         .env(crate::config_file::VARIABLE, "/dev/null")
+        // The local cluster has its own network, so no other cluster can be found.
+        .env(crate::server::BOOTSTRAP_SEARCH_VARIABLE, "0")
         .stdin(Stdio::null())
         .stdout(output)
         .stderr(errors)

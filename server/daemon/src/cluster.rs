@@ -2,7 +2,6 @@
 //! server health.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use jiff::Timestamp;
 use tonic::{Request, Response, Status};
@@ -15,24 +14,21 @@ use trireme_proto::v1::cluster_server::Cluster;
 use trireme_proto::v1::{
     AddServerReply, AddServerRequest, AuthorityReply, AuthorityRequest, BackupRequest, JoinReply,
     JoinRequest, RemoveServerReply, RemoveServerRequest, RenewReply, RenewRequest,
-    RotateSecretsReply, RotateSecretsRequest, SecretsReply, SecretsRequest, Server,
-    SetAuthorityReply, SetAuthorityRequest, StatusReply, StatusRequest, join_request,
+    RotateSecretsReply, RotateSecretsRequest, SecretsReply, SecretsRequest, SetAuthorityReply,
+    SetAuthorityRequest, StatusReply, StatusRequest, join_request,
 };
-use trireme_raft::{Member, MembershipError, Replica};
+use trireme_raft::Replica;
 
 use crate::backup;
 use crate::credentials::Credentials;
 use crate::directory::{Directory, Identity as ServerIdentity, TOKEN_PUBLISHED};
+use crate::membership::MembershipChanges;
 use crate::peers::Peers;
 use crate::secrets::{Keyring, root};
 use crate::server_certificates::serving_addresses;
-use crate::status::{StatusCollector, to_proto};
+use crate::status::StatusCollector;
 use crate::token::{self as tokens, TokenRejection};
 use crate::{dual_stack_cidr, renewal};
-
-/// How long to wait for a joining server, a Raft learner, to catch up so that it can be promoted to a voter. After the
-/// timeout, it stays a learner and the caller must retry.
-const PROMOTE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The implementation of the `trireme.v1.Cluster` gRPC service. It holds the cluster settings and keys that are given
 /// to joining machines.
@@ -40,6 +36,7 @@ pub struct ClusterService {
     pub directory: Directory,
     pub identity: ServerIdentity,
     pub replica: Arc<Replica>,
+    pub changes: Arc<MembershipChanges>,
     pub credentials: Arc<Credentials>,
     pub client_auth: Arc<OptionalClientAuth>,
     pub keyring: Arc<Keyring>,
@@ -94,7 +91,7 @@ impl Cluster for ClusterService {
         };
         let mut reply = JoinReply {
             ca_pem: ca.certificate_pem().to_owned(),
-            servers: self.servers(),
+            servers: self.changes.servers(),
             service_cidr: self.identity.service_cidr.clone(),
             cluster_cidr: self.identity.cluster_cidr.clone(),
             ipv6: self.identity.ipv6.clone(),
@@ -161,43 +158,8 @@ impl Cluster for ClusterService {
         let Some(server) = request.into_inner().server else {
             return Err(Status::invalid_argument("the server field is required"));
         };
-        if let Some(leader) = self.other_leader()? {
-            let reply = self.peers.add_server(&leader, server).await?;
-            return Ok(Response::new(reply));
-        }
-
-        self.check_server_name_available(&server)?;
-        let member = Member {
-            name: server.name.clone(),
-            peer_address: server.peer_address.clone(),
-            api_address: server.api_address.clone(),
-        };
-        let status = self.replica.status();
-        if status.members.get(&server.id) != Some(&member) {
-            self.replica
-                .add_learner(server.id, member)
-                .await
-                .map_err(membership_status)?;
-        }
-
-        // A joint configuration may still be discarded, so the server is not a voter for certain until it has ended.
-        let status = self.replica.status();
-        if status.in_joint_consensus || !status.voters.contains(&server.id) {
-            tokio::time::timeout(PROMOTE_TIMEOUT, self.replica.promote(server.id))
-                .await
-                .map_err(|_| {
-                    Status::deadline_exceeded(format!(
-                        "server {} did not catch up with the Raft log within {} s, so it is still a learner and not a voter",
-                        server.name,
-                        PROMOTE_TIMEOUT.as_secs()
-                    ))
-                })?
-                .map_err(membership_status)?;
-        }
-
-        Ok(Response::new(AddServerReply {
-            servers: self.servers(),
-        }))
+        let servers = self.changes.add(server).await?;
+        Ok(Response::new(AddServerReply { servers }))
     }
 
     async fn remove_server(
@@ -205,23 +167,8 @@ impl Cluster for ClusterService {
         request: Request<RemoveServerRequest>,
     ) -> Result<Response<RemoveServerReply>, Status> {
         Permission::RemoveServer.require(&request)?;
-        let id = request.into_inner().id;
-        if let Some(leader) = self.other_leader()? {
-            let reply = self.peers.remove_server(&leader, id).await?;
-            return Ok(Response::new(reply));
-        }
-        let ids = self.replica.status().ids_of_server(id);
-        if ids.is_empty() {
-            return Err(Status::not_found(format!("no server has the ID {id}")));
-        }
-        // A server that is being repaired is also a learner under a new ID. Remove learners first, so that none is
-        // promoted in place of the removed voter.
-        for id in ids.into_iter().rev() {
-            self.replica.remove(id).await.map_err(membership_status)?;
-        }
-        Ok(Response::new(RemoveServerReply {
-            servers: self.servers(),
-        }))
+        let servers = self.changes.remove(request.into_inner().id).await?;
+        Ok(Response::new(RemoveServerReply { servers }))
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewReply>, Status> {
@@ -304,6 +251,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<StatusReply>, Status> {
         Permission::ServerStatus.require(&request)?;
         let collector = StatusCollector {
+            directory: &self.directory,
             identity: &self.identity,
             replica: &self.replica,
             peers: &self.peers,
@@ -344,48 +292,6 @@ impl ClusterService {
             _ => Ok(()),
         }
     }
-
-    fn servers(&self) -> Vec<Server> {
-        let members = self.replica.status().members;
-        members
-            .iter()
-            .map(|(id, member)| to_proto(*id, member))
-            .collect()
-    }
-
-    /// Returns the leader's API address, or `None` if this server is the leader.
-    fn other_leader(&self) -> Result<Option<String>, Status> {
-        let status = self.replica.status();
-        let Some(leader) = status.leader else {
-            return Err(Status::unavailable("no leader is known; try again"));
-        };
-        if leader == status.id {
-            return Ok(None);
-        }
-        let member = status.members.get(&leader).ok_or_else(|| {
-            Status::unavailable(format!(
-                "the leader {leader} is not a known member; try again"
-            ))
-        })?;
-        Ok(Some(member.api_address.clone()))
-    }
-
-    /// Rejects a server whose name is used by a member at another address. A member with the same name and address is an
-    /// earlier ID of the same server, whose store was wiped or damaged. Promoting the new ID removes the earlier one.
-    fn check_server_name_available(&self, server: &Server) -> Result<(), Status> {
-        for (id, member) in &self.replica.status().members {
-            if *id != server.id
-                && member.name == server.name
-                && member.peer_address != server.peer_address
-            {
-                return Err(Status::already_exists(format!(
-                    "a server named {} exists at {}; choose another name, or remove it first with `trireme member remove {}`",
-                    server.name, member.peer_address, server.name
-                )));
-            }
-        }
-        Ok(())
-    }
 }
 
 fn addresses(request: &JoinRequest) -> Vec<String> {
@@ -409,18 +315,6 @@ fn check_name(name: &str) -> Result<(), Status> {
     Err(Status::invalid_argument(format!(
         "name {name:?} must be at most 63 lower case letters, digits, '-' or '.', and begin and end with a letter or digit"
     )))
-}
-
-fn membership_status(error: MembershipError) -> Status {
-    match error {
-        MembershipError::NoLeader | MembershipError::Stopped(_) => {
-            Status::unavailable(error.to_string())
-        }
-        MembershipError::TimedOut(_) => Status::deadline_exceeded(error.to_string()),
-        MembershipError::Initialized | MembershipError::Rejected(_) => {
-            Status::failed_precondition(error.to_string())
-        }
-    }
 }
 
 #[cfg(test)]

@@ -2,12 +2,14 @@
 //!
 //! ```text
 //! DIR/server.json      this server's identity, and the last known addresses of the others
+//! DIR/server.json.copy replaces a lost or damaged server.json
 //! DIR/tls/             the CAs (certificate and key), this server's serving and peer certificates,
 //!                      and the Secret encryption key of the backup that the cluster was restored from
 //! DIR/token            the join token, readable by root only
 //! DIR/members.json     the last known Raft members, which a server with a damaged store asks for an intact copy
 //! DIR/repair.json      the last damage to the store, if there has been any
 //! DIR/store/           RocksDB
+//! DIR/set-aside/       earlier identities and keys; see [`crate::set_aside`]
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -24,6 +26,25 @@ pub struct DirectoryError {
     cause: std::io::Error,
 }
 
+impl DirectoryError {
+    /// Returns true if the file could be read, but its content is invalid.
+    pub fn is_invalid_content(&self) -> bool {
+        use std::io::ErrorKind::{InvalidData, UnexpectedEof};
+        matches!(self.cause.kind(), InvalidData | UnexpectedEof)
+    }
+}
+
+/// Some editors begin a file with this character.
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
+pub const IDENTITY: &str = "server.json";
+pub const IDENTITY_COPY: &str = "server.json.copy";
+/// Marker file that keeps the server from starting. It contains the reason.
+pub const FENCED: &str = "fenced";
+/// Marker file that exists while the cluster that this server has created may still turn out to be a duplicate.
+pub const NEW_CLUSTER_MARKER: &str = "new-cluster";
+/// The IDs of the Raft clusters that forced recoveries of this server have replaced, one per line.
+const REPLACED_CLUSTERS: &str = "replaced-clusters";
 /// Marker file that exists once this directory's join token has been published to the cluster.
 pub const TOKEN_PUBLISHED: &str = "token-published";
 
@@ -86,9 +107,18 @@ impl Directory {
             path: tls.display().to_string(),
             cause,
         })?;
-        Ok(Self {
+        Ok(Self::at(root))
+    }
+
+    /// Returns the directory without creating it.
+    pub fn at(root: &Path) -> Self {
+        Self {
             root: root.to_owned(),
-        })
+        }
+    }
+
+    pub fn root(&self) -> &Path {
+        &self.root
     }
 
     pub fn store(&self) -> PathBuf {
@@ -100,18 +130,54 @@ impl Directory {
     }
 
     pub fn identity(&self) -> Result<Option<Identity>, DirectoryError> {
-        let Some(text) = self.read("server.json")? else {
-            return Ok(None);
-        };
-        serde_json::from_str(&text)
-            .map(Some)
-            .map_err(|cause| self.error("parsing", "server.json", cause.into()))
+        self.identity_in(IDENTITY)
     }
 
+    /// Reads the identity from `server.json` or from its copy.
+    pub fn identity_in(&self, name: &str) -> Result<Option<Identity>, DirectoryError> {
+        let Some(text) = self.read(name)? else {
+            return Ok(None);
+        };
+        serde_json::from_str(text.trim_start_matches(BYTE_ORDER_MARK))
+            .map(Some)
+            .map_err(|cause| self.error("parsing", name, cause.into()))
+    }
+
+    /// Writes `server.json`, and updates its copy if there is one.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), DirectoryError> {
         let text = serde_json::to_string_pretty(identity)
-            .map_err(|cause| self.error("writing", "server.json", cause.into()))?;
-        self.write("server.json", &text)
+            .map_err(|cause| self.error("writing", IDENTITY, cause.into()))?;
+        self.write(IDENTITY, &text)?;
+        match self.path(IDENTITY_COPY).exists() {
+            true => self.write(IDENTITY_COPY, &text),
+            false => Ok(()),
+        }
+    }
+
+    /// Makes the copy of `server.json` equal to the original.
+    pub fn copy_identity(&self) -> Result<(), DirectoryError> {
+        let original = self.read(IDENTITY)?;
+        let copy = self.read(IDENTITY_COPY).unwrap_or_default();
+        match &original {
+            Some(text) if original != copy => self.write(IDENTITY_COPY, text),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the IDs of the Raft clusters that forced recoveries of this server have replaced.
+    pub fn replaced_clusters(&self) -> Result<Vec<String>, DirectoryError> {
+        let text = match self.read(REPLACED_CLUSTERS) {
+            Err(error) if error.is_invalid_content() => None,
+            text => text?,
+        };
+        let text = text.unwrap_or_default();
+        Ok(text.lines().map(str::to_owned).collect())
+    }
+
+    pub fn add_replaced_cluster(&self, cluster: String) -> Result<(), DirectoryError> {
+        let mut clusters = self.replaced_clusters()?;
+        clusters.push(cluster);
+        self.write(REPLACED_CLUSTERS, &clusters.join("\n"))
     }
 
     pub fn credential(&self, name: &str) -> Result<Option<Credential>, DirectoryError> {
@@ -147,6 +213,16 @@ impl Directory {
     pub fn write(&self, name: &str, text: &str) -> Result<(), DirectoryError> {
         trireme_atomic_file::replace(&self.root.join(name), text.as_bytes())
             .map_err(|cause| self.error("writing", name, cause))
+    }
+
+    /// Removes a file if it exists.
+    pub fn remove(&self, name: &str) -> Result<(), DirectoryError> {
+        match std::fs::remove_file(self.root.join(name)) {
+            Err(cause) if cause.kind() != std::io::ErrorKind::NotFound => {
+                Err(self.error("removing", name, cause))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn error(&self, operation: &'static str, name: &str, cause: std::io::Error) -> DirectoryError {

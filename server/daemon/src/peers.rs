@@ -2,15 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
-use tonic::Status;
+use tonic::{Code, Status};
 use trireme_client::{Client, ClientConfig, Dialer};
+use trireme_proto::raft::{MembershipView, RejoinReply};
 use trireme_proto::v1::{
     AddServerReply, HeartbeatReply, MeshStatusReply, RemoveServerReply, Server, ServerStatus,
 };
+use trireme_raft::Member;
 
 /// Maximum number of cached API clients for other servers. No cluster has this many servers.
 const MAX_PEERS: usize = 64;
+/// Timeout for an exchange of membership views. It covers a TLS handshake between distant sites.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub struct Peers {
     tls: rustls::ClientConfig,
@@ -58,6 +63,46 @@ impl Peers {
             .await
             .map_err(forwarded_status)?;
         Ok(AddServerReply { servers })
+    }
+
+    pub async fn rejoin(&self, leader: &str, server: Server) -> Result<RejoinReply, Status> {
+        let reply = self.client(leader)?.rejoin(server).await;
+        reply.map_err(forwarded_status)
+    }
+
+    /// Sends a view of the membership to the server at `address`, and returns that server's view.
+    pub async fn exchange_views(
+        &self,
+        address: &str,
+        view: MembershipView,
+    ) -> Result<MembershipView, Status> {
+        let client = self.client(address)?;
+        match tokio::time::timeout(EXCHANGE_TIMEOUT, client.exchange_views(view)).await {
+            Ok(reply) => reply.map_err(forwarded_status),
+            Err(_) => Err(Status::deadline_exceeded("timed out")),
+        }
+    }
+
+    /// Returns the view of the server at `address`. The request carries an empty view, which has no effect.
+    pub async fn view(&self, address: &str) -> Result<MembershipView, Status> {
+        self.exchange_views(address, MembershipView::default())
+            .await
+    }
+
+    /// Returns true if a server with the name and the Raft address of `member` responds at its API address. The addresses
+    /// are compared because a machine can have several.
+    pub async fn is_running(&self, member: &Member) -> bool {
+        let server = match self.view(&member.api_address).await {
+            Ok(view) => view.server,
+            Err(status) if status.code() == Code::Unimplemented => {
+                let reported = self.status(&member.api_address).await;
+                reported.ok().and_then(|status| status.server)
+            }
+            Err(_) => None,
+        };
+        server.is_some_and(|server| {
+            server.name == member.name && server.peer_address == member.peer_address
+        })
     }
 
     pub async fn remove_server(&self, leader: &str, id: u64) -> Result<RemoveServerReply, Status> {

@@ -3,18 +3,18 @@
 //!
 //! Two files outside the store support a repair. `members.json` lists the servers to ask for an intact copy.
 //! `repair.json` names the server ID whose store is damaged. That record survives a restart, so a damaged store is never
-//! opened again, even if it is half deleted or its damage cannot be detected locally.
+//! opened again, even if it is half moved or its damage cannot be detected locally.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use trireme_client::{Client, ClientConfig};
-use trireme_proto::v1::Server;
 use trireme_raft::damage::is_io_error;
 use trireme_raft::fault_point::FaultPoint;
 use trireme_raft::repair::{Unrepairable, new_server_id, wait_for_intact_quorum};
@@ -23,6 +23,8 @@ use trireme_raft::{Member, Replica};
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::directory::{Directory, Identity};
 use crate::replica::PeerTransport;
+use crate::set_aside;
+use crate::status::from_proto;
 
 const MEMBERS_FILE: &str = "members.json";
 const RECORD_FILE: &str = "repair.json";
@@ -30,6 +32,10 @@ const RECORD_FILE: &str = "repair.json";
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a server whose disk has returned an I/O error waits for a quorum before it tries to open its store again.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(15);
+/// How long a member with an empty store waits for its disk to be mounted, before it refills the store.
+const MOUNT_GRACE_PERIOD: Duration = Duration::from_secs(15);
+/// Interval at which a waiting server checks whether a disk has been mounted.
+const MOUNT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between requests for the member list, if the server has not saved one.
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 const NO_COPY_ADVICE: &str = "restore a backup with `trireme backup restore`, or keep the readable part of this store with \
@@ -42,33 +48,56 @@ const NO_COPY_ADVICE: &str = "restore a backup with `trireme backup restore`, or
 )]
 pub struct RestartToRepair(String);
 
+/// Damage that the checks at startup may be unable to find.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Damage {
+    pub cause: String,
+    /// True if the store may have acknowledged writes that the other servers lack.
+    #[serde(default)]
+    pub has_unique_writes: bool,
+}
+
 /// The contents of `repair.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RepairRecord {
     /// The ID that this server had when its store was last found to be damaged.
     damaged_id: Option<u64>,
-    /// The cause of that damage.
-    pub cause: String,
+    #[serde(flatten)]
+    last_damage: Damage,
     /// The number of times that this server's store has been found to be damaged.
     pub count: u64,
+    /// True if the file is itself damaged, so that it is unknown whether the store is.
+    #[serde(skip)]
+    is_unreadable: bool,
 }
 
 impl RepairRecord {
     pub fn read(directory: &Directory) -> Result<RepairRecord> {
-        let Some(text) = directory.read(RECORD_FILE)? else {
-            return Ok(RepairRecord::default());
+        let parsed = match directory.read(RECORD_FILE) {
+            Ok(None) => return Ok(RepairRecord::default()),
+            Ok(Some(text)) => serde_json::from_str(&text).ok(),
+            Err(error) if error.is_invalid_content() => None,
+            Err(error) => return Err(error.into()),
         };
-        let path = directory.path(RECORD_FILE);
-        serde_json::from_str(&text).with_context(|| format!("failed to parse {}", path.display()))
+        Ok(parsed.unwrap_or_else(|| RepairRecord {
+            is_unreadable: true,
+            ..RepairRecord::default()
+        }))
     }
 
     fn write(&self, directory: &Directory) -> Result<()> {
         Ok(directory.write(RECORD_FILE, &serde_json::to_string_pretty(self)?)?)
     }
 
-    /// Returns the cause of the damage if the server's current store is known to be damaged.
-    pub fn damage(&self, identity: &Identity) -> Option<&str> {
-        (self.damaged_id == Some(identity.id)).then_some(&self.cause)
+    /// Returns the damage if the server's current store must be assumed to be damaged.
+    pub fn damage(&self, identity: &Identity) -> Option<Damage> {
+        if self.is_unreadable {
+            return Some(Damage {
+                cause: format!("{RECORD_FILE} is unreadable, and may have recorded damage"),
+                has_unique_writes: false,
+            });
+        }
+        (self.damaged_id == Some(identity.id)).then(|| self.last_damage.clone())
     }
 
     /// Returns true if the server has replaced a damaged store and is not yet a voter again.
@@ -77,15 +106,16 @@ impl RepairRecord {
     }
 }
 
-fn record_damage(directory: &Directory, identity: &Identity, cause: &str) -> Result<()> {
+fn record_damage(directory: &Directory, identity: &Identity, damage: &Damage) -> Result<()> {
     let record = RepairRecord::read(directory)?;
-    if record.damage(identity).is_some() {
+    if record.damaged_id == Some(identity.id) {
         return Ok(());
     }
     let record = RepairRecord {
         damaged_id: Some(identity.id),
-        cause: cause.to_owned(),
+        last_damage: damage.clone(),
         count: record.count + 1,
+        is_unreadable: false,
     };
     record.write(directory)
 }
@@ -99,6 +129,7 @@ pub fn reset(directory: &Directory) -> Result<()> {
 fn forget_damage(directory: &Directory) -> Result<()> {
     let record = RepairRecord {
         damaged_id: None,
+        is_unreadable: false,
         ..RepairRecord::read(directory).unwrap_or_default()
     };
     record.write(directory)
@@ -109,32 +140,35 @@ fn forget_damage(directory: &Directory) -> Result<()> {
 struct SavedMember {
     name: String,
     peer_address: String,
+    /// Empty in the files of release 0.2.0.
+    #[serde(default)]
+    api_address: String,
 }
 
 /// Returns the members that this server last knew of. A missing or unreadable file means that none are known.
-fn known_members(directory: &Directory) -> BTreeMap<u64, Member> {
+pub fn known_members(directory: &Directory) -> BTreeMap<u64, Member> {
     let text = directory.read(MEMBERS_FILE).ok().flatten();
     let saved: Option<BTreeMap<u64, SavedMember>> =
         text.and_then(|text| serde_json::from_str(&text).ok());
-    let member = |(id, SavedMember { name, peer_address })| {
-        let api_address = String::new();
-        (
-            id,
-            Member {
-                name,
-                peer_address,
-                api_address,
-            },
-        )
-    };
-    saved.into_iter().flatten().map(member).collect()
+    let members = saved.into_iter().flatten().map(|(id, saved)| {
+        let member = Member {
+            name: saved.name,
+            peer_address: saved.peer_address,
+            api_address: saved.api_address,
+        };
+        (id, member)
+    });
+    members.collect()
 }
 
 fn save_members(directory: &Directory, members: &BTreeMap<u64, Member>) -> Result<()> {
     let saved = members.iter().map(|(id, member)| {
-        let name = member.name.clone();
-        let peer_address = member.peer_address.clone();
-        (*id, SavedMember { name, peer_address })
+        let saved = SavedMember {
+            name: member.name.clone(),
+            peer_address: member.peer_address.clone(),
+            api_address: member.api_address.clone(),
+        };
+        (*id, saved)
     });
     let text = serde_json::to_string_pretty(&saved.collect::<BTreeMap<_, _>>())?;
     Ok(directory.write(MEMBERS_FILE, &text)?)
@@ -158,16 +192,17 @@ pub async fn stop_for_repair(
     directory: &Directory,
     identity: &Identity,
     members: &BTreeMap<u64, Member>,
-    cause: String,
+    damage: Damage,
     shutdown: &CancellationToken,
 ) -> anyhow::Error {
+    let cause = &damage.cause;
     if !members.is_empty() && members.values().all(|member| member.name == identity.name) {
         // Leave no record. If the fault was transient, the only copy of the data must still open.
-        return unrepairable(&cause, Unrepairable::NoIntactCopy);
+        return unrepairable(directory, cause, Unrepairable::NoIntactCopy);
     }
     // Do not exit without the record. The store may pass the checks at startup, and the server would then vote again.
     let mut backoff = INITIAL_BACKOFF;
-    while let Err(error) = record_damage(directory, identity, &cause) {
+    while let Err(error) = record_damage(directory, identity, &damage) {
         tracing::error!(%error, cause, "failed to record that the store is damaged; retrying");
         if sleep_with_backoff(&mut backoff, shutdown).await.is_err() {
             return error.context(format!("{cause}: the store is damaged"));
@@ -178,13 +213,13 @@ pub async fn stop_for_repair(
     {
         tracing::warn!(%error, "failed to save the member list");
     }
-    RestartToRepair(cause).into()
+    RestartToRepair(damage.cause).into()
 }
 
-fn unrepairable(cause: &str, reason: Unrepairable) -> anyhow::Error {
+fn unrepairable(directory: &Directory, cause: &str, reason: Unrepairable) -> anyhow::Error {
     let next_step = match reason {
-        Unrepairable::NoIntactCopy => NO_COPY_ADVICE,
-        Unrepairable::Removed => "to rejoin, empty the data directory and start with --join",
+        Unrepairable::NoIntactCopy => NO_COPY_ADVICE.to_owned(),
+        Unrepairable::Removed => set_aside::rejoin_advice(directory),
     };
     anyhow::anyhow!("{cause}: the store is damaged, and {reason}; {next_step}")
 }
@@ -206,23 +241,7 @@ async fn query_members(
         .servers
         .into_iter()
         .filter_map(|reported| reported.server);
-    let member = |server: Server| {
-        let Server {
-            id,
-            name,
-            api_address,
-            peer_address,
-        } = server;
-        (
-            id,
-            Member {
-                name,
-                peer_address,
-                api_address,
-            },
-        )
-    };
-    Ok(servers.map(member).collect())
+    Ok(servers.map(from_proto).collect())
 }
 
 /// Waits until the other servers confirm that they have a quorum, and returns the membership.
@@ -245,26 +264,79 @@ async fn confirm_quorum(
     let dial = transport.dial.clone();
     let timing = transport.timing.clone();
     let confirmed = wait_for_intact_quorum(identity.name.clone(), known, dial, timing).await;
-    confirmed.map_err(|reason| unrepairable(cause, reason))
+    confirmed.map_err(|reason| unrepairable(directory, cause, reason))
 }
 
-/// Waits until the other servers confirm that they have a quorum. Then deletes the damaged store and gives the server a
-/// new ID, with which the server must join the cluster. If no other server has an intact copy, leaves the store unchanged.
+/// The disk that is mounted at the store's path, and whether it has a database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoreMount {
+    device_and_inode: Option<(u64, u64)>,
+    has_database: bool,
+}
+
+impl StoreMount {
+    pub fn of(directory: &Directory) -> StoreMount {
+        let store = directory.store();
+        let metadata = store.metadata().ok();
+        StoreMount {
+            device_and_inode: metadata.map(|metadata| (metadata.dev(), metadata.ino())),
+            has_database: store.join("db/CURRENT").exists(),
+        }
+    }
+}
+
+/// How a starting server has learned that its store is damaged.
+pub enum Finding {
+    Recorded(Damage),
+    /// The store failed to open while `mount` was in place.
+    FailedOpen {
+        cause: String,
+        mount: StoreMount,
+    },
+}
+
+/// Waits until the other servers confirm that they have a quorum. Then sets the damaged store aside and gives the server
+/// a new ID, with which the server must join the cluster. If no other server has an intact copy, leaves the store
+/// unchanged.
 ///
-/// If the damage is an I/O error and no quorum responds, returns without replacing the store, so that the caller tries
-/// to open it again. An outage of shared storage can hit several servers at once, and leave their stores intact.
+/// Returns without replacing the store if the cause may have gone away, so that the caller tries to open it again. That is
+/// the case if another disk has been mounted. It is also the case after an I/O error if no quorum responds, because an
+/// outage of shared storage can hit several servers at once, and leave their stores intact.
 pub async fn replace_store(
     directory: &Directory,
     identity: &mut Identity,
-    cause: &str,
+    finding: Finding,
     transport: &PeerTransport,
     shutdown: &CancellationToken,
 ) -> Result<()> {
-    let may_be_intact = is_io_error(cause) && identity.member && !FaultPoint::NeverReopen.fires();
+    let (damage, mount) = match finding {
+        Finding::Recorded(damage) => (damage, None),
+        Finding::FailedOpen { cause, mount } => {
+            let damage = Damage {
+                cause,
+                has_unique_writes: false,
+            };
+            (damage, Some(mount))
+        }
+    };
+    let cause = &damage.cause;
+    let is_record_unreadable = RepairRecord::read(directory)?.is_unreadable;
+    let is_uncertain = is_io_error(cause) || is_record_unreadable;
+    let may_be_intact = is_uncertain && identity.member && !FaultPoint::NeverReopen.fires();
+    let is_remounted = || mount.is_some_and(|mount| mount != StoreMount::of(directory));
+    let mount_delay = match set_aside::has_store(directory) {
+        Ok(false) if mount.is_some() => MOUNT_GRACE_PERIOD,
+        _ => Duration::ZERO,
+    };
+
     let rejecting = transport.reject_peers().await?;
     let confirmed = {
-        let mut confirming = pin!(confirm_quorum(directory, identity, cause, transport));
+        let mut confirming = pin!(async {
+            tokio::time::sleep(mount_delay).await;
+            confirm_quorum(directory, identity, cause, transport).await
+        });
         let mut reminders = tokio::time::interval(REMINDER_INTERVAL);
+        let mut mount_checks = tokio::time::interval(MOUNT_POLL_INTERVAL);
         let mut reopening = pin!(tokio::time::sleep(REOPEN_INTERVAL));
         loop {
             tokio::select! {
@@ -272,6 +344,9 @@ pub async fn replace_store(
                 confirmed = &mut confirming => break confirmed.map(Some),
                 () = shutdown.cancelled() => bail!("{cause}: the store is damaged; stopped before it was repaired"),
                 () = &mut reopening, if may_be_intact => break Ok(None),
+                _ = mount_checks.tick() => if is_remounted() {
+                    break Ok(None);
+                },
                 _ = reminders.tick() => tracing::error!(
                     cause,
                     "the store is damaged; waiting for the other servers to confirm that they have a quorum. If the \
@@ -282,19 +357,41 @@ pub async fn replace_store(
     };
     rejecting.stop().await;
 
+    if is_remounted() {
+        return Ok(());
+    }
     let Ok(Some(members)) = confirmed else {
         if may_be_intact {
             forget_damage(directory)?;
         }
+        if may_be_intact && is_record_unreadable {
+            return Ok(());
+        }
         return confirmed.map(drop);
     };
+    start_refill(directory, identity, damage, members)
+}
 
-    // The order of these steps makes a crash between any two of them safe. Until the new ID is saved, a restart finds
-    // the damage record and repeats all of the steps.
-    record_damage(directory, identity, cause)?;
+/// Sets the store aside and takes a new ID. The order of the steps makes a crash between any two of them safe: until the
+/// new ID is saved, a restart finds the damage record and repeats all of them.
+fn start_refill(
+    directory: &Directory,
+    identity: &mut Identity,
+    damage: Damage,
+    members: BTreeMap<u64, Member>,
+) -> Result<()> {
+    record_damage(directory, identity, &damage)?;
     save_members(directory, &members)?;
-    let store = directory.store();
-    clear(&store).with_context(|| format!("failed to empty {}", store.display()))?;
+    let record = set_aside::Record {
+        cause: damage.cause,
+        is_deletable: !damage.has_unique_writes,
+        needs_export: damage.has_unique_writes,
+        ..set_aside::Record::default()
+    };
+    if let Some(store) = set_aside::move_store(directory, record)? {
+        tracing::warn!(path = %store.path.display(), "set the damaged store aside");
+        set_aside::make_room(directory, store.size_bytes())?;
+    }
 
     let old_id = std::mem::replace(&mut identity.id, new_server_id());
     identity.member = false;
@@ -308,21 +405,7 @@ pub async fn replace_store(
     tracing::warn!(
         old_id,
         id = identity.id,
-        "deleted the damaged store; refilling it from the other servers"
+        "refilling the store from the other servers"
     );
     Ok(())
-}
-
-/// Durably deletes the contents of a directory. The directory itself stays, because it may be a mount point.
-fn clear(directory: &std::path::Path) -> std::io::Result<()> {
-    std::fs::create_dir_all(directory)?;
-    for entry in std::fs::read_dir(directory)? {
-        let entry = entry?;
-        match entry.file_type()?.is_dir() {
-            true if entry.file_name() == "lost+found" => {}
-            true => std::fs::remove_dir_all(entry.path())?,
-            false => std::fs::remove_file(entry.path())?,
-        }
-    }
-    std::fs::File::open(directory)?.sync_all()
 }

@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use tokio::runtime::Handle;
+use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use trireme_identity::{ReloadableCertificate, TrustStore, certificates};
+use trireme_identity::{TrustStore, certificates};
 use trireme_raft::repair::rejection_service;
 use trireme_raft::{
     Dial, PeerService, Replica, ReplicaConfig, Storage, Timing, TlsDial, serve_listener,
@@ -16,7 +17,8 @@ use trireme_raft::{
 
 use crate::credentials::Credentials;
 use crate::directory::Identity;
-use crate::repair::{self, RepairRecord};
+use crate::repair::{self, Finding, RepairRecord, StoreMount};
+use crate::startup::existing_cluster::{OtherClusterDetector, cluster_protocol};
 
 /// Number of digest bytes in a cluster ID: enough to avoid collisions, and few enough for humans to compare.
 const CLUSTER_ID_BYTES: usize = 8;
@@ -27,6 +29,10 @@ pub struct PeerTransport {
     pub timing: Timing,
     /// The TLS configuration for the other servers' API ports.
     pub api_tls: rustls::ClientConfig,
+    /// The ID of the Raft cluster.
+    pub cluster: String,
+    /// Notified when a server of another cluster connects to the Raft port.
+    pub other_cluster_detected: Arc<Notify>,
     listener: std::net::TcpListener,
     tls: Arc<rustls::ServerConfig>,
     runtime: Handle,
@@ -56,7 +62,16 @@ impl PeerTransport {
         listener: std::net::TcpListener,
     ) -> Result<PeerTransport> {
         let ca_pem = credentials.peer_ca.certificate_pem();
-        let dial = trireme_client::live_config(TrustStore::of(ca_pem)?, credentials.peer.clone())?;
+        let cluster = cluster(ca_pem)?;
+        let mut dial =
+            trireme_client::live_config(TrustStore::of(ca_pem)?, credentials.peer.clone())?;
+        dial.alpn_protocols.push(cluster_protocol(&cluster));
+        let detector = OtherClusterDetector {
+            certificate: credentials.peer.clone(),
+            own_protocol: cluster_protocol(&cluster),
+            detected: Arc::default(),
+        };
+
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_all().build()?;
         let stop = CancellationToken::new();
@@ -64,8 +79,10 @@ impl PeerTransport {
             dial: Arc::new(TlsDial::new(Arc::new(dial), None)),
             timing,
             api_tls,
+            cluster,
+            other_cluster_detected: detector.detected.clone(),
             listener,
-            tls: Arc::new(peer_tls(credentials.peer.clone(), ca_pem)?),
+            tls: Arc::new(peer_tls(Arc::new(detector), ca_pem)?),
             runtime: runtime.handle().clone(),
             _stop_thread: stop.clone().drop_guard(),
         };
@@ -100,7 +117,6 @@ pub async fn open(
     shutdown: &CancellationToken,
 ) -> Result<(Arc<Replica>, PeerServer)> {
     let directory = &credentials.directory;
-    let cluster = cluster(credentials.peer_ca.certificate_pem())?;
     let failed = || format!("failed to open {}", directory.store().display());
     let open = |identity: &Identity| {
         transport.runtime.spawn(Replica::open(ReplicaConfig {
@@ -109,23 +125,32 @@ pub async fn open(
             dial: transport.dial.clone(),
             timing: transport.timing.clone(),
             free_space: None,
-            cluster: Some(cluster.clone()),
+            cluster: Some(transport.cluster.clone()),
             member: identity.member,
         }))
     };
 
     let first_id = identity.id;
     let replica = loop {
-        let cause = match RepairRecord::read(directory)?.damage(identity) {
-            Some(cause) => cause.to_owned(),
+        let mount = StoreMount::of(directory);
+        let finding = match RepairRecord::read(directory)?.damage(identity) {
+            Some(damage) => Finding::Recorded(damage),
             None => match open(identity).await? {
                 Ok(replica) => break replica,
                 // A disk that cannot hold even a new store has failed, so do not replace the store again.
                 Err(error) if identity.id != first_id => return Err(error).with_context(failed),
-                Err(error) => error.damage().ok_or(error).with_context(failed)?,
+                // A disk that was missing during a repair still has the store of the server's earlier ID.
+                Err(error) if error.is_store_of_other_server() => Finding::FailedOpen {
+                    cause: error.to_string(),
+                    mount,
+                },
+                Err(error) => Finding::FailedOpen {
+                    cause: error.damage().ok_or(error).with_context(failed)?,
+                    mount,
+                },
             },
         };
-        let replacing = repair::replace_store(directory, identity, &cause, transport, shutdown);
+        let replacing = repair::replace_store(directory, identity, finding, transport, shutdown);
         replacing.await.with_context(failed)?;
     };
     replica.require_recipient(RepairRecord::read(directory)?.is_refilling(identity));
@@ -145,7 +170,7 @@ pub fn cluster(ca_pem: &str) -> Result<String> {
 
 /// Returns the TLS configuration of the Raft port, which only accepts certificates from the peer CA.
 fn peer_tls(
-    certificate_resolver: Arc<ReloadableCertificate>,
+    certificate_resolver: Arc<OtherClusterDetector>,
     ca_pem: &str,
 ) -> Result<rustls::ServerConfig> {
     let mut roots = rustls::RootCertStore::empty();

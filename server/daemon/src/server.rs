@@ -1,57 +1,49 @@
 //! Server lifecycle: startup, joining and graceful shutdown.
 
-use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, ensure};
 use tokio::net::TcpSocket;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_api::{ApiConfig, GrpcServices, Limits};
-use trireme_client::JoinToken;
 use trireme_dashboard::{Dashboard, SharedView};
 use trireme_identity::{OptionalClientAuth, ReloadableCertificate};
-use trireme_model::components::Component;
+use trireme_proto::raft::membership_server::MembershipServer;
 use trireme_proto::v1::cluster_server::ClusterServer;
 use trireme_proto::v1::heartbeats_server::HeartbeatsServer;
 use trireme_proto::v1::mesh_server::MeshServer;
 use trireme_raft::fault_point::FaultPoint;
-use trireme_raft::{Failure, Replica, Timing};
+use trireme_raft::{Failure, Replica};
 use trireme_server_xds::{MeshSource, Registry};
 use trireme_state::RangeRequest;
 
 use crate::assembly::{Assembly, AssemblyInputs, assemble};
-use crate::audit::{AuditBackend, AuditOptions};
+use crate::audit::AuditBackend;
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
-use crate::backup::Schedule;
-use crate::bootstrap::bootstrap;
 use crate::cluster::ClusterService;
 use crate::credentials::Credentials;
 use crate::directory::{Directory, Identity, port_of};
 use crate::dual_stack_cidr::{ClusterCidrs, enable_ipv6};
 use crate::etcd::EtcdOptions;
 use crate::heartbeats::{HeartbeatEndpoint, HeartbeatService};
-use crate::join::join;
 use crate::leader_tasks::{LeaderInputs, supervise_leader_tasks};
-use crate::membership::become_member;
+use crate::listener::{LISTEN_BACKLOG, bind, listen};
+use crate::membership::{MembershipChanges, MembershipMonitor, MembershipService, become_member};
 use crate::mesh_service::MeshService;
 use crate::metrics::DaemonMetrics;
-use crate::node_options::NodeOptions;
+use crate::options::ServerOptions;
 use crate::peers::Peers;
-use crate::removal_detection::wait_until_removed;
-use crate::repair::{self, RepairRecord};
+use crate::repair::{self, Damage, RepairRecord};
 use crate::replica::PeerTransport;
 use crate::secrets::{Keyring, root};
-use crate::{authentication, dual_stack_cidr, token};
+use crate::startup::existing_cluster::wait_until_duplicate;
+use crate::startup::{fence, load_or_create_identity};
+use crate::{authentication, dual_stack_cidr, set_aside, token};
 
-/// Default API port, as in Kubernetes. The default Raft port is this port plus one.
-pub const API_PORT: u16 = 6443;
-pub const PEER_PORT: u16 = 6444;
-/// Length of the queue of connections that have not been accepted yet. All nodes reconnect at once after a restart.
-const LISTEN_BACKLOG: u32 = 4096;
 /// NodePort range, the same as Kubernetes' default.
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
 /// The gRPC methods that allow anonymous callers. Each of these methods either is public or authenticates its requests
@@ -63,58 +55,6 @@ const ANONYMOUS_METHODS: [&str; 3] = [
 ];
 /// How long a stopping server waits for the leader transfer.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How a server with an empty data directory becomes part of a cluster.
-#[derive(Clone, Debug)]
-pub enum Start {
-    /// Bootstrap a new cluster.
-    Bootstrap,
-    /// Join through one of these servers (`host:port`) with this token.
-    Join {
-        servers: Vec<String>,
-        token: JoinToken,
-    },
-    /// Neither bootstrap nor join: restart the server that the data directory already contains, and fail if the
-    /// directory is empty. `servers` are additional addresses (`host:port`) of other servers.
-    Resume { servers: Vec<String> },
-}
-
-#[derive(Clone, Debug)]
-pub struct ServerOptions {
-    pub data: PathBuf,
-    pub name: String,
-    /// IP address at which other machines reach this server. If it differs from the address stored in the data
-    /// directory, the server's Raft membership entry is updated. If this field or one of the two ports below is unset,
-    /// the stored value is kept.
-    pub address: Option<IpAddr>,
-    pub api_port: Option<u16>,
-    pub peer_port: Option<u16>,
-    pub start: Start,
-    /// Pod CIDR of the primary IP family, optionally followed by a comma and the secondary one. Adding IPv6 converts an
-    /// IPv4 cluster to dual-stack. Defaults to the standard IPv4 CIDR.
-    pub cluster_cidr: Option<String>,
-    pub service_cidr: Option<String>,
-    pub cluster_domain: String,
-    pub nodes: NodeOptions,
-    pub endpoint: crate::StableEndpoint,
-    pub maintenance: trireme_model::daemon::MaintenanceHandler,
-    pub disabled: Vec<Component>,
-    pub timing: Timing,
-    /// How long a revision stays readable, for resuming watches and paginated lists.
-    pub history: Duration,
-    /// Lifetime of issued certificates. A certificate is renewed after two thirds of its lifetime.
-    pub certificate_lifetime: Duration,
-    /// Schedule of automatic backups.
-    pub backups: Option<Schedule>,
-    /// Path to an AuthenticationConfiguration file that lists trusted OIDC issuers.
-    pub authentication: Option<PathBuf>,
-    /// Audit logging settings.
-    pub audit: Option<AuditOptions>,
-    /// If set, the server also serves the etcd API.
-    pub etcd: Option<EtcdOptions>,
-    /// The binary's version and commit, for `trireme status`.
-    pub version: String,
-}
 
 /// Runs a server until `shutdown` is cancelled. `ready` is notified once the server is a cluster member and serves
 /// requests.
@@ -136,11 +76,11 @@ pub async fn run(
         options.cluster_cidr.as_deref(),
         options.service_cidr.as_deref(),
     )?;
+    let mut identity = load_or_create_identity(&options, &cidrs, &shutdown).await?;
     let directory = Directory::open(&options.data)?;
-    let mut identity = load_or_create_identity(&directory, &options, &cidrs, &shutdown).await?;
     apply_network_options(&directory, &mut identity, &options, &cidrs)?;
 
-    let credentials = Arc::new(open_credentials(&directory, &mut identity, &options)?);
+    let credentials = Arc::new(open_credentials(&directory, &mut identity, &options).await?);
     let trust = credentials.trust.clone();
     let client_tls = trireme_client::live_config(trust.clone(), credentials.server.clone())?;
     let client_auth = OptionalClientAuth::new(trust);
@@ -153,7 +93,7 @@ pub async fn run(
         .as_ref()
         .map(|etcd| bind(etcd.port))
         .transpose()?;
-    let peer_listener = bind(port_of(&identity.peer_address)?)?.listen(LISTEN_BACKLOG)?;
+    let peer_listener = listen(port_of(&identity.peer_address)?)?;
 
     let transport = PeerTransport::start(
         &credentials,
@@ -180,7 +120,24 @@ pub async fn run(
         .context("tls/service-account-key.pem is missing from the data directory")?;
     let cluster_id = crate::backup::cluster_id(&service_account_key_pem);
 
+    let changes = Arc::new(MembershipChanges {
+        identity: identity.clone(),
+        replica: replica.clone(),
+        peers: Peers::new(client_tls.clone()),
+    });
+    let monitor = Arc::new(MembershipMonitor::new(
+        &directory,
+        &identity,
+        &replica,
+        Peers::new(client_tls.clone()),
+        transport.cluster.clone(),
+    )?);
+    let membership = MembershipService {
+        changes: changes.clone(),
+        monitor: monitor.clone(),
+    };
     let cluster = ClusterService {
+        changes,
         directory: directory.clone(),
         identity: identity.clone(),
         replica: replica.clone(),
@@ -224,6 +181,7 @@ pub async fn run(
         }))
         .with(dashboard.reports(crate::mesh::admit(mesh_source.clone())))
         .with(ClusterServer::new(cluster))
+        .with(MembershipServer::new(membership))
         .with(MeshServer::new(mesh_service));
     let inputs = AssemblyInputs {
         name: identity.name.clone(),
@@ -345,12 +303,10 @@ pub async fn run(
             false => Some(store_error(&directory, &identity, &replica, replica.failed().await, &shutdown).await),
         },
         failure = replica.failed() => Some(store_error(&directory, &identity, &replica, failure, &shutdown).await),
-        () = wait_until_removed(&identity, &replica, &client_tls) => Some(anyhow!(
-            "server {} (id {}) was removed from the cluster; to rejoin, empty {} and start with --join",
-            identity.name,
-            identity.id,
-            options.data.display()
-        )),
+        error = monitor.wait_until_invalid(&shutdown) => Some(error),
+        () = wait_until_duplicate(&directory, &replica, &transport.other_cluster_detected) => {
+            Some(fence(&directory, "it created a new cluster, but the servers of another cluster expect a member at its address"))
+        }
     };
     if let Some(failure) = failure {
         return Err(failure);
@@ -401,12 +357,16 @@ fn apply_network_options(
 
 /// Loads the server's credentials. If the options move the server to another address, `identity` is updated and the
 /// certificates are reissued.
-fn open_credentials(
+async fn open_credentials(
     directory: &Directory,
     identity: &mut Identity,
     options: &ServerOptions,
 ) -> Result<Credentials> {
+    let stored = identity.clone();
     let address_changed = relocate(identity, options)?;
+    if address_changed {
+        check_not_a_clone(directory, &stored, options).await?;
+    }
     let credentials = Credentials::open(
         directory,
         identity,
@@ -425,6 +385,26 @@ fn open_credentials(
         directory.write_identity(identity)?;
     }
     Ok(credentials)
+}
+
+/// Fails if the server still runs at its stored address. Two servers must never use Raft under one ID.
+async fn check_not_a_clone(
+    directory: &Directory,
+    stored: &Identity,
+    options: &ServerOptions,
+) -> Result<()> {
+    let lifetime = options.certificate_lifetime;
+    let credentials = Credentials::open(directory, stored, lifetime, false, &options.endpoint)?;
+    let tls = trireme_client::live_config(credentials.trust, credentials.server)?;
+    ensure!(
+        !Peers::new(tls).is_running(&stored.as_member()).await,
+        "server {} is running at {}, so this data directory is a copy of it. To use this machine as another server, \
+         choose another --name; then, {}",
+        stored.name,
+        stored.api_address,
+        set_aside::rejoin_advice(directory)
+    );
+    Ok(())
 }
 
 /// Waits until a server whose store is being refilled is a voter again.
@@ -487,86 +467,13 @@ async fn store_error(
     match failure {
         Failure::Damaged(cause) => {
             let members = replica.status().members;
-            repair::stop_for_repair(directory, identity, &members, cause, shutdown).await
+            let damage = Damage {
+                cause,
+                has_unique_writes: replica.has_unique_writes(),
+            };
+            repair::stop_for_repair(directory, identity, &members, damage, shutdown).await
         }
         Failure::Stopped(reason) => anyhow!("the store has failed: {reason}"),
-    }
-}
-
-/// Loads the identity from the data directory, or creates one by bootstrapping or joining.
-async fn load_or_create_identity(
-    directory: &Directory,
-    options: &ServerOptions,
-    cidrs: &ClusterCidrs,
-    shutdown: &CancellationToken,
-) -> Result<Identity> {
-    if let Some(mut identity) = directory.identity()? {
-        if identity.name != options.name && !options.name.is_empty() {
-            bail!(
-                "data directory {} belongs to server {:?} and cannot be used for server {:?} (use another --data)",
-                options.data.display(),
-                identity.name,
-                options.name
-            );
-        }
-        // Add the addresses from `--join` to the stored list of other servers, because all servers in that list may
-        // have been replaced while this server was down.
-        if let Start::Join { servers, .. } | Start::Resume { servers } = &options.start
-            && !FaultPoint::IgnoreJoin.fires()
-        {
-            identity.others.retain(|known| !servers.contains(known));
-            identity.others.extend(servers.iter().cloned());
-        }
-        return Ok(identity);
-    }
-
-    let address = |port| {
-        let host = options
-            .address
-            .context("the server's address is not set; use --address")?;
-        anyhow::Ok(SocketAddr::new(host, port).to_string())
-    };
-    let fresh = Identity {
-        id: 1,
-        name: options.name.clone(),
-        api_address: address(options.api_port.unwrap_or(API_PORT))?,
-        peer_address: address(options.peer_port.unwrap_or(PEER_PORT))?,
-        cluster_cidr: cidrs.pods.clone(),
-        service_cidr: cidrs.services.clone(),
-        cluster_domain: options.cluster_domain.clone(),
-        cluster_dns: cidrs.dns_address().to_owned(),
-        bootstrap: matches!(options.start, Start::Bootstrap),
-        member: false,
-        others: Vec::new(),
-        restored: false,
-        ipv6: cidrs.ipv6.map(|cidr| cidr.to_string()).unwrap_or_default(),
-    };
-    match &options.start {
-        Start::Bootstrap => {
-            if let Some(address) = options.address {
-                dual_stack_cidr::check_address(&cidrs.pods, address, true)?;
-            }
-            bootstrap(directory, &fresh)?;
-            Ok(fresh)
-        }
-        Start::Join { servers, token } => {
-            let mut backoff = INITIAL_BACKOFF;
-            loop {
-                match join(directory, fresh.clone(), servers, token).await {
-                    Ok(identity) => return Ok(identity),
-                    Err(error) if error.is_transient() => {
-                        tracing::warn!(%error, "failed to join the cluster; retrying");
-                    }
-                    Err(error) => return Err(error.into()),
-                }
-                sleep_with_backoff(&mut backoff, shutdown).await?;
-            }
-        }
-        Start::Resume { .. } => bail!(
-            "{} contains no server yet: create a cluster with --bootstrap, or join one with --join HOST:PORT \
-             --token TOKEN",
-            options.data.display()
-        ),
     }
 }
 
@@ -641,13 +548,4 @@ fn serving_tls(
 fn node_tls(mut tls: rustls::ClientConfig) -> rustls::ClientConfig {
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
     tls
-}
-
-/// Binds a socket to a port on all addresses.
-fn bind(port: u16) -> Result<TcpSocket> {
-    let socket = TcpSocket::new_v6()?;
-    socket.set_reuseaddr(true)?;
-    let bound = socket.bind((std::net::Ipv6Addr::UNSPECIFIED, port).into());
-    bound.with_context(|| format!("failed to listen on port {port} (is it in use?)"))?;
-    Ok(socket)
 }

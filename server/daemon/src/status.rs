@@ -7,8 +7,9 @@ use tokio::time::Instant;
 use trireme_proto::v1::{Server, ServerStatus, StatusReply};
 use trireme_raft::{Member, PeerState, Replica, ReplicaStatus, Role, replication_problem};
 
-use crate::directory::Identity;
+use crate::directory::{Directory, Identity};
 use crate::peers::Peers;
+use crate::set_aside;
 
 /// Timeout for fetching another server's status.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -34,6 +35,7 @@ enum Unavailable {
 }
 
 pub struct StatusCollector<'a> {
+    pub directory: &'a Directory,
     pub identity: &'a Identity,
     pub replica: &'a Replica,
     pub peers: &'a Peers,
@@ -77,6 +79,10 @@ impl StatusCollector<'_> {
             |member| to_proto(status.id, member),
         );
         let health = self.replica.health();
+        let message = match health.is_healthy() {
+            true => set_aside::warning(self.directory).unwrap_or_else(|| health.message()),
+            false => health.message(),
+        };
         let finalization = status.finalization;
         ServerStatus {
             server: Some(server),
@@ -86,7 +92,7 @@ impl StatusCollector<'_> {
             last_log_index: status.last_log_index,
             revision: status.revision,
             healthy: health.is_healthy(),
-            message: health.message(),
+            message,
             pid: std::process::id(),
             level: status.cluster_version,
             greatest_level: status.max_cluster_version,
@@ -185,6 +191,16 @@ pub fn to_proto(id: u64, member: &Member) -> Server {
         api_address: member.api_address.clone(),
         peer_address: member.peer_address.clone(),
     }
+}
+
+/// Returns a server's ID and its record in the Raft membership.
+pub fn from_proto(server: Server) -> (u64, Member) {
+    let member = Member {
+        name: server.name,
+        peer_address: server.peer_address,
+        api_address: server.api_address,
+    };
+    (server.id, member)
 }
 
 fn name(status: &ServerStatus) -> &str {

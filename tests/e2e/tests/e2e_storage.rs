@@ -225,7 +225,7 @@ fn wait_until_mounted(kubectl: &Kubectl, pod: &str) -> Result<()> {
     Ok(())
 }
 
-/// Follows the restore procedure in `docs/operations/backup-and-disaster-recovery.md` with three
+/// Follows the restore procedure in `docs/operations/recovery.md` with three
 /// PersistentVolumeClaims. The first claim is intact, the volume directory of the second has been lost, and the third
 /// was created after the backup.
 #[test]

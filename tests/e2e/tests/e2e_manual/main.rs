@@ -218,23 +218,9 @@ fn run_manual(runner: &mut ManualRunner) -> Result<()> {
     runner.rack.power_on("s2")?;
     runner.wait_until_healthy("all machines are back", 3)?;
 
-    let recovery = read("operations/backup-and-disaster-recovery.md")?;
-    runner.run_blocks(&recovery.section("Take a backup")?)?;
-    runner.rack.cut_power("s3")?;
-    runner.rack.replace_disk("s3")?;
-    runner.rack.power_on("s3")?;
-    runner.run_blocks(&recovery.section("Replace a server")?)?;
-    runner.wait_until_healthy("a new machine has replaced s3", 3)?;
-    runner.rack.cut_power("s2")?;
-    runner.rack.cut_power("s3")?;
-    runner.run_blocks(&recovery.section("Recover from quorum loss")?)?;
-    runner.wait_until_healthy("s1 runs as a single-server cluster", 1)?;
-    runner.rack.run(
-        "s1",
-        "systemctl stop trireme-server; rm -r /var/lib/trireme/server",
-    )?;
-    runner.run_blocks(&recovery.section("Restore a backup")?)?;
-    runner.wait_until_healthy("the cluster is restored from the backup", 1)?;
+    let backups = read("operations/backup-and-disaster-recovery.md")?;
+    runner.run_blocks(&backups.section("Take a backup")?)?;
+    check_recovery_procedures(runner, &read("operations/recovery.md")?)?;
 
     // Only one server was restored from the backup, so join the other two servers again. Then advance the clock past
     // the one-year certificate lifetime to test renewal.
@@ -282,6 +268,42 @@ fn run_manual(runner: &mut ManualRunner) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Runs every procedure of the recovery page. Afterwards, s1 is the only server, and s2 and s3 are powered off.
+fn check_recovery_procedures(runner: &mut ManualRunner, page: &Page) -> Result<()> {
+    let run = |runner: &mut ManualRunner, section: &str, servers: usize| {
+        runner.run_blocks(&page.section(section)?)?;
+        runner.wait_until_healthy(
+            &format!("the cluster is healthy after {section:?}"),
+            servers,
+        )
+    };
+
+    runner.rack.cut_power("s3")?;
+    runner.rack.replace_disk("s3")?;
+    runner.rack.power_on("s3")?;
+    run(runner, "Replace a server", 3)?;
+    runner.rack.run("s1", "trireme member remove s2")?;
+    run(runner, "Rejoin a server", 3)?;
+    run(runner, "Rename a machine", 3)?;
+    run(runner, "Change a server's address", 3)?;
+    let members = runner.rack.run("s1", "trireme member list")?;
+    ensure!(
+        members.contains("rack-b-1") && members.contains("192.0.2.32"),
+        "{members}"
+    );
+
+    runner.rack.cut_power("s2")?;
+    runner.rack.cut_power("s3")?;
+    run(runner, "Recover from quorum loss", 1)?;
+    let copy = "systemctl stop trireme-server; cp -a /var/lib/trireme/server /var/lib/trireme/copy; \
+        systemctl start trireme-server";
+    runner.rack.run("s1", copy)?;
+    run(runner, "Restore a copy of a single server", 1)?;
+    run(runner, "Stores that were set aside", 1)?;
+    run(runner, "Recover from a damaged store", 1)?;
+    run(runner, "Restore a backup", 1)
 }
 
 fn check_upgrade_command(runner: &mut ManualRunner, page: &Page) -> Result<()> {

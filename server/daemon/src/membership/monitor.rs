@@ -1,0 +1,165 @@
+//! Detects that this server is no longer a valid member of its cluster.
+//!
+//! Raft does not tell a server that it was removed, replaced or superseded, because the other servers no longer talk to
+//! it. Servers that cannot reach each other through Raft therefore exchange their views over the API port.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::broadcast;
+use tokio_util::sync::CancellationToken;
+use trireme_proto::raft::MembershipView;
+use trireme_raft::{Member, Replica};
+
+use super::verdict::{Verdict, judge};
+use crate::directory::{Directory, Identity};
+use crate::peers::Peers;
+use crate::repair::{Damage, stop_for_repair};
+use crate::set_aside::rejoin_advice;
+use crate::status::{from_proto, to_proto};
+
+/// Interval between exchanges with the servers that do not respond through Raft. It bounds the time for which a reverted
+/// or superseded server serves outdated data.
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of views from other servers that can wait to be judged. A server whose view is dropped sends it again.
+const MAX_QUEUED_VIEWS: usize = 16;
+
+pub struct MembershipMonitor {
+    directory: Directory,
+    identity: Identity,
+    replica: Arc<Replica>,
+    peers: Peers,
+    cluster: String,
+    replaced_clusters: Vec<String>,
+    /// The views that other servers have sent. They are dropped until this server has become a member.
+    received: broadcast::Sender<MembershipView>,
+}
+
+impl MembershipMonitor {
+    pub fn new(
+        directory: &Directory,
+        identity: &Identity,
+        replica: &Arc<Replica>,
+        peers: Peers,
+        cluster: String,
+    ) -> Result<Self> {
+        Ok(Self {
+            directory: directory.clone(),
+            identity: identity.clone(),
+            replica: replica.clone(),
+            peers,
+            cluster,
+            replaced_clusters: directory.replaced_clusters()?,
+            received: broadcast::Sender::new(MAX_QUEUED_VIEWS),
+        })
+    }
+
+    /// Accepts another server's view, and returns this server's.
+    pub fn exchange(&self, other: MembershipView) -> MembershipView {
+        let _ = self.received.send(other);
+        self.view()
+    }
+
+    fn view(&self) -> MembershipView {
+        let status = self.replica.status();
+        let members = status.members.iter();
+        MembershipView {
+            server: Some(to_proto(status.id, &self.identity.as_member())),
+            cluster: self.cluster.clone(),
+            replaced_clusters: self.replaced_clusters.clone(),
+            members: members.map(|(id, member)| to_proto(*id, member)).collect(),
+            membership_index: status.membership_index,
+            is_committed: status.applied_index >= status.membership_index,
+            has_quorum: status.leader.is_some() && !self.replica.has_lost_quorum(),
+            is_only_voter: status.voters == [status.id],
+        }
+    }
+
+    /// Waits until this server must stop, and returns the error to stop with.
+    pub async fn wait_until_invalid(&self, shutdown: &CancellationToken) -> anyhow::Error {
+        let mut received = self.received.subscribe();
+        let mut exchanges = FuturesUnordered::new();
+        let mut ticks = tokio::time::interval(EXCHANGE_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut is_first_round = true;
+
+        loop {
+            let other = tokio::select! {
+                _ = ticks.tick() => {
+                    for address in self.servers_to_ask(std::mem::take(&mut is_first_round)) {
+                        exchanges.push(async move { self.peers.exchange_views(&address, self.view()).await });
+                    }
+                    continue;
+                }
+                Some(response) = exchanges.next() => response.ok(),
+                sent = received.recv() => sent.ok(),
+            };
+            if let Some(other) = other
+                && let Some(verdict) = judge(&self.view(), &other)
+            {
+                return self.stop(verdict, other, shutdown).await;
+            }
+        }
+    }
+
+    /// Returns the API addresses of the servers to exchange views with. A server asks all others when it starts, so that a
+    /// superseded cluster stops before it has elected a leader.
+    fn servers_to_ask(&self, is_first_round: bool) -> BTreeSet<String> {
+        let status = self.replica.status();
+        let asks_all = is_first_round || self.replica.has_lost_quorum();
+        let members = status.members.into_iter();
+        let mut addresses: BTreeSet<String> = members
+            .filter(|(id, _)| asks_all || status.unresponsive.contains(id))
+            .map(|(_, member)| member.api_address)
+            .collect();
+        if asks_all {
+            addresses.extend(self.identity.others.iter().cloned());
+        }
+        addresses.remove(&self.identity.api_address);
+        addresses
+    }
+
+    async fn stop(
+        &self,
+        verdict: Verdict,
+        other: MembershipView,
+        shutdown: &CancellationToken,
+    ) -> anyhow::Error {
+        let Identity { name, id, .. } = &self.identity;
+        let rejoin = rejoin_advice(&self.directory);
+        let reporter = other.server.unwrap_or_default().name;
+        let damage = match verdict {
+            Verdict::Removed => {
+                return anyhow!("server {name} (id {id}) was removed from the cluster; {rejoin}");
+            }
+            Verdict::Displaced(address) => {
+                return anyhow!(
+                    "a copy of server {name} is the cluster's member now, at {address}. Stop one of the two machines. \
+                     If this one is to stay, run `trireme member remove {name}`; then, {rejoin}"
+                );
+            }
+            Verdict::Superseded => {
+                let reason = format!(
+                    "`trireme recover --force-new-cluster` on server {reporter} has replaced its cluster"
+                );
+                return crate::startup::fence(&self.directory, &reason);
+            }
+            Verdict::Replaced => Damage {
+                cause: "this store is from before the server was last repaired or replaced"
+                    .to_owned(),
+                has_unique_writes: false,
+            },
+            Verdict::RolledBack => Damage {
+                cause: format!("this store is from before server {reporter} joined the cluster"),
+                has_unique_writes: true,
+            },
+        };
+
+        let members: BTreeMap<u64, Member> = other.members.into_iter().map(from_proto).collect();
+        stop_for_repair(&self.directory, &self.identity, &members, damage, shutdown).await
+    }
+}

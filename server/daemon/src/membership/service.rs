@@ -1,0 +1,36 @@
+//! The `trireme.raft.Membership` gRPC service, which only servers call.
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+use trireme_api::Permission;
+use trireme_proto::raft::membership_server::Membership;
+use trireme_proto::raft::{MembershipView, RejoinReply};
+use trireme_proto::v1::Server;
+
+use super::changes::MembershipChanges;
+use super::monitor::MembershipMonitor;
+
+pub struct MembershipService {
+    pub changes: Arc<MembershipChanges>,
+    pub monitor: Arc<MembershipMonitor>,
+}
+
+#[tonic::async_trait]
+impl Membership for MembershipService {
+    async fn exchange(
+        &self,
+        request: Request<MembershipView>,
+    ) -> Result<Response<MembershipView>, Status> {
+        // A view can stop this server, and adding a server gives access to all data.
+        Permission::AddServer.require(&request)?;
+        Permission::RemoveServer.require(&request)?;
+        Ok(Response::new(self.monitor.exchange(request.into_inner())))
+    }
+
+    async fn rejoin(&self, request: Request<Server>) -> Result<Response<RejoinReply>, Status> {
+        Permission::AddServer.require(&request)?;
+        let reply = self.changes.rejoin(request.into_inner()).await?;
+        Ok(Response::new(reply))
+    }
+}

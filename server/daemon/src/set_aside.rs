@@ -1,0 +1,327 @@
+//! Stores that were set aside instead of deleted, because they may be the only copy of some data.
+//!
+//! ```text
+//! DIR/store/set-aside/NUMBER/    the store, and `record.json`, which says why it was set aside
+//! DIR/set-aside/NUMBER/          the identity and the keys that are needed to export that store
+//! ```
+//!
+//! The two parts are separate because `store/` can be a disk of its own. Moving a store within that disk needs no
+//! space, and the key that decrypts its Secrets stays off that disk.
+
+use std::ffi::OsStr;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use trireme_raft::rocks::Lock;
+
+use crate::directory::{Directory, IDENTITY, IDENTITY_COPY};
+use crate::secrets::root;
+
+const DIRECTORY: &str = "set-aside";
+const RECORD_FILE: &str = "record.json";
+/// The directory in `store/` in which disaster recovery builds the next store.
+pub(crate) const SALVAGE_DIRECTORY: &str = "making-salvage";
+/// The entries of `store/` that are not part of the current store.
+const NOT_IN_STORE: [&str; 3] = [DIRECTORY, SALVAGE_DIRECTORY, "lost+found"];
+/// The entries of the data directory that stay when the server is set aside.
+const NOT_IN_SERVER: [&str; 4] = [DIRECTORY, "store", "backups", "lost+found"];
+/// Maximum number of stores that automatic repairs leave behind. A failing disk can cause a repair every minute.
+const MAX_DELETABLE_STORES: usize = 5;
+/// Free space that a refill needs in addition to a snapshot and its imported copy.
+const REFILL_RESERVE_BYTES: u64 = 128 << 20;
+
+/// Why a store was set aside.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    pub time: String,
+    pub cause: String,
+    /// True if the store may be deleted to make room, because nothing suggests that it has data that the quorum lacks.
+    pub is_deletable: bool,
+    /// True if the store may have writes that the cluster lacks, and has not been exported yet.
+    pub needs_export: bool,
+}
+
+/// A store that was set aside.
+#[derive(Debug)]
+pub struct SetAsideStore {
+    pub number: u64,
+    pub record: Record,
+    /// The directory of the store.
+    pub path: PathBuf,
+    /// The directory with the identity and the keys of the store's server.
+    pub(crate) keys: Directory,
+}
+
+impl SetAsideStore {
+    fn at(directory: &Directory, number: u64) -> SetAsideStore {
+        let path = directory.store().join(DIRECTORY).join(number.to_string());
+        let text = std::fs::read(path.join(RECORD_FILE)).unwrap_or_default();
+        SetAsideStore {
+            number,
+            record: serde_json::from_slice(&text).unwrap_or_default(),
+            path,
+            keys: Directory::at(&directory.path(DIRECTORY).join(number.to_string())),
+        }
+    }
+
+    /// Returns the size of the database.
+    pub fn size_bytes(&self) -> u64 {
+        size_of(&self.path.join("db")).unwrap_or(0)
+    }
+
+    pub(crate) fn save_record(&self) -> io::Result<()> {
+        let text = serde_json::to_vec_pretty(&self.record)?;
+        trireme_atomic_file::replace(&self.path.join(RECORD_FILE), &text)
+    }
+}
+
+/// Returns the advice for a server that must become a new member.
+pub(crate) fn rejoin_advice(directory: &Directory) -> String {
+    format!(
+        "to rejoin, run `trireme store set-aside --data {}`, and start the server with --join and a token",
+        directory.root().display()
+    )
+}
+
+/// Returns the stores that were set aside in the data directory `data`, oldest first.
+pub fn list(data: &Path) -> Result<Vec<SetAsideStore>> {
+    let directory = Directory::at(data);
+    let numbers = numbers_in(&directory.store().join(DIRECTORY))?.into_iter();
+    Ok(numbers
+        .map(|number| SetAsideStore::at(&directory, number))
+        .collect())
+}
+
+/// Returns a warning if a store that was set aside may have writes that the cluster lacks.
+pub(crate) fn warning(directory: &Directory) -> Option<String> {
+    let stores = list(directory.root()).ok()?;
+    let store = stores.iter().find(|store| store.record.needs_export)?;
+    Some(format!(
+        "an earlier store may have writes that the cluster lacks: run `trireme store export --set-aside {} FILE` on \
+         this server",
+        store.number
+    ))
+}
+
+/// Returns true if the current store has any data.
+pub(crate) fn has_store(directory: &Directory) -> Result<bool> {
+    let store = directory.store();
+    let failed = || format!("failed to read {}", store.display());
+    for entry in entries(&store, &NOT_IN_STORE).with_context(failed)? {
+        if size_of(&entry).with_context(failed)? > 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Moves the current store aside, and leaves the rest of the data directory as it is. Returns `None` if the store has no
+/// data.
+pub(crate) fn move_store(directory: &Directory, record: Record) -> Result<Option<SetAsideStore>> {
+    if !has_store(directory)? {
+        return Ok(None);
+    }
+    let store = create(directory, record)?;
+    move_entries(&directory.store(), &NOT_IN_STORE, &store.path)?;
+    Ok(Some(store))
+}
+
+/// Moves the store, the identity and the keys of a stopped server aside, so that a new server can use the data directory
+/// `data`. Returns `None` if the directory contains nothing of a server.
+pub fn move_server(data: &Path) -> Result<Option<SetAsideStore>> {
+    let directory = Directory::at(data);
+    let files = entries(data, &NOT_IN_SERVER)?;
+    let has_files = files.iter().any(|path| size_of(path).unwrap_or(1) > 0);
+    if !has_files && !has_store(&directory)? {
+        return Ok(None);
+    }
+    // The files of a node have the same names, and its volumes must stay where they are.
+    anyhow::ensure!(
+        crate::startup::contains_server(data) || directory.path("tls/peer-ca.pem").exists(),
+        "{} contains no server: set --data to a server's data directory",
+        data.display()
+    );
+
+    let database = directory.store().join("db");
+    let lock = database.exists().then(|| Lock::acquire(&database));
+    let _lock = lock.transpose().context("stop the server first")?;
+    let record = Record {
+        cause: "`trireme store set-aside` was run".to_owned(),
+        ..Record::default()
+    };
+    let store = create(&directory, record)?;
+    move_entries(&directory.store(), &NOT_IN_STORE, &store.path)?;
+
+    // `create` has saved only a part of `tls/`. The identity moves last, so that the server never starts without its
+    // other files.
+    let saved_keys = store.keys.path("tls");
+    if directory.path("tls").exists() {
+        std::fs::remove_dir_all(&saved_keys)?;
+    }
+    let identity_last = [&NOT_IN_SERVER[..], &[IDENTITY, IDENTITY_COPY]].concat();
+    move_entries(data, &identity_last, store.keys.root())?;
+    move_entries(data, &NOT_IN_SERVER, store.keys.root())?;
+    Ok(Some(store))
+}
+
+/// Deletes the oldest stores of automatic repairs, until there is enough space to refill a store of `store_bytes`.
+pub(crate) fn make_room(directory: &Directory, store_bytes: u64) -> Result<()> {
+    let required_bytes = 2 * store_bytes + REFILL_RESERVE_BYTES;
+    let mut deletable = list(directory.root())?;
+    deletable.retain(|store| store.record.is_deletable);
+
+    let mut remaining = deletable.len();
+    for store in deletable {
+        let disk = rustix::fs::statvfs(directory.store())?;
+        let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+        if remaining <= MAX_DELETABLE_STORES && free_bytes >= required_bytes {
+            break;
+        }
+        tracing::warn!(
+            store.number,
+            free_bytes,
+            required_bytes,
+            "deleting a damaged store that was set aside, to make room"
+        );
+        std::fs::remove_dir_all(&store.path)?;
+        // The keys may be on a disk that has been replaced.
+        let _ = std::fs::remove_dir_all(store.keys.root());
+        remaining -= 1;
+    }
+    Ok(())
+}
+
+/// Creates the directories for the next store, with its record and a copy of what an export needs.
+fn create(directory: &Directory, record: Record) -> Result<SetAsideStore> {
+    let mut numbers = numbers_in(&directory.store().join(DIRECTORY))?;
+    numbers.extend(numbers_in(&directory.path(DIRECTORY))?);
+    let number = numbers.into_iter().max().unwrap_or(0) + 1;
+
+    let mut store = SetAsideStore::at(directory, number);
+    store.record = Record {
+        time: Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
+        ..record
+    };
+    std::fs::create_dir_all(&store.path)?;
+    store.save_record()?;
+
+    // A damaged identity or key must not prevent the move.
+    let keys = Directory::open(store.keys.root())?;
+    if let Ok(Some(identity)) = directory.identity() {
+        keys.write_identity(&identity)?;
+    }
+    if let Ok(key) = root::of(directory) {
+        keys.write(root::FILE, &root::text(&key))?;
+    }
+    Ok(store)
+}
+
+/// Durably moves the entries of `from`, except those named in `kept`. The directory itself may be a mount point.
+pub(crate) fn move_entries(from: &Path, kept: &[&str], to: &Path) -> Result<()> {
+    let moving = || {
+        for entry in entries(from, kept)? {
+            std::fs::rename(&entry, to.join(entry.file_name().unwrap_or_default()))?;
+        }
+        for directory in [to, to.parent().unwrap_or(to), from] {
+            std::fs::File::open(directory)?.sync_all()?;
+        }
+        io::Result::Ok(())
+    };
+    moving().with_context(|| format!("failed to move {} to {}", from.display(), to.display()))
+}
+
+/// Returns the sorted entries of a directory, except those named in `excluded`. A missing directory has none.
+fn entries(directory: &Path, excluded: &[&str]) -> io::Result<Vec<PathBuf>> {
+    let listing = match std::fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        listing => listing?,
+    };
+    let mut paths = Vec::new();
+    for entry in listing {
+        let entry = entry?;
+        if !excluded.iter().any(|name| entry.file_name() == *name) {
+            paths.push(entry.path());
+        }
+    }
+    paths.sort();
+    Ok(paths)
+}
+
+/// Returns the sorted numbers that name the entries of a directory.
+fn numbers_in(directory: &Path) -> Result<Vec<u64>> {
+    let paths = entries(directory, &[]);
+    let paths = paths.with_context(|| format!("failed to read {}", directory.display()))?;
+    let names = paths.iter().filter_map(|path| path.file_name());
+    let mut numbers: Vec<u64> = names
+        .filter_map(OsStr::to_str)
+        .filter_map(|name| name.parse().ok())
+        .collect();
+    numbers.sort_unstable();
+    Ok(numbers)
+}
+
+/// Returns the size of a file, or of all files below a directory.
+fn size_of(path: &Path) -> io::Result<u64> {
+    let metadata = path.symlink_metadata()?;
+    if !metadata.is_dir() {
+        return Ok(metadata.len());
+    }
+    entries(path, &[])?.iter().map(|entry| size_of(entry)).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::directory::tests::FIRST_RELEASE;
+
+    fn fill_store(directory: &Directory, content: &str) {
+        std::fs::create_dir_all(directory.store().join("db")).unwrap();
+        directory.write("store/db/CURRENT", content).unwrap();
+    }
+
+    fn numbers(directory: &Directory) -> Vec<u64> {
+        let stores = list(directory.root()).unwrap();
+        stores.iter().map(|store| store.number).collect()
+    }
+
+    #[test]
+    fn only_the_oldest_deletable_stores_are_deleted() {
+        let data = tempfile::tempdir().unwrap();
+        let directory = Directory::open(data.path()).unwrap();
+        for number in 1..=8 {
+            fill_store(&directory, "data");
+            let record = Record {
+                is_deletable: number != 2,
+                ..Record::default()
+            };
+            move_store(&directory, record).unwrap().unwrap();
+            assert!(!has_store(&directory).unwrap());
+        }
+
+        make_room(&directory, 0).unwrap();
+        assert_eq!(numbers(&directory), [2, 4, 5, 6, 7, 8]);
+        make_room(&directory, u64::MAX / 4).unwrap();
+        assert_eq!(numbers(&directory), [2]);
+    }
+
+    #[test]
+    fn a_server_that_is_set_aside_keeps_every_file_and_frees_the_directory() {
+        let data = tempfile::tempdir().unwrap();
+        let directory = Directory::open(data.path()).unwrap();
+        fill_store(&directory, "data");
+        directory.write(IDENTITY, FIRST_RELEASE).unwrap();
+        directory.write("tls/ca-key.pem", "key").unwrap();
+
+        let store = move_server(data.path()).unwrap().unwrap();
+        let read = |path: PathBuf| std::fs::read_to_string(path).unwrap();
+        assert_eq!(read(store.path.join("db/CURRENT")), "data");
+        assert_eq!(read(store.keys.path("tls/ca-key.pem")), "key");
+        assert_eq!(read(store.keys.path(IDENTITY)), FIRST_RELEASE);
+        assert!(!crate::startup::contains_server(data.path()));
+        assert!(move_server(data.path()).unwrap().is_none());
+    }
+}

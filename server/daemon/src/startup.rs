@@ -1,0 +1,312 @@
+//! The first step of startup: loads the server's identity, or creates one by joining or bootstrapping a cluster.
+
+mod decision;
+pub mod existing_cluster;
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use trireme_client::JoinToken;
+use trireme_raft::fault_point::FaultPoint;
+
+use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
+use crate::bootstrap::bootstrap;
+use crate::directory::{
+    Directory, DirectoryError, FENCED, IDENTITY, IDENTITY_COPY, Identity, NEW_CLUSTER_MARKER,
+    TOKEN_PUBLISHED,
+};
+use crate::dual_stack_cidr::{self, ClusterCidrs};
+use crate::join::join;
+use crate::listener::listen;
+use crate::options::{API_PORT, PEER_PORT, ServerOptions};
+use crate::set_aside;
+use decision::{
+    Contents, Decision, ExistingCluster, Flags, IdentityFile, JoinList, Refusal, decide,
+};
+
+/// Files that exist only after a server has run in the directory.
+const FILES_OF_A_STARTED_SERVER: [&str; 4] =
+    ["members.json", "repair.json", "kubeconfig", TOKEN_PUBLISHED];
+/// Interval at which a waiting server checks whether its data directory has been mounted.
+const MOUNT_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which a waiting server logs what it waits for.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Returns true if the directory `data` contains a server or its remains. The flags for a new server then do not apply.
+pub fn contains_server(data: &Path) -> bool {
+    let directory = Directory::at(data);
+    let has_identity = [IDENTITY, IDENTITY_COPY].map(|name| directory.path(name).exists());
+    has_identity.contains(&true) || has_data(&directory).unwrap_or(true)
+}
+
+/// Keeps the server from starting until an operator has decided what happens to its data. Returns the error to stop with.
+pub fn fence(directory: &Directory, reason: &str) -> anyhow::Error {
+    match directory.write(FENCED, reason) {
+        Ok(()) => explain(Refusal::Fenced, directory),
+        Err(error) => anyhow!(error).context(format!("this server must stop, because {reason}")),
+    }
+}
+
+/// Loads the identity from the data directory, or creates one by bootstrapping or joining.
+pub async fn load_or_create_identity(
+    options: &ServerOptions,
+    cidrs: &ClusterCidrs,
+    shutdown: &CancellationToken,
+) -> Result<Identity> {
+    let directory = Directory::at(&options.data);
+    let flags = read_flags(options).await;
+    let mut existing = ExistingCluster::Unknown;
+    let mut evidence = String::new();
+    let mut next_reminder = Instant::now();
+    loop {
+        match decide(inspect(&directory)?, flags, existing) {
+            Decision::Resume => return resume(&directory, IDENTITY, options),
+            Decision::ResumeFromCopy => return resume(&directory, IDENTITY_COPY, options),
+            Decision::Join => return join_cluster(options, cidrs, shutdown).await,
+            Decision::Bootstrap => return create_cluster(options, cidrs),
+            Decision::Refuse(refusal) => return Err(explain(refusal, &directory)),
+            Decision::LookForCluster => match look_for_cluster(options, flags).await? {
+                Some(found) => {
+                    existing = ExistingCluster::Found;
+                    evidence = found;
+                }
+                None => existing = ExistingCluster::NotFound,
+            },
+            Decision::Wait => {
+                if next_reminder <= Instant::now() {
+                    next_reminder += REMINDER_INTERVAL;
+                    tracing::error!(
+                        evidence,
+                        data = %options.data.display(),
+                        "not creating a second cluster; waiting for this server's data directory. Mount its disk, or \
+                         restart this server with --join and a token. To create a new cluster, stop the old servers \
+                         and restart this one"
+                    );
+                }
+                let pause = tokio::time::sleep(MOUNT_POLL_INTERVAL);
+                let paused = shutdown.run_until_cancelled(pause).await;
+                paused.context("the server was stopped before joining the cluster")?;
+            }
+        }
+    }
+}
+
+fn inspect(directory: &Directory) -> Result<Contents> {
+    let state_of = |name| match directory.identity_in(name) {
+        Ok(Some(_)) => Ok(IdentityFile::Valid),
+        Ok(None) => Ok(IdentityFile::Missing),
+        Err(error) if error.is_invalid_content() => Ok(IdentityFile::Unreadable),
+        Err(error) => Err(error),
+    };
+    Ok(Contents {
+        identity: state_of(IDENTITY)?,
+        identity_copy: state_of(IDENTITY_COPY).unwrap_or(IdentityFile::Unreadable),
+        has_data: has_data(directory)?,
+        is_fenced: directory.path(FENCED).exists(),
+    })
+}
+
+fn has_data(directory: &Directory) -> Result<bool> {
+    let mut files = FILES_OF_A_STARTED_SERVER.iter();
+    Ok(files.any(|name| directory.path(name).exists()) || set_aside::has_store(directory)?)
+}
+
+async fn read_flags(options: &ServerOptions) -> Flags {
+    let start = &options.start;
+    let join = match start.servers.first() {
+        None => JoinList::Empty,
+        Some(first) if start.bootstrap && is_this_server(first, options).await => {
+            JoinList::BeginsWithThisServer
+        }
+        Some(_) => JoinList::BeginsWithAnotherServer,
+    };
+    Flags {
+        bootstrap: start.bootstrap,
+        join,
+        has_token: start.token.is_some(),
+    }
+}
+
+/// Returns true if `server` (`host:port`) is this server's API address, or has this server's name as its host.
+async fn is_this_server(server: &str, options: &ServerOptions) -> bool {
+    let port = options.api_port.unwrap_or(API_PORT);
+    // The hostname often resolves to a loopback address on the machine itself.
+    if server == format!("{}:{port}", options.name) {
+        return true;
+    }
+    let own = options.address.map(|ip| SocketAddr::new(ip, port));
+    let resolved = tokio::net::lookup_host(server).await;
+    resolved.is_ok_and(|mut addresses| addresses.any(|address| Some(address) == own))
+}
+
+async fn look_for_cluster(options: &ServerOptions, flags: Flags) -> Result<Option<String>> {
+    let api_port = options.api_port.unwrap_or(API_PORT);
+    let virtual_ip = options.endpoint.virtual_ip;
+    let own_entries = usize::from(flags.join == JoinList::BeginsWithThisServer);
+    let mut endpoints = options.start.servers[own_entries..].to_vec();
+    endpoints.extend(virtual_ip.map(|ip| format!("{ip}:{api_port}")));
+
+    let raft_port = listen(options.peer_port.unwrap_or(PEER_PORT))?;
+    let timeout = options.start.search_timeout;
+    Ok(existing_cluster::find(raft_port, &endpoints, timeout).await)
+}
+
+fn explain(refusal: Refusal, directory: &Directory) -> anyhow::Error {
+    let data = directory.root().display();
+    let rejoin = set_aside::rejoin_advice(directory);
+    match refusal {
+        Refusal::Fenced => {
+            let reason = directory.read(FENCED).ok().flatten().unwrap_or_default();
+            anyhow!(
+                "this server is fenced, because {reason}. Its data is unchanged; {rejoin}. To continue with this \
+                 server's data as a cluster of its own, run `trireme recover --data {data} --force-new-cluster`"
+            )
+        }
+        Refusal::IdentityLost => {
+            let cause = match directory.identity() {
+                Err(error) => error.to_string(),
+                Ok(_) => format!("{data} has a server's data, but {IDENTITY} is missing"),
+            };
+            anyhow!(
+                "{cause}. Nothing was changed; restore that file. If the cluster has other servers, you can instead \
+                 replace this one: {rejoin}"
+            )
+        }
+        Refusal::TokenRequired => anyhow!(
+            "joining requires --token or --token-file; `trireme token` on a server prints the token. With --bootstrap, \
+             only the first server in --join creates the cluster"
+        ),
+        Refusal::NoServer => anyhow!(
+            "{data} contains no server yet: create a cluster with --bootstrap, or join one with --join HOST:PORT \
+             --token TOKEN"
+        ),
+    }
+}
+
+/// Loads the identity from `file`, and brings `server.json` and its copy into agreement.
+fn resume(directory: &Directory, file: &str, options: &ServerOptions) -> Result<Identity> {
+    let identity = directory.identity_in(file)?;
+    let mut identity = identity.with_context(|| format!("{file} has disappeared"))?;
+    check_name(&identity, options)?;
+    if file == IDENTITY_COPY {
+        tracing::warn!("{IDENTITY} is missing or damaged; restoring it from {IDENTITY_COPY}");
+        directory.write_identity(&identity)?;
+    }
+    // The copy is not needed to run, so a full disk must not prevent the start.
+    if let Err(error) = directory.copy_identity() {
+        tracing::warn!(%error, "failed to save a copy of the server's identity");
+    }
+
+    // Add the addresses from `--join` to the stored list of other servers, because all servers in that list may have
+    // been replaced while this server was down.
+    if !FaultPoint::IgnoreJoin.fires() {
+        let servers = &options.start.servers;
+        identity.others.retain(|known| !servers.contains(known));
+        identity.others.extend(servers.iter().cloned());
+    }
+    Ok(identity)
+}
+
+/// Rejects the data directory of another server. A machine whose hostname has changed keeps its server's name, but a
+/// machine with another hostname and another address is more likely a clone.
+fn check_name(identity: &Identity, options: &ServerOptions) -> Result<()> {
+    let stored: SocketAddr = identity.api_address.parse()?;
+    let has_same_address = options.address.is_none_or(|address| address == stored.ip());
+    if identity.name == options.name || (options.is_default_name && has_same_address) {
+        return Ok(());
+    }
+    bail!(
+        "data directory {} belongs to server {:?} and cannot be used for server {:?}: start it with --name {}, or use \
+         another --data",
+        options.data.display(),
+        identity.name,
+        options.name,
+        identity.name
+    )
+}
+
+/// Returns the identity of a server that is not part of a cluster yet.
+fn new_identity(options: &ServerOptions, cidrs: &ClusterCidrs) -> Result<Identity> {
+    let host = options.address;
+    let host = host.context("the server's address is not set; use --address")?;
+    let address = |port| SocketAddr::new(host, port).to_string();
+    Ok(Identity {
+        id: 1,
+        name: options.name.clone(),
+        api_address: address(options.api_port.unwrap_or(API_PORT)),
+        peer_address: address(options.peer_port.unwrap_or(PEER_PORT)),
+        cluster_cidr: cidrs.pods.clone(),
+        service_cidr: cidrs.services.clone(),
+        cluster_domain: options.cluster_domain.clone(),
+        cluster_dns: cidrs.dns_address().to_owned(),
+        bootstrap: false,
+        member: false,
+        others: Vec::new(),
+        restored: false,
+        ipv6: cidrs.ipv6.map(|cidr| cidr.to_string()).unwrap_or_default(),
+    })
+}
+
+fn create_cluster(options: &ServerOptions, cidrs: &ClusterCidrs) -> Result<Identity> {
+    let identity = Identity {
+        bootstrap: true,
+        ..new_identity(options, cidrs)?
+    };
+    if let Some(address) = options.address {
+        dual_stack_cidr::check_address(&cidrs.pods, address, true)?;
+    }
+
+    let directory = Directory::open(&options.data)?;
+    directory.write(NEW_CLUSTER_MARKER, "")?;
+    bootstrap(&directory, &identity)?;
+    directory.copy_identity()?;
+    Ok(identity)
+}
+
+/// Joins the cluster. Resumes instead if a server appears in the directory, because its disk was mounted late.
+async fn join_cluster(
+    options: &ServerOptions,
+    cidrs: &ClusterCidrs,
+    shutdown: &CancellationToken,
+) -> Result<Identity> {
+    let token: &JoinToken = options.start.token.as_ref().context("no join token")?;
+    let identity = new_identity(options, cidrs)?;
+    let directory = Directory::open(&options.data)?;
+    let joining = async {
+        let mut backoff = INITIAL_BACKOFF;
+        loop {
+            match join(&directory, identity.clone(), &options.start.servers, token).await {
+                Ok(identity) => return Ok(identity),
+                Err(error) if error.is_transient() => {
+                    tracing::warn!(%error, "failed to join the cluster; retrying");
+                }
+                Err(error) => return Err(anyhow::Error::from(error)),
+            }
+            sleep_with_backoff(&mut backoff, shutdown).await?;
+        }
+    };
+
+    tokio::select! {
+        biased;
+        mounted = wait_for_identity(&directory) => mounted?,
+        joined = joining => drop(joined?),
+    }
+    resume(&directory, IDENTITY, options)
+}
+
+/// Waits until the directory has an identity. It checks before every other step of the task that polls it.
+async fn wait_for_identity(directory: &Directory) -> Result<(), DirectoryError> {
+    let mut interval = tokio::time::interval(MOUNT_POLL_INTERVAL);
+    std::future::poll_fn(|context| {
+        while interval.poll_tick(context).is_ready() {}
+        match directory.identity() {
+            Ok(None) => std::task::Poll::Pending,
+            found => std::task::Poll::Ready(found.map(drop)),
+        }
+    })
+    .await
+}
