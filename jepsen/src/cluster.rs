@@ -95,6 +95,23 @@ impl Machines {
             .into())
     }
 
+    /// Returns the arguments of a machine's process, or `None` if it has exited.
+    pub(crate) fn arguments(&self, machine: &str) -> Option<Vec<String>> {
+        let pid = self.cluster.pid_of(machine).ok()?;
+        let command_line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
+        let arguments = command_line.split_terminator('\0').skip(1);
+        let arguments: Vec<String> = arguments.map(str::to_owned).collect();
+
+        // A zombie has no arguments, and another program may have reused the PID.
+        let data = self.cluster.data();
+        let is_in_cluster = |argument: &String| Path::new(argument).starts_with(&data);
+        arguments.iter().any(is_in_cluster).then_some(arguments)
+    }
+
+    pub(crate) fn is_running(&self, machine: &str) -> bool {
+        self.arguments(machine).is_some()
+    }
+
     /// Returns the cluster's API servers with administrator credentials.
     pub fn targets(&self) -> Result<Vec<Server>> {
         let addresses: Result<Vec<String>> = self

@@ -2,10 +2,12 @@
 //! The function injects the fault, and returns a description of what it did and a closure that heals the fault.
 
 mod clock;
+pub mod combination;
 pub mod corruption;
 pub mod disk;
 mod late_servers;
 mod link;
+mod machine;
 mod network;
 mod node;
 mod process;
@@ -17,6 +19,7 @@ use anyhow::{Context, Result};
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 
+use self::machine::{Impact, Target, boot, clone, late_mount, procedures, revert};
 pub(crate) use self::store_file::DamagedFile;
 use self::store_file::FileKind;
 use crate::cluster::Machines;
@@ -33,6 +36,8 @@ pub struct ActiveFault {
     pub(crate) damage: Vec<(String, DamagedFile)>,
     /// An additional check and its name. The check runs just before the fault is healed.
     pub(crate) check: Option<(&'static str, Box<dyn FnOnce() -> Verdict>)>,
+    /// Set if the fault is or includes a machine event.
+    pub(crate) impact: Option<Impact>,
 }
 
 impl ActiveFault {
@@ -42,6 +47,7 @@ impl ActiveFault {
             heal: Box::new(heal),
             damage: Vec::new(),
             check: None,
+            impact: None,
         }
     }
 
@@ -292,6 +298,120 @@ pub const ALL: &[Fault] = &[
         true,
         corruption::snapshot,
     ),
+    fault(
+        "revert",
+        "revert a server to an earlier copy of its disk",
+        true,
+        revert::to_any_copy,
+    ),
+    fault(
+        "revert-first",
+        "revert the first server to a copy from before the others joined",
+        true,
+        revert::to_single_member,
+    ),
+    fault(
+        "clone",
+        "start a copy of a running server at another address",
+        true,
+        clone::of_running_server,
+    )
+    // The clone has already exited when the injection ends.
+    .with_duration(2),
+    fault(
+        "reinstall",
+        "restart a joined server with an empty data directory",
+        true,
+        |machines, random| revert::reinstall(machines, random, Target::Joined),
+    ),
+    fault(
+        "reinstall-first",
+        "restart the first server with an empty data directory, then replace it",
+        true,
+        |machines, random| revert::reinstall(machines, random, Target::First),
+    ),
+    fault(
+        "late-store",
+        "mount a server's store after the server has started",
+        true,
+        late_mount::store,
+    ),
+    fault(
+        "late-stores",
+        "mount the stores of a majority after those servers have started",
+        false,
+        late_mount::stores,
+    )
+    // Wait 20 seconds, which is longer than a server waits for its store.
+    .with_duration(20),
+    fault(
+        "late-store-refilled",
+        "mount a server's store after the server has refilled it",
+        true,
+        |machines, random| late_mount::after_refill(machines, random, Target::Any, "store"),
+    )
+    // Wait 20 seconds, which is longer than a server waits for its store.
+    .with_duration(20),
+    fault(
+        "late-mount",
+        "mount a joined server's data directory after the server has started",
+        true,
+        |machines, random| late_mount::after_refill(machines, random, Target::Joined, ""),
+    ),
+    fault(
+        "late-mount-first",
+        "mount the first server's data directory after the server has started",
+        true,
+        |machines, random| late_mount::after_refill(machines, random, Target::First, ""),
+    ),
+    fault(
+        "boot-clock",
+        "boot a server with a clock that is wrong by days or years",
+        true,
+        boot::wrong_clock,
+    ),
+    fault(
+        "boot-clocks",
+        "boot all servers with a clock that is wrong by days or years",
+        false,
+        boot::wrong_clocks,
+    ),
+    fault(
+        "new-hostname",
+        "boot a server under another hostname",
+        true,
+        boot::new_hostname,
+    ),
+    fault(
+        "new-address",
+        "change a server's address, then change it back",
+        true,
+        boot::new_address,
+    ),
+    fault(
+        "rename",
+        "change a server's name, then change it back",
+        true,
+        procedures::rename,
+    ),
+    fault(
+        "rejoin",
+        "remove a server and reboot it, then rejoin it",
+        true,
+        procedures::rejoin,
+    ),
+    fault(
+        "interrupted-set-aside",
+        "kill `trireme store set-aside` halfway and reboot, then rejoin the server",
+        true,
+        procedures::interrupted_set_aside,
+    ),
+    fault(
+        "needless-recovery",
+        "force a recovery on one server while the others have a quorum",
+        true,
+        procedures::needless_recovery,
+    ),
 ];
 
 impl Fault {
@@ -332,7 +452,8 @@ fn random_machine(names: &[String], random: &mut ChaCha8Rng) -> Result<String> {
 
 /// Returns the name of a random server that is not the Raft leader.
 fn follower(machines: &Machines, random: &mut ChaCha8Rng) -> Result<String> {
-    random_machine(&machines.members.leader_first()?[1..], random)
+    let followers = &machines.members.leader_first()?[1..];
+    random_machine(&combination::unreserved(machines, followers), random)
 }
 
 fn leader(machines: &Machines) -> Result<String> {
@@ -349,8 +470,17 @@ fn has_three_servers(machines: &Machines, fault: &str) -> bool {
     is_enough
 }
 
+/// Returns true if the cluster has more than one server. Otherwise, prints that `fault` is skipped.
+fn has_other_servers(machines: &Machines, fault: &str) -> bool {
+    let has_others = machines.servers.len() > 1;
+    if !has_others {
+        println!("{fault}: skipped: the cluster has only one server");
+    }
+    has_others
+}
+
 /// Returns a runtime for the API requests that a fault sends.
-fn client_runtime() -> Result<tokio::runtime::Runtime> {
+pub(crate) fn client_runtime() -> Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     Ok(builder.enable_all().build()?)
 }

@@ -74,11 +74,13 @@ fn check_once(machines: &Machines, damage: &[(String, DamagedFile)]) -> Result<(
     check_members(&machines.servers, &machines.members.status()?)
 }
 
-/// Waits up to `timeout` until the cluster is intact. `damage` lists the files that the fault damaged, by server, and
-/// `before` holds the repair counts from before the fault.
+/// Waits up to `timeout` until the cluster is intact. `damage` lists the files that the fault damaged, by server.
+/// `repairable` lists the other servers that may discard their stores, and `before` holds the repair counts from
+/// before the fault.
 pub fn wait(
     machines: &Machines,
     damage: &[(String, DamagedFile)],
+    repairable: &[String],
     before: &RepairCounts,
     timeout: Duration,
     is_interrupted: impl Fn() -> bool,
@@ -93,7 +95,8 @@ pub fn wait(
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    let damaged: Vec<&str> = damage.iter().map(|(server, _)| server.as_str()).collect();
+    let damaged = damage.iter().map(|(server, _)| server).chain(repairable);
+    let damaged: Vec<&str> = damaged.map(String::as_str).collect();
     match repaired_servers(before, &repair_counts(machines), &damaged) {
         Ok(repaired) => Verdict::Valid(format!(
             "all servers were healthy voters after {:.1} s; stores refilled: {repaired}",

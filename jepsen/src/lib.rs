@@ -10,7 +10,7 @@
 //! - [`workload`]: client workloads and their consistency checks. To use them from another crate, pass your servers and
 //!   workloads to [`round::run`] and inject your own faults in its callback
 //! - [`fault`]: injecting and healing faults
-//! - [`round`]: runs all workloads under one fault
+//! - [`round`]: runs all workloads under one fault, or under a combination of faults
 //! - [`api`], [`history`]: a client that tracks indeterminate outcomes, and the history that it records
 //! - [`page`]: HTML reports
 //!
@@ -24,6 +24,7 @@ pub mod cluster;
 pub mod fault;
 pub mod history;
 mod intact;
+mod invariants;
 pub mod page;
 pub mod round;
 pub mod workload;

@@ -54,7 +54,7 @@ struct All {
     /// Random seed for fault targets and client operations
     #[arg(long)]
     seed: Option<u64>,
-    /// Comma-separated faults to run (see `jepsen list`) [default: all]
+    /// Comma-separated faults to run (see `jepsen list`). Join faults with `+` to inject them together [default: all]
     #[arg(long, value_delimiter = ',')]
     faults: Vec<String>,
     /// Comma-separated workloads to run (see `jepsen list`) [default: all]
@@ -98,11 +98,11 @@ fn main() -> ExitCode {
 fn list() {
     println!("workloads:");
     for workload in workload::all() {
-        println!("  {:<17} {}", workload.name(), workload.about());
+        println!("  {:<21} {}", workload.name(), workload.about());
     }
     println!("faults:");
     for fault in fault::ALL {
-        println!("  {:<17} {}", fault.name, fault.about);
+        println!("  {:<21} {}", fault.name, fault.about);
     }
 }
 
@@ -148,15 +148,33 @@ fn workloads(names: &[String]) -> Result<Vec<Arc<dyn Workload>>> {
     Ok(all)
 }
 
-fn faults(names: &[String]) -> Result<Vec<&'static Fault>> {
-    for name in names {
-        ensure!(
-            fault::ALL.iter().any(|fault| fault.name == name),
-            "unknown fault {name}; run `jepsen list` to see the available faults"
-        );
-    }
+/// The faults of one round.
+type Combination = Vec<&'static Fault>;
+
+/// Returns the faults of each round: the named single faults in their usual order, and then the combinations, which are
+/// written as `revert+isolate`. If `names` is empty, returns all single faults.
+fn faults(names: &[String]) -> Result<Vec<Combination>> {
     let is_selected = |fault: &&Fault| names.is_empty() || names.iter().any(|n| n == fault.name);
-    Ok(fault::ALL.iter().filter(is_selected).collect())
+    let selected = fault::ALL.iter().filter(is_selected);
+    let mut rounds: Vec<Combination> = selected.map(|fault| vec![fault]).collect();
+    for name in names {
+        let combined = name
+            .split('+')
+            .map(find_fault)
+            .collect::<Result<Combination>>()?;
+        fault::combination::validate(&combined)?;
+        if combined.len() > 1 {
+            rounds.push(combined);
+        }
+    }
+    Ok(rounds)
+}
+
+fn find_fault(name: &str) -> Result<&'static Fault> {
+    let found = fault::ALL.iter().find(|fault| fault.name == name);
+    found.with_context(|| {
+        format!("unknown fault {name}; run `jepsen list` to see the available faults")
+    })
 }
 
 /// Ensures that an optimized `trireme` binary is available. If no such binary is next to this executable, builds one
@@ -203,7 +221,7 @@ impl Report<'_> {
     fn add(&mut self, round: Round, logs: Option<&Path>) -> Result<()> {
         for results in &round.tried {
             println!(
-                "{:<17} {:<11} {}",
+                "{:<21} {:<11} {}",
                 round.fault, results.workload, results.verdict
             );
         }
@@ -303,31 +321,32 @@ fn all(options: &All) -> Result<ExitCode> {
 fn run_on_local_cluster(
     runtime: &Runtime,
     options: &All,
-    mut faults: Vec<&'static Fault>,
+    mut faults: Vec<Combination>,
     end: Option<Instant>,
     random: &mut ChaCha8Rng,
     interrupted: &Interrupted,
     report: &mut Report,
 ) -> Result<()> {
-    let to_be_upgraded = faults.iter().any(|fault| fault.name == "upgrade");
+    let to_be_upgraded = faults.iter().any(|combined| combined[0].name == "upgrade");
     let machines = Machines::start(options.servers, options.nodes, to_be_upgraded)?;
     let should_continue = || !interrupted.is_set() && end.is_none_or(|end| Instant::now() < end);
     'all: loop {
-        for fault in &faults {
+        for combined in &faults {
             if !should_continue() {
                 break 'all;
             }
             let workloads = workloads(&options.workloads)?;
             let seed = random.random();
-            let round = round::with_fault(runtime, &machines, fault, workloads, seed, interrupted);
+            let round =
+                round::with_faults(runtime, &machines, combined, workloads, seed, interrupted);
             if let Some(round) = round.with_context(|| machines.cluster.logs())? {
                 let is_intact = round.is_cluster_intact();
+                let name = round.fault;
                 let what = round.what.clone();
                 report.add(round, Some(&machines.cluster.data().join("logs")))?;
                 if !is_intact {
                     eprintln!(
-                        "jepsen: stopping, because the cluster is not intact after {} on {what}",
-                        fault.name
+                        "jepsen: stopping, because the cluster is not intact after {name} on {what}"
                     );
                     break 'all;
                 }
@@ -336,7 +355,7 @@ fn run_on_local_cluster(
 
         // Drop the `upgrade` fault after the first pass through the faults, because the cluster already runs the
         // current release.
-        faults.retain(|fault| fault.name != "upgrade");
+        faults.retain(|combined| combined[0].name != "upgrade");
         if end.is_none() || faults.is_empty() {
             break;
         }

@@ -15,9 +15,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::{Client, Server};
 use crate::cluster::Machines;
-use crate::fault::Fault;
+use crate::fault::{Fault, combination};
 use crate::history::{Event, Recorder, Type};
 use crate::intact;
+use crate::invariants::{self, Baseline, Monitor};
 use crate::workload::{self, Verdict, Worker, Workload};
 
 /// `WARMUP` is how long the workloads run before the fault is injected. `COOLDOWN` is how long they keep running after
@@ -34,6 +35,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Three times the delay after which the test cluster finalizes an upgrade.
 const FINALIZE_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The name of the check that the cluster responds to a machine event as the manual describes.
+const EVENT_CHECK: &str = "event";
 
 /// Flag set by Ctrl-C. The current round then ends early and cleans up.
 #[derive(Clone, Default)]
@@ -64,6 +67,12 @@ pub struct WorkloadResult {
     pub events: Vec<Event>,
 }
 
+impl WorkloadResult {
+    fn is_valid(&self) -> bool {
+        matches!(self.verdict, Verdict::Valid(_))
+    }
+}
+
 pub struct Round {
     pub fault: &'static str,
     /// Describes the machines that this round's fault was injected into.
@@ -78,8 +87,8 @@ impl Round {
         let mut checks = self
             .tried
             .iter()
-            .filter(|check| check.workload == intact::NAME);
-        checks.all(|check| matches!(check.verdict, Verdict::Valid(_)))
+            .filter(|check| [intact::NAME, EVENT_CHECK].contains(&check.workload));
+        checks.all(WorkloadResult::is_valid)
     }
 }
 
@@ -192,10 +201,28 @@ pub fn with_fault(
     runtime: &Runtime,
     machines: &Machines,
     fault: &Fault,
+    workloads: Vec<Arc<dyn Workload>>,
+    seed: u64,
+    interrupted: &Interrupted,
+) -> Result<Option<Round>> {
+    with_faults(runtime, machines, &[fault], workloads, seed, interrupted)
+}
+
+/// Like [`with_fault`], but injects a [combination] of faults. Returns `None` if the cluster has too few servers to
+/// tolerate them.
+///
+/// # Errors
+/// Fails if the faults cannot be combined, injected or healed.
+pub fn with_faults(
+    runtime: &Runtime,
+    machines: &Machines,
+    faults: &[&Fault],
     mut workloads: Vec<Arc<dyn Workload>>,
     seed: u64,
     interrupted: &Interrupted,
 ) -> Result<Option<Round>> {
+    combination::validate(faults)?;
+    let name = combination::name(faults);
     let servers = machines.targets()?;
     let serves_etcd = || {
         servers
@@ -205,41 +232,73 @@ pub fn with_fault(
     let needs_etcd = |workload: &Arc<dyn Workload>| workload.name().starts_with("etcd-");
     let skips_etcd = machines.older.is_some() && workloads.iter().any(needs_etcd) && !serves_etcd();
     if skips_etcd {
-        println!(
-            "{}: skipped the etcd workloads: they need a finalized upgrade",
-            fault.name
-        );
+        println!("{name}: skipped the etcd workloads: they need a finalized upgrade");
         workloads.retain(|workload| !needs_etcd(workload));
     }
 
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut was_injected = true;
+    let mut keeps_quorum = faults.iter().all(|fault| fault.is_survived);
     let mut checks = Vec::new();
     let repairs = intact::repair_counts(machines);
+    let baselines = machines
+        .servers
+        .iter()
+        .map(|server| Baseline::of(machines, server));
+    let mut baselines = baselines.collect::<Result<Vec<_>>>()?;
     let (what, mut tried) = run(runtime, &servers, workloads, seed, true, |record| {
         interrupted.sleep(WARMUP);
-        record("begin", fault.name);
-        let Some(mut active_fault) = (fault.begin)(machines, &mut random)? else {
+        record("begin", name);
+        let Some(mut active_fault) = combination::inject(machines, faults, &mut random)? else {
             was_injected = false;
             return Ok(String::new());
         };
         let what = active_fault.what.clone();
-        record(fault.name, &what);
-        interrupted.sleep(fault.lasts);
+        record(name, &what);
+
+        let mut monitor = None;
+        let mut repairable = Vec::new();
+        if let Some(impact) = active_fault.impact.take() {
+            keeps_quorum &= 2 * impact.victims.len() < machines.servers.len();
+            if impact.allows_repair {
+                repairable.clone_from(&impact.victims);
+            }
+            baselines.extend(impact.baselines);
+            monitor = Some(Monitor::start(machines, baselines, impact.victims)?);
+        }
+        interrupted.sleep(
+            faults
+                .iter()
+                .map(|fault| fault.lasts)
+                .max()
+                .unwrap_or_default(),
+        );
         if let Some((name, check)) = active_fault.check.take() {
             checks.push(without_history(name, check()));
         }
+
         let damage = std::mem::take(&mut active_fault.damage);
-        active_fault.heal(machines)?;
+        if let Err(error) = active_fault.heal(machines) {
+            // Healing a machine event depends on the cluster's response, so its failure is a finding.
+            let Some(monitor) = monitor else {
+                return Err(error);
+            };
+            record("heal", name);
+            let verdict = Verdict::Invalid(format!("{error:#}"));
+            checks.push(without_history(EVENT_CHECK, verdict));
+            checks.extend(check_invariants(monitor, machines));
+            return Ok(what);
+        }
         let wait_until_intact = |timeout| {
-            intact::wait(machines, &damage, &repairs, timeout, || {
+            intact::wait(machines, &damage, &repairable, &repairs, timeout, || {
                 interrupted.is_set()
             })
         };
         // A fault that damages files lasts until the cluster has repaired them, so the repair counts towards the
         // `available` check.
         let repaired = (!damage.is_empty()).then(|| wait_until_intact(intact::TIMEOUT));
-        record("heal", fault.name);
+        record("heal", name);
+
         let recovery = check_recovery(runtime, &servers);
         let redundancy = repaired.unwrap_or_else(|| match recovery {
             Verdict::Valid(_) => wait_until_intact(intact::TIMEOUT),
@@ -248,13 +307,22 @@ pub fn with_fault(
         checks.push(without_history("recovers", recovery));
         checks.push(without_history(intact::NAME, redundancy));
         interrupted.sleep(COOLDOWN);
+
+        if let Some(monitor) = monitor {
+            let verdict = Verdict::Valid(format!("{what}: handled as the manual describes"));
+            checks.push(without_history(EVENT_CHECK, verdict));
+            checks.extend(check_invariants(monitor, machines));
+            if checks.iter().all(WorkloadResult::is_valid) {
+                invariants::delete_set_aside_stores(machines)?;
+            }
+        }
         Ok(what)
     })?;
     if !was_injected {
         return Ok(None);
     }
 
-    if skips_etcd && fault.name == "upgrade" {
+    if skips_etcd && name == "upgrade" {
         // Otherwise the next rounds would skip the etcd workloads too.
         let finalized = eventually("the upgrade is finalized", FINALIZE_TIMEOUT, || {
             ensure!(
@@ -272,17 +340,22 @@ pub fn with_fault(
     }
 
     let register_result = tried.iter().find(|tried| tried.workload == "register");
-    if let Some(register_result) = register_result.filter(|_| fault.is_survived) {
+    if let Some(register_result) = register_result.filter(|_| keeps_quorum) {
         let verdict = check_availability(&register_result.events);
         tried.push(without_history("available", verdict));
     }
 
     tried.extend(checks);
     Ok(Some(Round {
-        fault: fault.name,
+        fault: name,
         what,
         tried,
     }))
+}
+
+fn check_invariants(monitor: Monitor, machines: &Machines) -> impl Iterator<Item = WorkloadResult> {
+    let verdicts = monitor.finish(machines).into_iter();
+    verdicts.map(|(name, verdict)| without_history(name, verdict))
 }
 
 fn without_history(workload: &'static str, verdict: Verdict) -> WorkloadResult {

@@ -18,6 +18,27 @@ const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 const JUMP_SECONDS: std::ops::Range<i64> = -7_200..7_200;
 const JUMP_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Returns true if libfaketime is installed. Otherwise, prints that `fault` is skipped.
+pub fn is_available(fault: &str) -> bool {
+    let is_installed = Path::new(LIBRARY).exists();
+    if !is_installed {
+        println!("{fault}: skipped: {LIBRARY} is missing (install the libfaketime package)");
+    }
+    is_installed
+}
+
+/// Returns the environment in which a process adds the offset in `file` to its wall clock.
+pub fn environment(file: &Path) -> [(&str, &str); 4] {
+    [
+        ("LD_PRELOAD", LIBRARY),
+        ("FAKETIME_TIMESTAMP_FILE", file.to_str().unwrap_or_default()),
+        // Make libfaketime reload the clock offset every second. The monotonic clock is not faked, because it cannot be
+        // set on a real host either.
+        ("FAKETIME_CACHE_DURATION", "1"),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+    ]
+}
+
 pub fn jumps(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     start_jumps(machines, random, false)
 }
@@ -31,21 +52,13 @@ fn start_jumps(
     random: &mut ChaCha8Rng,
     on_leader: bool,
 ) -> Result<Option<ActiveFault>> {
-    if !Path::new(LIBRARY).exists() {
-        println!("clock: skipped: {LIBRARY} is missing (install the libfaketime package)");
+    if !is_available("clock") {
         return Ok(None);
     }
     let name = follower(machines, random)?;
     let file = machines.cluster.scratch().join("clock");
     std::fs::write(&file, "+0")?;
-    let environment = [
-        ("LD_PRELOAD", LIBRARY),
-        ("FAKETIME_TIMESTAMP_FILE", file.to_str().unwrap_or_default()),
-        // Make libfaketime reload the clock offset every second. The monotonic clock is not faked, because it cannot be
-        // set on a real host either.
-        ("FAKETIME_CACHE_DURATION", "1"),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-    ];
+    let environment = environment(&file);
     let args = machines.cluster.stop_machine(&name, Signal::SIGTERM)?;
     let pid = machines
         .cluster

@@ -67,7 +67,7 @@ pub fn fail_over(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Activ
 }
 
 /// Removes a running server from the cluster and wipes its disk. Returns the server's command-line arguments.
-fn remove_server(machines: &Machines, name: &str) -> Result<Vec<String>> {
+pub(super) fn remove_server(machines: &Machines, name: &str) -> Result<Vec<String>> {
     let path = format!("/proc/{}/cmdline", machines.cluster.pid_of(name)?);
     let command_line = std::fs::read_to_string(&path)?;
     eventually("the server is removed and exits", STEP_TIMEOUT, || {

@@ -50,7 +50,16 @@ pub fn kill_follower(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Opt
 }
 
 pub fn kill_all(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
-    kill_servers(machines, machines.servers.clone()).map(Some)
+    kill_servers(machines, running_servers(machines)).map(Some)
+}
+
+/// Returns the servers that are running. In a combination, an earlier event may have made a server exit.
+fn running_servers(machines: &Machines) -> Vec<String> {
+    let servers = machines.servers.iter();
+    servers
+        .filter(|name| machines.is_running(name))
+        .cloned()
+        .collect()
 }
 
 /// Kills servers and discards everything that they have written but not synced.
@@ -61,7 +70,7 @@ fn cut_power(machines: &Machines, names: &[String]) -> Result<Option<ActiveFault
 }
 
 pub fn power_loss(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
-    cut_power(machines, &machines.servers)
+    cut_power(machines, &running_servers(machines))
 }
 
 pub fn leader_power_loss(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
