@@ -274,7 +274,8 @@ impl Observer {
     pub fn statuses(&self) -> Vec<ServerStatus> {
         self.runtime.block_on(async {
             let mut requests = JoinSet::new();
-            for client in self.clients.iter().cloned() {
+            for client in &self.clients {
+                let client = client.clone();
                 requests.spawn(async move {
                     let response = tokio::time::timeout(STATUS_TIMEOUT, client.cluster_status());
                     response.await.ok()?.ok()

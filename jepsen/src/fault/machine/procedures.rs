@@ -14,8 +14,8 @@ use super::{Impact, STEP_TIMEOUT, Target, wait_for_quorum_without};
 use crate::cluster::Machines;
 use crate::fault::{ActiveFault, has_other_servers, has_three_servers};
 
-/// The rename at which `trireme store set-aside` is killed. The command renames about 15 files.
-const INTERRUPTED_RENAME: RangeInclusive<u32> = 1..=15;
+/// The rename at which `trireme store set-aside` is killed. The command renames about 12 files.
+const INTERRUPTED_RENAME: RangeInclusive<u32> = 1..=12;
 
 /// Removes a server and reboots it. It must stay out of the cluster until it is rejoined.
 pub fn rejoin(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
