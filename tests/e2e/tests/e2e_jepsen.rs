@@ -1,4 +1,4 @@
-//! A short Jepsen test that is part of the regular test suite, and longer tests of the storage faults. To run the
+//! Short Jepsen tests that are part of the regular test suite, and longer tests of the storage faults. To run the
 //! Jepsen tests with all faults, use `cargo run -p jepsen -- all`.
 
 use std::fs::File;
@@ -97,6 +97,18 @@ fn histories_are_consistent_under_server_faults() -> Result<()> {
             machines.cluster.logs()
         );
     }
+    machines.end()
+}
+
+#[test]
+fn a_reverted_server_harms_nobody_and_loses_no_data() -> Result<()> {
+    let machines = Machines::start(3, 0, false)?;
+    let fault = Fault {
+        lasts: Duration::from_secs(2),
+        ..*named("revert")?
+    };
+    let round = run(&machines, &fault, &STORAGE_WORKLOADS, SEED)?;
+    ensure_valid(&machines, &round)?;
     machines.end()
 }
 
