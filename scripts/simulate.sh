@@ -8,15 +8,17 @@ cd "$(dirname "$0")/.."
 export PATH="$HOME/.cargo/bin:$PATH"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}"
 # A short run omits the last controller workload, which simulates 90 minutes.
-first=0 servers=20 replicas=20 logic=6 proxies=20 clusters=2 workloads=22
+first=0 servers=20 replicas=20 machines=6 logic=6 proxies=20 clusters=2 workloads=22
 if [ "${1:-short}" != short ]; then
-  first=${FIRST_SEED:-$((RANDOM << 15 | RANDOM))} servers=200 replicas=500 logic=96 proxies=200 clusters=100 workloads=184
+  first=${FIRST_SEED:-$((RANDOM << 15 | RANDOM))} servers=200 replicas=500 machines=200 logic=96 proxies=200 clusters=100 workloads=184
   echo "The seeds start at $first. To repeat this run: FIRST_SEED=$first scripts/simulate.sh long"
 fi
 simulation="$CARGO_TARGET_DIR/release/simulation"
 "$simulation" world --seeds "$first..$((first + servers))" --twice
 "$simulation" replicas --seeds "$first..$((first + replicas))" --twice
 "$simulation" etcd --seeds "$first..$((first + replicas / 2))" --twice
+"$simulation" witness --seeds "$first..$((first + machines))" --twice
+"$simulation" machines --seeds "$first..$((first + machines))" --twice
 "$simulation" logic --seeds "$first..$((first + logic))" --twice
 # Six seeds cover every workload.
 [ "${1:-short}" = short ] || "$simulation" logic --seeds "$first..$((first + 6))" --every-crash

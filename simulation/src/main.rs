@@ -20,7 +20,8 @@
 //! be omitted.
 //!
 //! [`replicas`] simulates Raft replicas without the API server. It adds damaged stores and their repair, process
-//! pauses, clock skew, distant servers and lasting faults, and has its own planted bugs.
+//! pauses, clock skew, distant servers and lasting faults, and has its own planted bugs. Its other suites cover the
+//! etcd API, two sites with a witness, and machine events.
 //!
 //! [`logic`] simulates the state machine, all controllers and the scheduler without servers, at thousands of reconciles
 //! per second, with nodes that are partitioned or lose power. `trireme-controllers` has its own planted bugs.
@@ -75,6 +76,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 use plan::{Planted, Reduction};
+use replicas::Suite;
 use runner::Kind;
 
 #[global_allocator]
@@ -166,8 +168,21 @@ enum Action {
         #[command(flatten)]
         seeds: Seeds,
         /// Plant a known bug.
-        #[arg(long, value_parser = replicas::ETCD_PLANTED_NAMES)]
+        #[arg(long, value_parser = Suite::Etcd.planted_names().collect::<Vec<_>>())]
         planted: Option<String>,
+    },
+    /// Simulate Raft replicas on two sites with a distant witness, and the loss of each site and of the witness.
+    Witness {
+        #[command(flatten)]
+        seeds: Seeds,
+        /// Plant a known bug.
+        #[arg(long, value_parser = Suite::Witness.planted_names().collect::<Vec<_>>())]
+        planted: Option<String>,
+    },
+    /// Simulate Raft replicas whose machines are reverted, reinstalled, moved or blocked by a firewall.
+    Machines {
+        #[command(flatten)]
+        seeds: Seeds,
     },
     /// Compare the state machine with a model, and run the scheduler and controllers to convergence, for one or more
     /// seeds.
@@ -213,10 +228,6 @@ enum ChaosCommand {
 
 #[derive(Subcommand)]
 enum ChildKind {
-    Etcd {
-        #[arg(long)]
-        bug: Option<String>,
-    },
     Servers {
         #[arg(long)]
         planted: Option<Planted>,
@@ -224,6 +235,7 @@ enum ChildKind {
         reduction: Reduction,
     },
     Replicas {
+        suite: Suite,
         #[arg(long)]
         bug: Option<String>,
     },
@@ -263,7 +275,7 @@ fn range(text: &str) -> Result<Range<u64>, FlagError> {
 const ALL: &str = "all";
 
 fn planted_in_replicas(text: &str) -> Result<String, FlagError> {
-    planted_name(text, replicas::planted_names())
+    planted_name(text, Suite::Replicas.planted_names())
 }
 
 fn planted_in_proxies(text: &str) -> Result<String, FlagError> {
@@ -314,6 +326,13 @@ impl Seeds {
             std::fs::write(file, report.html())?;
         }
         runner::seeds(self.range(), &options)
+    }
+
+    fn run_replicas(&self, suite: Suite, planted: Option<String>) -> anyhow::Result<()> {
+        self.run_planted(planted, suite.planted_names(), |bug| Kind::Replicas {
+            suite,
+            bug,
+        })
     }
 
     /// Runs the seeds with a planted bug. With `--within`, requires that each selected bug is found.
@@ -373,8 +392,7 @@ fn main() -> anyhow::Result<()> {
                     find_planted: planted,
                     reduction,
                 },
-                ChildKind::Etcd { bug } => Kind::Etcd { bug },
-                ChildKind::Replicas { bug } => Kind::Replicas { bug },
+                ChildKind::Replicas { suite, bug } => Kind::Replicas { suite, bug },
                 ChildKind::Logic { bug, every_crash } => Kind::Logic { bug, every_crash },
                 ChildKind::Proxies { bug } => Kind::Proxies { bug },
                 ChildKind::Resilience { bug } => Kind::Resilience { bug },
@@ -401,16 +419,10 @@ fn main() -> anyhow::Result<()> {
                 _ => seeds.run(kind),
             }
         }
-        Action::Etcd { seeds, planted } => {
-            seeds.run_planted(planted, replicas::ETCD_PLANTED_NAMES.into_iter(), |bug| {
-                Kind::Etcd { bug }
-            })
-        }
-        Action::Replicas { seeds, planted } => {
-            seeds.run_planted(planted, replicas::planted_names(), |bug| Kind::Replicas {
-                bug,
-            })
-        }
+        Action::Etcd { seeds, planted } => seeds.run_replicas(Suite::Etcd, planted),
+        Action::Replicas { seeds, planted } => seeds.run_replicas(Suite::Replicas, planted),
+        Action::Witness { seeds, planted } => seeds.run_replicas(Suite::Witness, planted),
+        Action::Machines { seeds } => seeds.run_replicas(Suite::Machines, None),
         Action::Logic {
             seeds,
             planted,

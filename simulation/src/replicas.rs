@@ -11,6 +11,8 @@
 //!
 //! After each of the first four phases, every server must become an intact voter without an operator. At no time may a
 //! server with a healthy store be quarantined.
+//!
+//! The suites [`etcd`], [`witness`] and [`machine_events`] have their own phases.
 
 mod capacity;
 mod client;
@@ -19,9 +21,11 @@ mod etcd;
 mod etcd_server;
 mod fault;
 mod liveness;
+mod machine_events;
 mod membership;
 mod plan;
 mod server;
+mod witness;
 mod world;
 
 use std::rc::Rc;
@@ -38,7 +42,8 @@ use crate::outcome::Outcome;
 use crate::sim::{NetworkConfig, Sim};
 use crate::{determinism, verdict};
 use cluster::Cluster;
-use plan::{BUGS, Plan};
+use plan::Plan;
+pub use plan::Suite;
 use world::{Checked, World};
 
 /// The key whose value the simulator changes on one server. No client reads it, because a server returns a changed
@@ -53,23 +58,14 @@ const STABLE_MS: u64 = 2_000;
 /// How long a disk ignores fsync before it loses power.
 const IGNORED_SYNCS_MS: u64 = 800;
 
-pub fn planted_names() -> impl Iterator<Item = &'static str> {
-    BUGS.into_iter().map(|(name, _)| name)
-}
-
-pub const ETCD_PLANTED_NAMES: [&str; 1] = [plan::ETCD_BUG.0];
-
 /// Runs the simulation for one seed. Call it on a new thread of a process that runs nothing else.
-pub fn run(seed: u64, bug: Option<&str>, serves_etcd: bool) -> anyhow::Result<Outcome> {
+pub fn run(seed: u64, suite: Suite, bug: Option<&str>) -> anyhow::Result<Outcome> {
     determinism::begin(seed);
     let mut random = ChaCha8Rng::seed_from_u64(seed);
-    let planted = BUGS
-        .into_iter()
-        .chain([plan::ETCD_BUG])
-        .find(|(name, _)| Some(*name) == bug);
+    let planted = suite.bugs().iter().find(|(name, _)| Some(*name) == bug);
     anyhow::ensure!(planted.is_some() == bug.is_some(), "unknown planted bug");
-    let mut plan = Plan::choose(&mut random, planted.map(|(_, bug)| bug));
-    if serves_etcd {
+    let mut plan = Plan::choose(&mut random, suite, planted.map(|(_, bug)| *bug));
+    if suite == Suite::Etcd {
         plan.rtt = plan.rtt.min(etcd::MAX_RTT);
         plan.timing.finalize_ms = 1;
     }
@@ -79,18 +75,19 @@ pub fn run(seed: u64, bug: Option<&str>, serves_etcd: bool) -> anyhow::Result<Ou
         latency: JITTER,
     });
     sim.set_round_trip_time(plan.rtt);
-    let cluster = Rc::new(Cluster::new(plan, serves_etcd));
+    let cluster = Rc::new(Cluster::new(plan));
     let plan = &cluster.plan;
     let record = &cluster.record;
     record.note("world", format_args!("seed {seed}: {plan:?}"));
 
     let mut world = World::new(sim, cluster.clone(), random);
-    let result = if serves_etcd {
-        world.run_etcd_phases()
-    } else {
-        world.run_phases()
+    let result = match suite {
+        Suite::Replicas => world.run_phases(),
+        Suite::Etcd => world.run_etcd_phases(),
+        Suite::Witness => world.run_witness_phases(),
+        Suite::Machines => world.run_machine_phases(),
     };
-    if result.is_err() && record.lock().violations.len() == 1 {
+    if result.is_err() && record.lock().violations.len() == 1 && !cluster.may_lose_writes.get() {
         // The run ended early. A broken Raft invariant may be the cause of the violation that ended it.
         verdict::check_consensus(record);
     }
@@ -199,8 +196,8 @@ impl World {
         }
     }
 
-    /// Stops the clients, waits until all replicas are equal, and runs the checkers.
-    fn check_history(&mut self) -> Checked {
+    /// Stops the clients, and waits until all replicas are equal.
+    fn converge(&mut self) -> Checked {
         self.wait_for_progress("after the last repair")?;
         self.cluster.clients_enabled.set(false);
         self.wait(SETTLE_MS, "the replicas did not converge", |world| {
@@ -216,7 +213,12 @@ impl World {
                 && running.iter().all(|(machine, replica)| {
                     position(*machine, replica.status().applied_index) == expected
                 })
-        })?;
+        })
+    }
+
+    /// Lets the replicas converge, and runs the checkers.
+    fn check_history(&mut self) -> Checked {
+        self.converge()?;
         let stored = verdict::stored(&*self.disk(1)?).map_err(|error| self.violation(error))?;
         verdict::check(&self.cluster.record, &stored);
         self.run_for(1)

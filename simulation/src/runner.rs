@@ -33,9 +33,10 @@ pub enum Kind {
         reduction: Reduction,
     },
     /// Raft replicas without the API server.
-    Replicas { bug: Option<String> },
-    /// The replicas with the etcd API.
-    Etcd { bug: Option<String> },
+    Replicas {
+        suite: replicas::Suite,
+        bug: Option<String>,
+    },
     /// The state machine, scheduler and controllers, without servers.
     Logic {
         bug: Option<String>,
@@ -54,8 +55,7 @@ impl Kind {
                 find_planted: planted,
                 reduction,
             } => world::run(seed, *planted, reduction),
-            Kind::Replicas { bug } => replicas::run(seed, bug.as_deref(), false),
-            Kind::Etcd { bug } => replicas::run(seed, bug.as_deref(), true),
+            Kind::Replicas { suite, bug } => replicas::run(seed, *suite, bug.as_deref()),
             Kind::Logic { bug, every_crash } => logic::run(seed, bug.as_deref(), *every_crash),
             Kind::Proxies { bug } => proxies::run(seed, bug.as_deref()),
             Kind::Resilience { bug } => proxies::resilience::run(seed, bug.as_deref()),
@@ -79,10 +79,11 @@ impl Kind {
                 arguments.extend(reduction.arguments());
                 arguments
             }
-            Kind::Replicas { bug: None } => fixed(&["replicas"]),
-            Kind::Replicas { bug: Some(bug) } => fixed(&["replicas", "--bug", bug]),
-            Kind::Etcd { bug: None } => fixed(&["etcd"]),
-            Kind::Etcd { bug: Some(bug) } => fixed(&["etcd", "--bug", bug]),
+            Kind::Replicas { suite, bug } => {
+                let mut arguments: Vec<String> = fixed(&["replicas", suite.command()]);
+                arguments.extend(bug.iter().map(|bug| format!("--bug={bug}")));
+                arguments
+            }
             Kind::Logic { bug, every_crash } => {
                 let mut arguments: Vec<String> = fixed(&["logic"]);
                 arguments.extend(bug.iter().map(|bug| format!("--bug={bug}")));
@@ -116,11 +117,10 @@ impl Kind {
     pub fn command(&self) -> &'static str {
         match self {
             Kind::Servers { .. } => "world",
-            Kind::Replicas { .. } => "replicas",
+            Kind::Replicas { suite, .. } => suite.command(),
             Kind::Logic { .. } => "logic",
             Kind::Proxies { .. } => "proxy",
             Kind::Resilience { .. } => "resilience",
-            Kind::Etcd { .. } => "etcd",
         }
     }
 }

@@ -276,6 +276,23 @@ impl<'a> Sim<'a> {
         with(|network| network.propagation_ns = rtt.as_nanos() as u64 / 2);
     }
 
+    /// Adds `rtt` to the round-trip time between a host and every other host.
+    pub fn set_distance(&mut self, name: impl AsRef<str>, rtt: Duration) {
+        with(|network| {
+            let machine = network.machine(name.as_ref());
+            network.machines[machine].distance_ns = rtt.as_nanos() as u64 / 2;
+        });
+    }
+
+    /// Blocks or unblocks the connections that other hosts open to a host. The host's own connections keep working.
+    pub fn set_inbound_blocked(&mut self, name: impl AsRef<str>, is_blocked: bool) {
+        with(|network| {
+            let machine = network.machine(name.as_ref());
+            network.machines[machine].blocks_inbound = is_blocked;
+            network.resume();
+        });
+    }
+
     /// Limits the bandwidth of each connection between two hosts, or removes the limit.
     pub fn set_link_bandwidth(
         &mut self,

@@ -118,6 +118,12 @@ fn every_planted_bug_of_replicas_is_found_in_a_few_seeds() {
     assert!(all.contains(&format!("one of {names}, all")), "{all}");
 }
 
+#[test]
+fn a_witness_that_remains_the_leader_is_found_in_a_few_seeds() {
+    let (_, text) = find_planted("witness", "witness-leads", REPLICA_BUGS_WITHIN);
+    assert!(text.contains("the witness did not give up"), "{text}");
+}
+
 /// The command line that `--shrink` prints must reproduce the failure without any further arguments.
 #[test]
 fn a_failing_simulation_is_shrunk() {

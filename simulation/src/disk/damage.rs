@@ -4,6 +4,7 @@
 //! file afterwards. A scrub, a checkpoint and a snapshot install all flush, which makes a damaged WAL obsolete.
 
 use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use rand::Rng;
@@ -170,6 +171,22 @@ impl Disk {
         inner.condition.diverged = true;
         inner.condition.had_silent_damage = true;
         true
+    }
+
+    /// Returns a disk with the synced contents of this one, as a VM snapshot would have. The copy is valid, but lacks
+    /// all later writes, so it counts as silently damaged.
+    pub fn copy(&self, seed: u64) -> Arc<Disk> {
+        let original = self.inner();
+        let disk = Disk::new(seed, original.profile);
+        {
+            let mut copy = disk.inner();
+            copy.current = original.durable.clone();
+            copy.durable = original.durable.clone();
+            copy.checkpoint = original.checkpoint.clone();
+            copy.cluster_version = original.cluster_version;
+            copy.condition.had_silent_damage = true;
+        }
+        disk
     }
 
     pub fn has_diverged(&self) -> bool {

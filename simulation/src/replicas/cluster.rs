@@ -1,7 +1,7 @@
 //! The state that the replica simulation's driver shares with its server processes.
 
 use std::cell::{Cell, RefCell, RefMut};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
@@ -10,7 +10,7 @@ use trireme_raft::{Member, Replica};
 
 use super::plan::{Bug, Plan};
 use crate::disk::Disk;
-use crate::machine::Machines;
+use crate::machine::{self, Machines, PEER_PORT};
 use crate::record::Record;
 use crate::server::SimulatedDial;
 
@@ -36,12 +36,18 @@ pub struct Report {
 /// The state that the simulation's driver shares with all server processes.
 pub struct Cluster {
     pub plan: Plan,
-    pub serves_etcd: bool,
     pub machines: Machines,
     pub record: Record,
     directories: RefCell<BTreeMap<u64, Directory>>,
     runtimes: RefCell<BTreeMap<u64, Handle>>,
     reports: RefCell<BTreeMap<u64, Report>>,
+    /// The Raft ports of the machines that have moved. A simulated host keeps its IP address, so a new port stands for a
+    /// new address.
+    moved_ports: RefCell<BTreeMap<u64, u16>>,
+    /// True once a reverted server has been allowed to form a quorum with lagging servers.
+    pub may_lose_writes: Cell<bool>,
+    /// The machines whose server has stopped because it has writes that the leader lacks.
+    pub stopped_with_unique_writes: RefCell<BTreeSet<u64>>,
     pub clients_enabled: Cell<bool>,
     /// Number of client IDs that have been used.
     pub client_ids: Cell<u64>,
@@ -50,15 +56,17 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn new(plan: Plan, serves_etcd: bool) -> Cluster {
+    pub fn new(plan: Plan) -> Cluster {
         Cluster {
-            serves_etcd,
             plan,
             machines: Machines::default(),
             record: Record::default(),
             directories: RefCell::default(),
             runtimes: RefCell::default(),
             reports: RefCell::default(),
+            moved_ports: RefCell::default(),
+            may_lose_writes: Cell::new(false),
+            stopped_with_unique_writes: RefCell::default(),
             clients_enabled: Cell::new(false),
             client_ids: Cell::new(0),
             unrepairable_exits: Cell::new(0),
@@ -69,6 +77,27 @@ impl Cluster {
         RefMut::map(self.directories.borrow_mut(), |all| {
             all.entry(machine).or_default()
         })
+    }
+
+    pub fn peer_port(&self, machine: u64) -> u16 {
+        let moved_port = self.moved_ports.borrow().get(&machine).copied();
+        moved_port.unwrap_or(PEER_PORT)
+    }
+
+    /// Gives a machine a new address, which its server uses from its next start.
+    pub fn change_address(&self, machine: u64) {
+        let port = self.peer_port(machine) + 1;
+        self.moved_ports.borrow_mut().insert(machine, port);
+    }
+
+    /// Returns the membership record that a machine's server should have.
+    pub fn member(&self, machine: u64) -> Member {
+        let mut member = machine::member(machine);
+        member.peer_address = format!("{}:{}", member.name, self.peer_port(machine));
+        if self.plan.is_witness(machine) && self.plan.bug != Some(Bug::WitnessLeads) {
+            member.api_address = Member::WITNESS.to_owned();
+        }
+        member
     }
 
     /// Returns a dialer that takes one more round trip than TCP, as TLS 1.3 does.
@@ -102,7 +131,8 @@ impl Cluster {
         self.machines.install(machine, id, disk);
     }
 
-    /// Runs a request in the leader's process, as the API server would. Returns `None` if there is no leader.
+    /// Runs a request in the leader's process, as the API server would. Returns `None` if there is no leader, or if
+    /// the leader is the witness, which has no API.
     pub fn on_leader<F>(
         &self,
         request: impl FnOnce(Arc<Replica>) -> F,
@@ -111,6 +141,9 @@ impl Cluster {
         F: Future<Output: Send + 'static> + Send + 'static,
     {
         let machine = self.machines.leader()?;
+        if self.member(machine).is_witness() {
+            return None;
+        }
         let replica = self.machines.leader_replica()?;
         let runtime = self.runtimes.borrow().get(&machine)?.clone();
         Some(runtime.spawn(request(replica)))

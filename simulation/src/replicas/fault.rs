@@ -28,8 +28,12 @@ const DETECTABLE_DAMAGE: [Damage; 5] = [
 
 impl World {
     pub fn inject_random_faults(&mut self) -> Checked {
+        self.inject_random_faults_for(PHASE_MS)
+    }
+
+    pub fn inject_random_faults_for(&mut self, duration_ms: u64) -> Checked {
         let cluster = self.cluster.clone();
-        let end_ms = self.now_ms() + PHASE_MS;
+        let end_ms = self.now_ms() + duration_ms;
         while self.now_ms() < end_ms {
             if let Some(fault) = cluster.plan.faults.choose(&mut self.random) {
                 let any = self.random.random_range(1..=cluster.plan.servers);

@@ -11,8 +11,10 @@ use trireme_raft::fault_point::{self, FaultPoint};
 
 use crate::disk::DiskProfile;
 
-const SERVER_COUNTS: [u64; 6] = [1, 3, 3, 3, 5, 5];
 const RTTS_MS: [u64; 8] = [0, 0, 2, 10, 50, 100, 150, 200];
+/// The RTTs between the servers of two sites, and from them to the witness.
+const SITE_RTTS_MS: [u64; 3] = [0, 2, 10];
+const WITNESS_RTTS_MS: [u64; 2] = [100, 200];
 /// The fault points that never break a guarantee.
 const FAULT_POINTS: [FaultPoint; 5] = [
     FaultPoint::EvictLogEntry,
@@ -27,6 +29,47 @@ const FIRE_PROBABILITY: f64 = 0.25;
 const NEVER_MS: u64 = 86_400_000;
 /// The store quota. The clients alone never reach it.
 const QUOTA_BYTES: u64 = 1 << 20;
+
+/// The variants of the replica simulation. Each has its own phases and its own subcommand.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Suite {
+    Replicas,
+    Etcd,
+    Witness,
+    Machines,
+}
+
+impl Suite {
+    pub fn command(self) -> &'static str {
+        match self {
+            Suite::Replicas => "replicas",
+            Suite::Etcd => "etcd",
+            Suite::Witness => "witness",
+            Suite::Machines => "machines",
+        }
+    }
+
+    /// Returns the bugs that can be planted in this suite, with their names.
+    pub fn bugs(self) -> &'static [(&'static str, Bug)] {
+        match self {
+            Suite::Replicas => &BUGS,
+            Suite::Etcd => &[("stale-read", Bug::StaleEtcdRead)],
+            Suite::Witness => &[("witness-leads", Bug::WitnessLeads)],
+            Suite::Machines => &[],
+        }
+    }
+
+    pub fn planted_names(self) -> impl Iterator<Item = &'static str> {
+        self.bugs().iter().map(|(name, _)| *name)
+    }
+
+    fn server_counts(self) -> &'static [u64] {
+        match self {
+            Suite::Replicas | Suite::Etcd => &[1, 3, 3, 3, 5, 5],
+            Suite::Witness | Suite::Machines => &[3, 5],
+        }
+    }
+}
 
 /// Known storage, repair, Raft and membership bugs that the simulator must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,9 +116,11 @@ pub enum Bug {
     SpaceNotFreed,
     /// A deposed leader serves etcd reads.
     StaleEtcdRead,
+    /// The membership does not mark the witness, which therefore remains the leader.
+    WitnessLeads,
 }
 
-pub const BUGS: [(&str, Bug); 20] = [
+const BUGS: [(&str, Bug); 20] = [
     ("old-id-reused", Bug::OldIdReused),
     ("damage-ignored", Bug::DamageIgnored),
     ("wiped-unconfirmed", Bug::WipedUnconfirmed),
@@ -101,8 +146,6 @@ pub const BUGS: [(&str, Bug); 20] = [
     ("space-not-freed", Bug::SpaceNotFreed),
 ];
 
-pub const ETCD_BUG: (&str, Bug) = ("stale-read", Bug::StaleEtcdRead);
-
 impl Bug {
     /// Returns the fault point that plants this bug, unless the simulator plants it in its own code or settings.
     fn fault_point(self) -> Option<FaultPoint> {
@@ -127,7 +170,8 @@ impl Bug {
             | Bug::WipedUnconfirmed
             | Bug::SyncSkipped
             | Bug::ScrubSkipped
-            | Bug::ComparisonSkipped => return None,
+            | Bug::ComparisonSkipped
+            | Bug::WitnessLeads => return None,
         })
     }
 }
@@ -153,9 +197,19 @@ pub enum Fault {
     DamageInBareQuorum,
 }
 
+#[derive(Clone, Copy, Debug)]
+pub struct Witness {
+    pub machine: u64,
+    /// The RTT to the other servers, in addition to the RTT between them.
+    pub rtt: Duration,
+}
+
 #[derive(Debug)]
 pub struct Plan {
+    pub suite: Suite,
+    /// The number of voters, including the witness.
     pub servers: u64,
+    pub witness: Option<Witness>,
     pub rtt: Duration,
     pub disk: DiskProfile,
     pub timing: Timing,
@@ -174,9 +228,17 @@ pub struct Plan {
 }
 
 impl Plan {
-    pub fn choose(random: &mut ChaCha8Rng, bug: Option<Bug>) -> Plan {
-        let servers = *SERVER_COUNTS.choose(random).unwrap_or(&3);
-        let rtt_ms = *RTTS_MS.choose(random).unwrap_or(&0);
+    pub fn choose(random: &mut ChaCha8Rng, suite: Suite, bug: Option<Bug>) -> Plan {
+        let servers = *suite.server_counts().choose(random).unwrap_or(&3);
+        let witness = (suite == Suite::Witness).then(|| Witness {
+            machine: servers,
+            rtt: Duration::from_millis(*WITNESS_RTTS_MS.choose(random).unwrap_or(&0)),
+        });
+        let rtts_ms: &[u64] = match witness {
+            Some(_) => &SITE_RTTS_MS,
+            None => &RTTS_MS,
+        };
+        let rtt_ms = *rtts_ms.choose(random).unwrap_or(&0);
         let mut timing = Timing {
             snapshot_entries: random.random_range(20..200),
             keep_entries: random.random_range(20..100),
@@ -200,7 +262,9 @@ impl Plan {
         let fault_points = FAULT_POINTS.into_iter();
         let fault_points = fault_points.filter(|_| random.random_bool(0.5)).collect();
         Plan {
+            suite,
             servers,
+            witness,
             rtt: Duration::from_millis(rtt_ms),
             disk: DiskProfile {
                 sync_min_us: 200,
@@ -221,6 +285,11 @@ impl Plan {
     /// Returns the number of servers that can fail without a loss of quorum.
     pub fn minority(&self) -> usize {
         (self.servers as usize - 1) / 2
+    }
+
+    pub fn is_witness(&self, machine: u64) -> bool {
+        self.witness
+            .is_some_and(|witness| witness.machine == machine)
     }
 
     pub fn enable_fault_points(&self) {

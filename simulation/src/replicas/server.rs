@@ -12,15 +12,15 @@ use trireme_raft::repair::{
     Unrepairable, new_server_id, rejection_service, wait_for_intact_quorum,
 };
 use trireme_raft::{
-    Failure, MembershipError, OpenError, PeerService, Replica, ReplicaConfig, Storage,
+    Failure, Member, MembershipError, OpenError, PeerService, Replica, ReplicaConfig, Storage,
     serve_connection,
 };
 
 use super::cluster::{Cluster, Directory, Report};
-use super::plan::Bug;
+use super::plan::{Bug, Suite};
 use super::{client, etcd_server};
 use crate::disk::{Disk, EngineOpenError, SimulatedEngine};
-use crate::machine::{InstalledServer, PEER_PORT, member, name};
+use crate::machine::{InstalledServer, PEER_PORT, name};
 use crate::record::Record;
 use crate::server::{wait_for_next_revision, watch_leadership};
 use crate::sim::{Exit, TcpListener};
@@ -63,7 +63,7 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
     let disk = installed(cluster, machine)?.disk;
     cluster.machines.started(machine, replica.clone());
     replica.require_recipient(cluster.directory(machine).is_refilling);
-    let listener = TcpListener::bind(PEER_PORT)?;
+    let listener = TcpListener::bind(cluster.peer_port(machine))?;
     let stop = CancellationToken::new();
     let record = cluster.record.clone();
     tokio::task::spawn_local(serve_peers(replica.service(), listener, stop));
@@ -72,13 +72,19 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
     tokio::task::spawn_local(save_members(cluster.clone(), machine, replica.clone()));
     tokio::task::spawn_local(report_health(cluster.clone(), machine, replica.clone()));
     if replica.id() == 1 && !replica.is_initialized().await? {
-        let members = (1..=cluster.plan.servers).map(|machine| (machine, member(machine)));
+        let members = (1..=cluster.plan.servers).map(|machine| (machine, cluster.member(machine)));
         replica.initialize(members.collect()).await?;
     }
 
     let serving = async {
         rejoin(cluster, machine, &replica).await;
-        if cluster.serves_etcd {
+        if cluster.peer_port(machine) != PEER_PORT {
+            tokio::task::spawn_local(announce_address(cluster.clone(), machine));
+        }
+        if cluster.plan.is_witness(machine) {
+            return std::future::pending().await;
+        }
+        if cluster.plan.suite == Suite::Etcd {
             tokio::task::spawn_local(etcd_server::serve(replica.clone()));
         }
         client::run(cluster, &replica).await
@@ -90,6 +96,16 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
     };
     match &failure {
         Failure::Damaged(cause) => {
+            if replica.has_unique_writes() {
+                anyhow::ensure!(
+                    cluster.may_lose_writes.get(),
+                    "a server has writes that the leader lacks: {cause}"
+                );
+                cluster
+                    .stopped_with_unique_writes
+                    .borrow_mut()
+                    .insert(machine);
+            }
             check_damage(cluster, machine, cause)?;
             cluster.directory(machine).is_damaged = true;
         }
@@ -108,7 +124,7 @@ fn installed(cluster: &Cluster, machine: u64) -> anyhow::Result<InstalledServer>
 fn check_damage(cluster: &Cluster, machine: u64, cause: &str) -> anyhow::Result<()> {
     let disk = installed(cluster, machine)?.disk;
     anyhow::ensure!(
-        !disk.is_intact() || disk.had_silent_damage(),
+        !disk.is_intact() || disk.had_silent_damage() || cluster.may_lose_writes.get(),
         "a healthy server was quarantined: {cause}"
     );
     let record = &cluster.record;
@@ -149,7 +165,7 @@ async fn replace_store(
     let old_id = installed(cluster, machine)?.id;
     let mut members = cluster.directory(machine).members.clone();
     if plan.bug != Some(Bug::WipedUnconfirmed) {
-        let listener = TcpListener::bind(PEER_PORT)?;
+        let listener = TcpListener::bind(cluster.peer_port(machine))?;
         let stop = CancellationToken::new();
         let _close_connections = stop.clone().drop_guard();
         let dial = cluster.dial();
@@ -185,7 +201,8 @@ async fn replace_store(
 async fn rejoin(cluster: &Cluster, machine: u64, replica: &Replica) {
     let id = replica.id();
     while cluster.directory(machine).is_refilling {
-        if let Some(mut request) = cluster.on_leader(|leader| add_server(leader, id, machine)) {
+        let member = cluster.member(machine);
+        if let Some(mut request) = cluster.on_leader(|leader| add_server(leader, id, member)) {
             let added = tokio::time::timeout(JOIN_TIMEOUT, &mut request).await;
             request.abort();
             if let Ok(Ok(Ok(()))) = added {
@@ -199,12 +216,37 @@ async fn rejoin(cluster: &Cluster, machine: u64, replica: &Replica) {
 }
 
 /// Adds a server as a learner and promotes it, like the `AddServer` RPC.
-async fn add_server(leader: Arc<Replica>, id: u64, machine: u64) -> Result<(), MembershipError> {
+async fn add_server(leader: Arc<Replica>, id: u64, member: Member) -> Result<(), MembershipError> {
+    // A promotion replaces only those earlier IDs that have the same address.
+    update_address(leader.clone(), member.clone()).await?;
     if leader.member(id).is_none() {
-        leader.add_learner(id, member(machine)).await?;
+        leader.add_learner(id, member).await?;
     }
     if !leader.status().voters.contains(&id) {
         leader.promote(id).await?;
+    }
+    Ok(())
+}
+
+/// Keeps the membership record of a server that has moved up to date.
+async fn announce_address(cluster: Rc<Cluster>, machine: u64) {
+    loop {
+        let member = cluster.member(machine);
+        if let Some(mut request) = cluster.on_leader(|leader| update_address(leader, member)) {
+            // The next round repeats a request that has failed.
+            let _ = tokio::time::timeout(JOIN_TIMEOUT, &mut request).await;
+            request.abort();
+        }
+        tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
+    }
+}
+
+/// Updates the outdated records of all IDs of a server.
+async fn update_address(leader: Arc<Replica>, member: Member) -> Result<(), MembershipError> {
+    for (id, known) in leader.status().members {
+        if known.name == member.name && known != member {
+            leader.add_learner(id, member.clone()).await?;
+        }
     }
     Ok(())
 }

@@ -36,6 +36,7 @@ pub enum Remedy {
     Resume(u64),
     /// Removes the partitions, packet loss and bandwidth limits of all links of a machine.
     RestoreLinks(u64),
+    UnblockInbound(u64),
 }
 
 pub struct World {
@@ -46,6 +47,10 @@ pub struct World {
     remedies: Vec<(u64, Remedy)>,
     /// The machines whose store was damaged and is not yet known to be an intact voter again.
     pub damaged: BTreeSet<u64>,
+    /// True while a reverted server may still be quarantined, although it looks intact. `damaged` is not emptied then.
+    pub expects_quarantine: bool,
+    /// The machines of the zone that is lost. No remedy starts them or connects them to the other machines.
+    pub lost_zone: Vec<u64>,
     /// The leader's term and last log index when it was first seen with no repair in progress.
     repaired_at: Option<(u64, u64)>,
 }
@@ -58,6 +63,8 @@ impl World {
             random,
             remedies: Vec::new(),
             damaged: BTreeSet::new(),
+            expects_quarantine: false,
+            lost_zone: Vec::new(),
             repaired_at: None,
         }
     }
@@ -123,11 +130,16 @@ impl World {
     fn apply(&mut self, remedy: Remedy) {
         self.cluster.record.note("fault", format!("{remedy:?}"));
         match remedy {
+            Remedy::Start(machine) if self.lost_zone.contains(&machine) => {}
             Remedy::Start(machine) if self.sim.is_host_running(name(machine)) => {}
             Remedy::Start(machine) => self.sim.bounce(name(machine)),
             Remedy::Resume(machine) => self.sim.set_paused(name(machine), false),
+            Remedy::UnblockInbound(machine) => self.sim.set_inbound_blocked(name(machine), false),
             Remedy::RestoreLinks(machine) => {
                 for other in self.others(machine) {
+                    if self.lost_zone.contains(&machine) != self.lost_zone.contains(&other) {
+                        continue;
+                    }
                     let one = name(machine);
                     let other = name(other);
                     self.sim.repair(&one, &other);
@@ -167,7 +179,7 @@ impl World {
         for (_, remedy) in due.collect::<Vec<_>>() {
             self.apply(remedy);
         }
-        if !self.damaged.is_empty() {
+        if !self.damaged.is_empty() && !self.expects_quarantine {
             self.track_repairs();
         }
         match self.cluster.record.lock().violations.is_empty() {
@@ -198,14 +210,17 @@ impl World {
         Some(self.cluster.machines.leader_replica()?.status())
     }
 
-    /// Returns true if all stores are intact, and the members in `status` are exactly the current servers, as voters.
+    /// Returns true if all stores are intact, and the members in `status` are exactly the current servers, as voters
+    /// and with their current addresses.
     fn is_repaired(&self, status: &ReplicaStatus) -> bool {
         let is_intact_voter = |machine: u64| {
             let directory = self.cluster.directory(machine);
             let installed = self.cluster.machines.installed(machine);
-            installed
-                .is_some_and(|server| server.disk.is_intact() && status.voters.contains(&server.id))
-                && !directory.is_damaged
+            installed.is_some_and(|server| {
+                server.disk.is_intact()
+                    && status.voters.contains(&server.id)
+                    && status.members.get(&server.id) == Some(&self.cluster.member(machine))
+            }) && !directory.is_damaged
                 && !directory.is_refilling
         };
         !status.in_joint_consensus

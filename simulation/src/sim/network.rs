@@ -65,6 +65,10 @@ pub enum Packet {
 pub struct Machine {
     name: String,
     powered: bool,
+    /// A fixed delay that is added to the latency of every packet from or to this host.
+    pub distance_ns: u64,
+    /// True if a firewall holds back the packets of all connections that other hosts open to this one.
+    pub blocks_inbound: bool,
     due_ns: u64,
     /// Random tie-breaker among hosts that are due at the same time. The host with the lowest value runs first.
     tie_breaker: u16,
@@ -146,6 +150,8 @@ impl Network {
             self.machines.push(Machine {
                 name: name.to_owned(),
                 powered: true,
+                distance_ns: 0,
+                blocks_inbound: false,
                 due_ns: u64::MAX,
                 tie_breaker: 0,
                 ports: BTreeMap::new(),
@@ -235,11 +241,16 @@ impl Network {
     /// Sends a packet and returns its arrival time. Most packets are fast, and a few approach the link's maximum
     /// latency.
     pub fn send(&mut self, not_before_ns: u64, event: Event) -> u64 {
-        let link = self.path(&event).and_then(|path| self.links.get(&path));
+        let path = self.path(&event);
+        let distance_ns = path.map_or(0, |(from, to)| {
+            self.machines[from].distance_ns + self.machines[to].distance_ns
+        });
+        let link = path.and_then(|path| self.links.get(&path));
         let slowest_ns = link.map_or(self.latency_ns, |link| link.latency_ns);
         let share: f64 = self.random().random();
         let more_ns = slowest_ns.saturating_sub(LATENCY_NS) as f64 * share.powi(4);
-        let at_ns = determinism::elapsed_ns() + self.propagation_ns + LATENCY_NS + more_ns as u64;
+        let fixed_ns = self.propagation_ns + distance_ns + LATENCY_NS;
+        let at_ns = determinism::elapsed_ns() + fixed_ns + more_ns as u64;
         let at_ns = at_ns
             .max(not_before_ns)
             .next_multiple_of(ARRIVAL_GRANULARITY_NS);
@@ -257,7 +268,8 @@ impl Network {
         };
         let link = self.links.get(&(from, to));
         let (cut, loss) = link.map_or((false, 0.0), |link| (link.cut, link.loss));
-        if cut || !self.machines[to].powered {
+        let is_blocked = event.side == 0 && self.machines[to].blocks_inbound;
+        if cut || is_blocked || !self.machines[to].powered {
             self.waiting.push(event);
             return;
         }
