@@ -40,6 +40,7 @@ libnss3-tools|imports certificates into Chromium
 fonts-inter|font for dashboard screenshots
 prometheus|evaluates the Grafana dashboard queries and the alert rules
 libfaketime|simulates clock jumps in individual processes
+strace|interrupts commands at chosen system calls
 systemd-container|runs test machines with their own systemd
 e2fsprogs|formats test volumes and the disk of the test VM
 dpkg-dev|builds the package for the installation tests'

@@ -29,7 +29,7 @@ pub async fn run(options: &Options) -> Result<()> {
     let data = options.data.display();
     if !options.force_new_cluster {
         let (identity, found) = survivor(&options.data)?;
-        println!("{}", describe(&identity, &found, "all data"));
+        println!("{}", describe(&identity, &found, "all data", "plus"));
         println!(
             "Nothing was changed. If quorum can never be restored, choose the server with the highest revision, \
              back up its data directory, and run: trireme recover --data {data} --force-new-cluster"
@@ -45,7 +45,12 @@ pub async fn run(options: &Options) -> Result<()> {
     };
     println!(
         "{}",
-        describe(&recovered.identity, &recovered.survivor, extent)
+        describe(
+            &recovered.identity,
+            &recovered.survivor,
+            extent,
+            "including"
+        )
     );
     print_losses(&recovered.losses);
     if let Some(original) = recovered.original {
@@ -58,12 +63,13 @@ pub async fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn describe(identity: &Identity, found: &Survivor, extent: &str) -> String {
+/// Describes a server's data. `relation` says whether the revision includes the log entries that were not applied.
+fn describe(identity: &Identity, found: &Survivor, extent: &str, relation: &str) -> String {
     let members: Vec<&str> = found.members.values().map(|member| &*member.name).collect();
     let unapplied = match found.unapplied {
         0 => String::new(),
         entries => {
-            format!(", plus {entries} later log entries that may never have been acknowledged")
+            format!(", {relation} {entries} log entries that may never have been acknowledged")
         }
     };
     format!(

@@ -10,6 +10,7 @@ type Example = (&'static str, &'static str, &'static str);
 const EXAMPLES: &[Example] = &[
     ("server", "Start the first server of a new cluster", "--bootstrap"),
     ("server", "Join a server to an existing cluster", "--join 10.0.0.1:6443 --token-file /etc/trireme/token"),
+    ("server", "Join a witness for a cluster on two sites", "--witness --zone third-site --join 10.0.0.1:6443 --token-file /etc/trireme/token"),
     ("node", "Join a node to a cluster", "--join 10.0.0.1:6443 --token-file /etc/trireme/token"),
     ("node", "Join with a label and a taint", "--join 10.0.0.1:6443 --token-file /etc/trireme/token --label disk=ssd --taint gpu=true:NoSchedule"),
     ("leave", "Remove this node's containers and state, and keep its volume data", ""),

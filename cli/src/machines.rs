@@ -35,9 +35,13 @@ impl fmt::Display for Machine {
 }
 
 impl Machine {
-    /// Returns the followers, the leader and the nodes, in that order.
+    /// Returns the followers, the leader and the nodes, in that order. Witnesses have no API to send a request to.
     pub fn all(status: &Status) -> Vec<Machine> {
-        let mut servers: Vec<_> = status.servers.iter().collect();
+        let mut servers: Vec<_> = status
+            .servers
+            .iter()
+            .filter(|server| !server.witness)
+            .collect();
         servers.sort_by_key(|server| server.role == "leader");
 
         let servers = servers.into_iter().map(|server| Machine::Server {

@@ -22,6 +22,7 @@ mod certificates;
 mod chaos;
 mod check;
 mod cleanup;
+mod clock_correction;
 mod completions;
 mod config_file;
 mod connect;
@@ -296,7 +297,8 @@ fn build_runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> 
     builder.worker_threads(workers).enable_all().build()
 }
 
-/// Runs a command together with its signal handler and, for a server or a node, its memory management.
+/// Runs a command together with its signal handler and, for a server or a node, its memory management and its
+/// clock check.
 async fn run_with_background_tasks(command: Command) -> Result<()> {
     let shutdown = CancellationToken::new();
     // Only the commands listed here shut down gracefully on a signal. All other commands keep the default signal
@@ -315,9 +317,11 @@ async fn run_with_background_tasks(command: Command) -> Result<()> {
         .transpose()?;
     let is_daemon = matches!(command, Command::Server(_) | Command::Node(_));
     let memory_release = is_daemon.then(|| tokio::spawn(memory::manage()));
+    let clock_check =
+        is_daemon.then(|| tokio::spawn(clock_correction::restart_when_timers_are_ahead()));
 
     let result = dispatch(command, shutdown).await;
-    for task in [signals, memory_release].into_iter().flatten() {
+    for task in [signals, memory_release, clock_check].into_iter().flatten() {
         task.abort();
     }
     result

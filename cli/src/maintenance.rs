@@ -116,20 +116,14 @@ impl Process {
         }))
     }
 
-    /// Starts a graceful shutdown, after which [`restart_if_requested`] runs the installed binary.
+    /// Restarts the process if another binary has been installed.
     fn request_restart(&self) -> io::Result<()> {
         if self.installed_version()?.is_none() {
             return Err(io::Error::other("the installed program is already running"));
         }
 
-        let was_requested = RESTART_REQUESTED.swap(true, Ordering::SeqCst);
-        if !was_requested {
-            tracing::info!("restarting for an upgrade");
-            std::thread::spawn(|| {
-                std::thread::sleep(RESTART_DELAY);
-                kill(Pid::this(), Signal::SIGTERM)
-            });
-        }
+        tracing::info!("restarting for an upgrade");
+        restart();
         Ok(())
     }
 
@@ -156,6 +150,17 @@ fn version_if_replaced(program: &Path) -> io::Result<Option<String>> {
         return Err(io::Error::other(message));
     };
     Ok(Some(version.to_owned()))
+}
+
+/// Starts a graceful shutdown, after which [`restart_if_requested`] runs the installed binary.
+pub fn restart() {
+    let was_requested = RESTART_REQUESTED.swap(true, Ordering::SeqCst);
+    if !was_requested {
+        std::thread::spawn(|| {
+            std::thread::sleep(RESTART_DELAY);
+            kill(Pid::this(), Signal::SIGTERM)
+        });
+    }
 }
 
 /// Starts the installed binary, if the process has shut down because of a restart request.

@@ -11,8 +11,8 @@ use clap::Args;
 use tokio_util::sync::CancellationToken;
 use trireme_daemon::backup::Schedule;
 use trireme_daemon::{
-    HEARTBEAT_MIN_MS, NodeOptions, RestartToRepair, ServerOptions, StableEndpoint, Start, Timing,
-    contains_server, is_disk_full,
+    HEARTBEAT_MIN_MS, NodeOptions, Remounted, RestartToRepair, ServerOptions, StableEndpoint,
+    Start, Timing, contains_server, is_disk_full,
 };
 use trireme_identity::CERTIFICATE_LIFETIME;
 use trireme_model::cidr::IpRange;
@@ -45,6 +45,14 @@ pub struct Options {
     /// Join an existing cluster through any of its servers, as HOST:PORT[,HOST:PORT...]
     #[arg(long, value_delimiter = ',', value_parser = server_address)]
     join: Vec<String>,
+    /// Join as a witness: a voter that serves no API and has no keys. Needs a token from `trireme token create --for
+    /// witness`
+    #[arg(long, conflicts_with = "bootstrap")]
+    witness: bool,
+    /// Failure domain of this server, such as a rack or a site. `trireme status` reports whether the cluster tolerates
+    /// the loss of a zone
+    #[arg(long, value_parser = zone_name)]
+    zone: Option<String>,
     /// Join token, as printed by `trireme token` on a server
     #[arg(long, env = "TRIREME_TOKEN", hide_env_values = true)]
     token: Option<String>,
@@ -182,7 +190,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     };
     let stop_announcing = shutdown.child_token();
     let mut announcing = None;
-    if let Some(address) = options.virtual_ip {
+    if let Some(address) = options.virtual_ip.filter(|_| !options.witness) {
         let virtual_ip = open_virtual_ip(address, options.address)?;
         let task = virtual_ip.announce(endpoint.health.subscribe());
         let task = stop_announcing.clone().run_until_cancelled_owned(task);
@@ -211,6 +219,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         api_port: options.api_port,
         peer_port: options.peer_port,
         start,
+        witness: options.witness,
+        zone: options.zone.unwrap_or_default(),
         cluster_cidr: options.cluster_cidr,
         service_cidr: options.service_cidr,
         cluster_domain: options.cluster_domain,
@@ -313,14 +323,18 @@ impl Options {
     }
 }
 
-/// Restarts the process if the server stopped to repair its store, or because its disk is full. Returns the error to
-/// exit with if it does not restart.
+/// Restarts the process if the server stopped to repair its store, or because its disk is full or has been mounted.
+/// Returns the error to exit with if it does not restart.
 async fn restart_if_recoverable(
     error: anyhow::Error,
     identity_file: &Path,
     shutdown: &CancellationToken,
 ) -> anyhow::Error {
-    if error.is::<RestartToRepair>() {
+    // The new process would not know that it was asked to stop.
+    if shutdown.is_cancelled() {
+        return error;
+    }
+    if error.is::<RestartToRepair>() || error.is::<Remounted>() {
         tracing::error!(%error, "restarting");
     } else if is_disk_full(&error) && identity_file.exists() {
         let cause = format!("{error:#}");
@@ -361,6 +375,17 @@ fn open_virtual_ip(address: Ipv4Addr, own: Option<IpAddr>) -> Result<trireme_age
     }
     trireme_agent::VirtualIp::open(address)
         .context("--virtual-ip needs root and nftables, and only one server per machine can use it")
+}
+
+/// Accepts what is valid as the label `topology.kubernetes.io/zone`.
+fn zone_name(text: &str) -> Result<String> {
+    const MAX_BYTES: usize = 63;
+
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if text.len() > MAX_BYTES || !text.bytes().all(is_allowed) {
+        bail!("expected at most {MAX_BYTES} letters, digits, '-', '_' or '.'");
+    }
+    Ok(text.to_owned())
 }
 
 fn subject_name(text: &str) -> Result<String> {

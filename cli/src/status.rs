@@ -2,6 +2,7 @@
 
 mod cluster_version;
 mod failure_tolerance;
+mod zone_tolerance;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::Value;
 use trireme_client::{Client, ListOptions};
+use trireme_daemon::Member;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
 
@@ -20,6 +22,7 @@ use crate::local_cluster::state::State;
 use crate::output::{Format, format_megabytes, table};
 use cluster_version::ClusterVersion;
 use failure_tolerance::FailureTolerance;
+use zone_tolerance::ZoneTolerance;
 
 /// Window over which CPU usage is measured.
 const USAGE_WINDOW: Duration = Duration::from_secs(1);
@@ -57,6 +60,9 @@ pub struct Status {
     /// True if the cluster has a leader. If there is no leader, the nodes and workloads cannot be listed.
     pub led: bool,
     pub failure_tolerance: FailureTolerance,
+    /// `None` if no server has a zone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone_tolerance: Option<ZoneTolerance>,
     /// Resources that the user may not list in all namespaces. They are missing from `nodes` and `workloads`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub forbidden: Vec<String>,
@@ -79,6 +85,10 @@ pub struct Server {
     pub message: String,
     /// The server's version and commit; empty if it does not report them.
     pub program: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub zone: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
     /// CPU usage as a percentage of one core.
@@ -137,6 +147,8 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
             let server = status.server.clone().unwrap_or_default();
             Server {
                 name: server.name,
+                witness: server.api_address == Member::WITNESS,
+                zone: status.zone.clone(),
                 address: server.api_address,
                 pid: (status.pid != 0).then_some(status.pid),
                 role: status.role.clone(),
@@ -161,6 +173,7 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
         majority: has_quorum(&servers),
         led: servers.iter().any(|server| server.role == "leader"),
         failure_tolerance: FailureTolerance::of(&servers, None),
+        zone_tolerance: ZoneTolerance::of(&servers),
         servers,
         nodes: Vec::new(),
         workloads: Vec::new(),
@@ -436,8 +449,10 @@ pub fn text(status: &Status) -> String {
             )
         }
     };
+    let zones = status.zone_tolerance.as_ref();
+    let zones = zones.map_or_else(String::new, |zones| format!("{}\n", zones.text()));
     format!(
-        "{}\n{}\n{}\n{omitted}{}\n{}\n",
+        "{}\n{}\n{}\n{omitted}{}\n{zones}{}\n",
         table(&headings, &servers),
         table(
             &["NODE", "ADDRESS", "PID", "HEALTH", "PODS", "VERSION"],

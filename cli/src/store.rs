@@ -58,17 +58,28 @@ pub fn run(options: Options) -> Result<()> {
         Command::List { output } => list(data, output),
         Command::Inspect(source) => inspect(data, source.set_aside),
         Command::Export { file, source } => export(data, source.set_aside, &file),
-        Command::SetAside => {
-            match set_aside::move_server(data)? {
-                Some(store) => println!(
-                    "set the server aside with the number {}; start it with --join and a token, or restore a backup",
-                    store.number
-                ),
-                None => println!("{} contains no server to set aside", data.display()),
-            }
-            Ok(())
-        }
+        Command::SetAside => set_server_aside(data),
     }
+}
+
+fn set_server_aside(data: &Path) -> Result<()> {
+    let Some(store) = set_aside::move_server(data)? else {
+        println!("{} contains no server to set aside", data.display());
+        return Ok(());
+    };
+
+    println!("moved the store to {}", store.path.display());
+    println!(
+        "moved the identity and keys to {}",
+        store.keys_path().display()
+    );
+    if store.size_bytes() == 0 {
+        println!(
+            "The store was empty. If its disk is not mounted, move the identity and keys back, and mount it."
+        );
+    }
+    println!("Start the server with --join and a token, or restore a backup.");
+    Ok(())
 }
 
 fn list(data: &Path, output: Format) -> Result<()> {

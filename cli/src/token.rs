@@ -7,7 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use trireme_client::{Client, DeleteOptions, ListOptions, certificate_sha256};
-use trireme_daemon::token::{self, NAMESPACE, SECRET_TYPE, TokenRestrictions};
+use trireme_daemon::token::{self, NAMESPACE, SECRET_TYPE, TokenRestrictions, TokenScope};
 use trireme_model::{kinds, meta};
 
 use crate::connect::{ClusterFlags, SERVER_DIRECTORY};
@@ -53,6 +53,8 @@ enum Role {
     Node,
     /// Servers and nodes may join. A joining server receives the cluster's CA keys
     Server,
+    /// Only witnesses may join. A witness receives no keys
+    Witness,
 }
 
 pub async fn run(options: Options) -> Result<()> {
@@ -73,14 +75,17 @@ pub async fn run(options: Options) -> Result<()> {
         Command::Create { role, hours } => {
             for old in tokens(&client).await? {
                 // Delete expired tokens.
-                if TokenRestrictions::of(&old)
-                    .allow(false, Timestamp::now())
-                    .is_err()
-                {
+                let expiry = TokenRestrictions::of(&old).expires_at;
+                if expiry.is_some_and(|expiry| expiry <= Timestamp::now()) {
                     revoke(&client, meta::name(&old)).await?;
                 }
             }
-            let new_token = create(&connection, role == Role::Node, hours).await?;
+            let scope = match role {
+                Role::Node => TokenScope::Nodes,
+                Role::Server => TokenScope::ServersAndNodes,
+                Role::Witness => TokenScope::Witnesses,
+            };
+            let new_token = create(&connection, scope, hours).await?;
             println!("{new_token}");
         }
         Command::List { output } => {
@@ -138,9 +143,10 @@ fn row(token: &Value) -> Vec<String> {
     let restrictions = TokenRestrictions::of(token);
     vec![
         meta::name(token).to_owned(),
-        match restrictions.nodes_only {
-            true => "nodes",
-            false => "servers and nodes",
+        match restrictions.scope {
+            TokenScope::Nodes => "nodes",
+            TokenScope::ServersAndNodes => "servers and nodes",
+            TokenScope::Witnesses => "witnesses",
         }
         .to_owned(),
         match restrictions.expires_at {
@@ -154,12 +160,12 @@ fn row(token: &Value) -> Vec<String> {
 /// Creates and returns a join token.
 pub async fn create(
     connection: &crate::connect::Connection,
-    nodes_only: bool,
+    scope: TokenScope,
     hours: u32,
 ) -> Result<String> {
     let new_token = token::generate(certificate_sha256(&connection.ca_pem().await?)?);
     let restrictions = TokenRestrictions {
-        nodes_only,
+        scope,
         expires_at: Some(Timestamp::now() + SignedDuration::from_hours(hours.into())),
     };
     let mut object = token::object(

@@ -89,7 +89,14 @@ pub async fn run(options: Options) -> Result<()> {
 impl Upgrade {
     /// Returns the machines that have to restart, in order. Fails if the installed versions are inconsistent.
     async fn plan(&self) -> Result<Vec<Step>> {
-        let machines = Machine::all(&self.require_healthy_cluster().await?);
+        let cluster = self.require_healthy_cluster().await?;
+        for witness in cluster.servers.iter().filter(|server| server.witness) {
+            println!(
+                "witness/{} runs {}; it has no API, so restart it yourself after its upgrade",
+                witness.name, witness.program
+            );
+        }
+        let machines = Machine::all(&cluster);
         let mut statuses = stream::iter(machines)
             .map(async |machine| (machine.status(&self.connection).await, machine))
             .buffered(CONCURRENCY);

@@ -14,7 +14,7 @@ groups:
     labels: {severity: critical}
     annotations: {summary: "{{ $labels.instance }} has no Raft leader or no quorum, and cannot accept writes. Run trireme status."}
   - alert: TriremeServerMissing
-    expr: count(trireme_raft_voters) < max(trireme_raft_voters)
+    expr: count(trireme_raft_voters) + (max(trireme_raft_responding_witnesses) or vector(0)) < max(trireme_raft_voters)
     for: 5m
     labels: {severity: warning}
     annotations: {summary: "Only {{ $value }} of the Raft voters are reachable. Restore the others, or remove them with trireme member."}

@@ -76,6 +76,9 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
             .server
             .as_ref()
             .context("the cluster status contains a server without a name")?;
+        if server.api_address == trireme_daemon::Member::WITNESS {
+            continue;
+        }
         // A degraded server can still receive the CA.
         let is_ready =
             entry.healthy || (entry.pid != 0 && health::is_ready(&server.api_address).await);

@@ -24,6 +24,13 @@ pub(super) async fn check(
     let client = connection.client()?;
     let status = collect_status(&client, None).await?;
     report_unhealthy_servers(&status, report);
+    if let Some(zones) = &status.zone_tolerance {
+        let result = match zones.tolerates_any_zone() {
+            true => Ok(zones.text()),
+            false => Err(anyhow!(zones.text())),
+        };
+        report.require("zones", result);
+    }
     check_clocks(connection, &status, report).await;
 
     // Without a leader, objects can be neither read nor written.

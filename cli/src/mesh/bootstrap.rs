@@ -120,7 +120,8 @@ async fn servers(client: &Client) -> Result<Vec<String>> {
     let addresses = status
         .servers
         .into_iter()
-        .filter_map(|status| status.server);
+        .filter_map(|status| status.server)
+        .filter(|server| server.api_address != trireme_daemon::Member::WITNESS);
     let addresses: Vec<String> = addresses.map(|server| server.api_address).collect();
     if addresses.is_empty() {
         bail!("the cluster status lists no servers; specify them with --server");

@@ -36,7 +36,11 @@ pub(super) async fn create_token() -> Result<String> {
         data: Some(SERVER_DIRECTORY.into()),
         ..ClusterFlags::default()
     };
-    crate::token::create(&server.connect()?, true, 1)
-        .await
-        .context("failed to get a join token from the server on this machine")
+    crate::token::create(
+        &server.connect()?,
+        trireme_daemon::token::TokenScope::Nodes,
+        1,
+    )
+    .await
+    .context("failed to get a join token from the server on this machine")
 }

@@ -28,7 +28,13 @@ impl FailureTolerance {
     pub fn of(servers: &[Server], nodes: Option<&[Node]>) -> FailureTolerance {
         let voters = servers.iter().filter(|server| server.role != "learner");
         let healthy = voters.clone().filter(|server| server.healthy).count();
-        let quorum = healthy.saturating_sub(voters.count() / 2 + 1);
+        let with_api = voters
+            .clone()
+            .filter(|server| server.healthy && !server.witness)
+            .count();
+        let quorum = healthy
+            .saturating_sub(voters.count() / 2 + 1)
+            .min(with_api.saturating_sub(1));
         let ready = nodes.into_iter().flatten().filter(|node| node.ready);
         let fixed = ready
             .clone()

@@ -1,15 +1,12 @@
 //! Monotonic wall clock for the timers of agents and controllers.
 
-use std::sync::{Mutex, Once, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use jiff::{SignedDuration, Timestamp};
 
-/// A process logs a warning when its timers are this far ahead of the system clock. Smaller errors are harmless.
-const WARNING_LEAD: SignedDuration = SignedDuration::from_secs(60);
-
 /// Returns the system time, except that the result never goes backwards. If the system clock is set back, this clock
-/// keeps advancing from its last value, until the system clock is set forward again or the process restarts.
+/// keeps advancing from its last value until the system clock catches up.
 ///
 /// Timers that used the system clock directly would break if the time were set back by an hour. A probe that is due in
 /// ten seconds would be delayed by an hour, and an unresponsive node could appear to have just sent a heartbeat.
@@ -17,29 +14,13 @@ pub fn now() -> Timestamp {
     static LAST: Mutex<Option<(Instant, Timestamp)>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
     let at = Instant::now();
-    let system_time = Timestamp::now();
+    let time = Timestamp::now();
     let time = match *last {
-        Some((before, previous)) => {
-            advance(previous, SignedDuration::try_from(at - before), system_time)
-        }
-        None => system_time,
+        Some((before, previous)) => advance(previous, SignedDuration::try_from(at - before), time),
+        None => time,
     };
     *last = Some((at, time));
-    warn_if_ahead(time.duration_since(system_time));
     time
-}
-
-fn warn_if_ahead(lead: SignedDuration) {
-    static WARNING: Once = Once::new();
-    if lead > WARNING_LEAD {
-        WARNING.call_once(|| {
-            tracing::warn!(
-                seconds = lead.as_secs(),
-                "the system clock was set back, but the timers of this process keep the previous time; restart the \
-                 process once the clock is correct"
-            );
-        });
-    }
 }
 
 fn advance<E>(

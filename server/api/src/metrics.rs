@@ -143,6 +143,12 @@ impl Metrics {
                 status.voters.len() as u64,
             ),
             (
+                "trireme_raft_responding_witnesses",
+                "On the leader, the number of voting witnesses that respond to it; otherwise 0.",
+                MetricType::Gauge,
+                status.responding_witnesses() as u64,
+            ),
+            (
                 "trireme_disk_full",
                 "1 while writes are rejected because disk space is low, otherwise 0.",
                 MetricType::Gauge,

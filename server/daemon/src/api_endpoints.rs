@@ -35,7 +35,7 @@ pub async fn publish(replica: Arc<Replica>, api: Arc<Api>, shutdown: Cancellatio
     let status = replica.status();
     // Publish the servers' addresses immediately only if all voters respond. Otherwise wait one interval, because right
     // after an election a healthy follower may not have responded yet.
-    let mut delay = match ready_addresses(&status).len() == status.voters.len() {
+    let mut delay = match ready_addresses(&status).len() == status.api_voters().count() {
         true => Duration::ZERO,
         false => POLL_INTERVAL,
     };

@@ -1,7 +1,9 @@
 //! The `trireme.v1.Cluster` gRPC service: joining, Raft membership, certificate renewal, CA rotation, backups and
 //! server health.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use tonic::{Request, Response, Status};
@@ -17,18 +19,21 @@ use trireme_proto::v1::{
     RotateSecretsReply, RotateSecretsRequest, SecretsReply, SecretsRequest, SetAuthorityReply,
     SetAuthorityRequest, StatusReply, StatusRequest, join_request,
 };
-use trireme_raft::Replica;
+use trireme_raft::{Member, Replica};
 
 use crate::backup;
 use crate::credentials::Credentials;
 use crate::directory::{Directory, Identity as ServerIdentity, TOKEN_PUBLISHED};
 use crate::membership::MembershipChanges;
 use crate::peers::Peers;
-use crate::secrets::{Keyring, root};
+use crate::secrets::{ENCRYPTION_CLUSTER_VERSION, Keyring, root};
 use crate::server_certificates::serving_addresses;
-use crate::status::StatusCollector;
-use crate::token::{self as tokens, TokenRejection};
+use crate::status::{LocalStatus, StatusCollector};
+use crate::token::{self as tokens, TokenRejection, TokenScope};
 use crate::{dual_stack_cidr, renewal};
+
+/// A witness cannot renew its certificate, so the certificate lasts as long as a peer CA does.
+const WITNESS_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
 
 /// The implementation of the `trireme.v1.Cluster` gRPC service. It holds the cluster settings and keys that are given
 /// to joining machines.
@@ -42,8 +47,7 @@ pub struct ClusterService {
     pub keyring: Arc<Keyring>,
     pub service_account_key_pem: String,
     pub peers: Peers,
-    /// The binary's version and commit.
-    pub version: String,
+    pub local_status: LocalStatus,
 }
 
 #[tonic::async_trait]
@@ -68,6 +72,7 @@ impl Cluster for ClusterService {
         }
 
         let for_server = request.role() == join_request::Role::Server;
+        let scope = restrictions.as_ref().map(|restrictions| restrictions.scope);
         restrictions
             .ok_or(TokenRejection::Unknown)
             .and_then(|restrictions| restrictions.allow(for_server, Timestamp::now()))
@@ -108,6 +113,22 @@ impl Cluster for ClusterService {
                     addresses: addresses(&request),
                 };
                 reply.certificate_pem = sign(&ca, &request.certificate_request_pem, &subject)?;
+            }
+            join_request::Role::Server if scope == Some(TokenScope::Witnesses) => {
+                self.check_witness_can_join(&request)?;
+                let peer = Subject {
+                    common_name: request.name.clone(),
+                    organization: None,
+                    addresses: addresses(&request),
+                };
+                let ca =
+                    CertificateAuthority::from_pem(peer_ca.certificate_pem(), peer_ca.key_pem());
+                let ca = ca.map_err(|error| Status::internal(error.to_string()))?;
+                let ca = ca.with_lifetime(WITNESS_CERTIFICATE_LIFETIME);
+                reply.peer_certificate_pem =
+                    sign(&ca, &request.peer_certificate_request_pem, &peer)?;
+                reply.peer_ca_pem = peer_ca.certificate_pem().to_owned();
+                reply.server_id = trireme_raft::repair::new_server_id();
             }
             join_request::Role::Server => {
                 let subject = Subject {
@@ -251,11 +272,9 @@ impl Cluster for ClusterService {
     ) -> Result<Response<StatusReply>, Status> {
         Permission::ServerStatus.require(&request)?;
         let collector = StatusCollector {
-            directory: &self.directory,
-            identity: &self.identity,
+            local: &self.local_status,
             replica: &self.replica,
             peers: &self.peers,
-            version: &self.version,
         };
         let only_this_server = request.into_inner().only_this_server;
         Ok(Response::new(collector.collect(only_this_server).await))
@@ -269,6 +288,37 @@ impl ClusterService {
         let local = self.directory.read("token").ok().flatten();
         let published = self.directory.read(TOKEN_PUBLISHED).ok().flatten();
         published.is_none() && local.and_then(|local| local.parse().ok()).as_ref() == Some(token)
+    }
+
+    /// Rejects a witness that could read Secrets in its store, or that would take the place of another member.
+    fn check_witness_can_join(&self, request: &JoinRequest) -> Result<(), Status> {
+        let is_encrypted = self.replica.cluster_version() >= ENCRYPTION_CLUSTER_VERSION
+            && self.keyring.encryption_status()?.outdated == 0;
+        if !is_encrypted {
+            return Err(Status::unavailable(
+                "a witness can join only when all Secrets are encrypted; see `trireme secrets status`",
+            ));
+        }
+
+        let name = &request.name;
+        let members = self.replica.status().members;
+        let is_same_witness = |member: &Member| {
+            let address = member.peer_address.parse::<SocketAddr>();
+            member.is_witness()
+                && address
+                    .is_ok_and(|address| request.addresses.contains(&address.ip().to_string()))
+        };
+        match members
+            .values()
+            .find(|member| member.name == *name && !is_same_witness(member))
+        {
+            Some(member) => Err(Status::already_exists(format!(
+                "a server named {name} exists at {}; choose another name, or remove it first with `trireme member \
+                 remove {name}`",
+                member.peer_address
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Rejects a join if a Ready node has the same name as the joining machine but a different address. In all other

@@ -12,6 +12,7 @@
 //! DIR/set-aside/       earlier identities and keys; see [`crate::set_aside`]
 //! ```
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -43,7 +44,9 @@ pub const IDENTITY_COPY: &str = "server.json.copy";
 pub const FENCED: &str = "fenced";
 /// Marker file that exists while the cluster that this server has created may still turn out to be a duplicate.
 pub const NEW_CLUSTER_MARKER: &str = "new-cluster";
-/// The IDs of the Raft clusters that forced recoveries of this server have replaced, one per line.
+/// The directory in which a restore prepares its files.
+pub const RESTORE_STAGING: &str = ".trireme-restore";
+/// The IDs of the Raft clusters that forced recoveries have replaced with this one, one per line.
 const REPLACED_CLUSTERS: &str = "replaced-clusters";
 /// Marker file that exists once this directory's join token has been published to the cluster.
 pub const TOKEN_PUBLISHED: &str = "token-published";
@@ -54,7 +57,7 @@ pub const TOKEN_PUBLISHED: &str = "token-published";
 pub struct Identity {
     pub id: u64,
     pub name: String,
-    /// `host:port` at which other machines reach the API.
+    /// `host:port` at which other machines reach the API, or [`Member::WITNESS`].
     pub api_address: String,
     /// `host:port` at which other servers reach the Raft port.
     pub peer_address: String,
@@ -81,6 +84,10 @@ pub struct Identity {
 }
 
 impl Identity {
+    pub fn is_witness(&self) -> bool {
+        self.api_address == Member::WITNESS
+    }
+
     /// Returns this server's entry in the Raft membership.
     pub fn as_member(&self) -> Member {
         Member {
@@ -94,6 +101,8 @@ impl Identity {
 #[derive(Clone, Debug)]
 pub struct Directory {
     root: PathBuf,
+    /// The device and inode of `root` when it was opened. A disk that is mounted later holds another server's files.
+    opened: Option<(u64, u64)>,
 }
 
 impl Directory {
@@ -107,14 +116,34 @@ impl Directory {
             path: tls.display().to_string(),
             cause,
         })?;
-        Ok(Self::at(root))
+        Ok(Self {
+            root: root.to_owned(),
+            opened: device_and_inode(root),
+        })
     }
 
     /// Returns the directory without creating it.
     pub fn at(root: &Path) -> Self {
         Self {
             root: root.to_owned(),
+            opened: None,
         }
+    }
+
+    /// Returns true if the path leads to another directory than when it was opened, because of a mount or an unmount.
+    pub fn is_hidden(&self) -> bool {
+        let visible = device_and_inode(&self.root);
+        self.opened
+            .zip(visible)
+            .is_some_and(|(opened, visible)| opened != visible)
+    }
+
+    fn check_not_hidden(&self, operation: &'static str, name: &str) -> Result<(), DirectoryError> {
+        if !self.is_hidden() {
+            return Ok(());
+        }
+        let cause = std::io::Error::other("another disk has been mounted there");
+        Err(self.error(operation, name, cause))
     }
 
     pub fn root(&self) -> &Path {
@@ -138,18 +167,16 @@ impl Directory {
         let Some(text) = self.read(name)? else {
             return Ok(None);
         };
-        serde_json::from_str(text.trim_start_matches(BYTE_ORDER_MARK))
+        serde_json::from_str(&text)
             .map(Some)
             .map_err(|cause| self.error("parsing", name, cause.into()))
     }
 
     /// Writes `server.json`, and updates its copy if there is one.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), DirectoryError> {
-        let text = serde_json::to_string_pretty(identity)
-            .map_err(|cause| self.error("writing", IDENTITY, cause.into()))?;
-        self.write(IDENTITY, &text)?;
+        self.write_json(IDENTITY, identity)?;
         match self.path(IDENTITY_COPY).exists() {
-            true => self.write(IDENTITY_COPY, &text),
+            true => self.write_json(IDENTITY_COPY, identity),
             false => Ok(()),
         }
     }
@@ -164,7 +191,7 @@ impl Directory {
         }
     }
 
-    /// Returns the IDs of the Raft clusters that forced recoveries of this server have replaced.
+    /// Returns the IDs of the Raft clusters that forced recoveries have replaced with this one.
     pub fn replaced_clusters(&self) -> Result<Vec<String>, DirectoryError> {
         let text = match self.read(REPLACED_CLUSTERS) {
             Err(error) if error.is_invalid_content() => None,
@@ -176,6 +203,9 @@ impl Directory {
 
     pub fn add_replaced_cluster(&self, cluster: String) -> Result<(), DirectoryError> {
         let mut clusters = self.replaced_clusters()?;
+        if clusters.contains(&cluster) {
+            return Ok(());
+        }
         clusters.push(cluster);
         self.write(REPLACED_CLUSTERS, &clusters.join("\n"))
     }
@@ -202,8 +232,9 @@ impl Directory {
 
     /// Returns the contents of a file, or `None` if it does not exist.
     pub fn read(&self, name: &str) -> Result<Option<String>, DirectoryError> {
+        self.check_not_hidden("reading", name)?;
         match std::fs::read_to_string(self.root.join(name)) {
-            Ok(text) => Ok(Some(text)),
+            Ok(text) => Ok(Some(text.trim_start_matches(BYTE_ORDER_MARK).to_owned())),
             Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(cause) => Err(self.error("reading", name, cause)),
         }
@@ -211,12 +242,20 @@ impl Directory {
 
     /// Atomically and durably replaces a file, with mode 0600.
     pub fn write(&self, name: &str, text: &str) -> Result<(), DirectoryError> {
+        self.check_not_hidden("writing", name)?;
         trireme_atomic_file::replace(&self.root.join(name), text.as_bytes())
             .map_err(|cause| self.error("writing", name, cause))
     }
 
+    pub fn write_json(&self, name: &str, value: &impl Serialize) -> Result<(), DirectoryError> {
+        let text = serde_json::to_string_pretty(value)
+            .map_err(|cause| self.error("writing", name, cause.into()))?;
+        self.write(name, &text)
+    }
+
     /// Removes a file if it exists.
     pub fn remove(&self, name: &str) -> Result<(), DirectoryError> {
+        self.check_not_hidden("removing", name)?;
         match std::fs::remove_file(self.root.join(name)) {
             Err(cause) if cause.kind() != std::io::ErrorKind::NotFound => {
                 Err(self.error("removing", name, cause))
@@ -232,6 +271,11 @@ impl Directory {
             cause,
         }
     }
+}
+
+pub fn device_and_inode(path: &Path) -> Option<(u64, u64)> {
+    let metadata = path.metadata().ok()?;
+    Some((metadata.dev(), metadata.ino()))
 }
 
 /// Returns the port of a `host:port` address.

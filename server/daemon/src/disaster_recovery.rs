@@ -1,28 +1,39 @@
 //! Disaster recovery: forces a new single-member cluster from one surviving server after a permanent loss of quorum.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use futures_util::future::join_all;
 use trireme_identity::CertificateAuthority;
+use trireme_raft::Member;
 use trireme_raft::damage::damage_of;
 use trireme_raft::force_new_cluster::{Survivor, force_new_cluster, inspect, restore_store};
 use trireme_raft::rocks::Owner;
 
 use crate::bootstrap::write_ca;
+use crate::contents::{SALVAGE_DIRECTORY, size_of};
 use crate::credentials::required;
-use crate::directory::{Directory, FENCED, IDENTITY_COPY, Identity, NEW_CLUSTER_MARKER};
+use crate::directory::{Directory, FENCED, IDENTITY_COPY, Identity, NEW_CLUSTER_MARKER, port_of};
 use crate::export::ReadableStore;
 use crate::peers::Peers;
 use crate::repair::{RepairRecord, known_members};
 use crate::replica::cluster;
 use crate::secrets::root;
 use crate::server_certificates::issue_server_certificates;
-use crate::set_aside::{self, SALVAGE_DIRECTORY, SetAsideStore};
+use crate::set_aside::{self, SetAsideStore};
 
 const DAMAGE_ADVICE: &str = "recover from another server, or keep the readable part of this store with `trireme recover \
     --force-new-cluster --accept-data-loss`";
+
+/// The names that the new store has in [`SALVAGE_DIRECTORY`]: while it is written, when it is complete, and once the
+/// original has been set aside.
+const INCOMPLETE_STORE: &str = "incomplete";
+const COMPLETE_STORE: &str = "complete";
+const INSTALLING_STORE: &str = "installing";
+/// The file in [`SALVAGE_DIRECTORY`] that lists what the new store lacks.
+const LOSSES_FILE: &str = "losses";
 
 /// The result of a recovery.
 pub struct Recovered {
@@ -44,6 +55,12 @@ fn open(data: &Path) -> Result<(Directory, Identity)> {
             data.display()
         ),
     };
+    if identity.is_witness() {
+        bail!(
+            "{} is a witness, which has no keys: recover from another server",
+            identity.name
+        );
+    }
     Ok((directory, identity))
 }
 
@@ -93,19 +110,23 @@ pub async fn check_quorum_is_lost(data: &Path) -> Result<()> {
     let Ok(tls) = tls else { return Ok(()) };
 
     let members = known_members(&directory).into_values();
-    let mut addresses: BTreeSet<String> = members.map(|member| member.api_address).collect();
+    let mut addresses: BTreeSet<String> = members
+        .filter_map(|member| api_address_of(member, &identity))
+        .collect();
     addresses.extend(identity.others.iter().cloned());
     addresses.insert(identity.api_address.clone());
+    addresses.remove(Member::WITNESS);
     let peers = Peers::new(tls);
-    let views = join_all(addresses.iter().map(|address| peers.view(address))).await;
+    let queries = addresses
+        .iter()
+        .map(|address| query_quorum(&peers, address, &own_cluster));
 
     let mut with_quorum = None;
-    for view in views.into_iter().flatten() {
-        let name = view.server.unwrap_or_default().name;
+    for (name, has_quorum) in join_all(queries).await.into_iter().flatten() {
         if name == identity.name {
             return Ok(());
         }
-        if view.has_quorum && view.cluster == own_cluster {
+        if has_quorum {
             with_quorum = Some(name);
         }
     }
@@ -115,6 +136,32 @@ pub async fn check_quorum_is_lost(data: &Path) -> Result<()> {
              cluster's state in favour of this server's, stop the other servers first"
         ),
         None => Ok(()),
+    }
+}
+
+/// Returns a member's API address. Release 0.2.0 saves only the Raft address, and servers usually share an API port.
+fn api_address_of(member: Member, own: &Identity) -> Option<String> {
+    if !member.api_address.is_empty() {
+        return Some(member.api_address);
+    }
+    let mut address: SocketAddr = member.peer_address.parse().ok()?;
+    address.set_port(port_of(&own.api_address).ok()?);
+    Some(address.to_string())
+}
+
+/// Returns the name of the server at `address`, and whether it has a quorum in `cluster` or in a cluster that has already
+/// been recovered from it.
+async fn query_quorum(peers: &Peers, address: &str, cluster: &String) -> Option<(String, bool)> {
+    match peers.view(address).await {
+        Ok(view) => {
+            let is_related = view.cluster == *cluster || view.replaced_clusters.contains(cluster);
+            Some((view.server?.name, view.has_quorum && is_related))
+        }
+        Err(status) if status.code() == tonic::Code::Unimplemented => {
+            let status = peers.status(address).await.ok()?;
+            Some((status.server?.name, status.healthy))
+        }
+        Err(_) => None,
     }
 }
 
@@ -170,23 +217,41 @@ fn recover_intact_store(directory: &Directory, identity: &Identity) -> Result<Re
 /// Copies the readable part of the store into a new store, and sets the original aside.
 fn recover_readable_part(directory: &Directory, identity: &Identity) -> Result<Recovered> {
     let scratch = directory.store().join(SALVAGE_DIRECTORY);
+    let mut losses = Vec::new();
+    if scratch.join(COMPLETE_STORE).exists() || scratch.join(INSTALLING_STORE).exists() {
+        // The store of an interrupted run is intact, so reading it again does not show what that run has lost.
+        let earlier_losses = std::fs::read_to_string(scratch.join(LOSSES_FILE))?;
+        losses.extend(earlier_losses.lines().map(str::to_owned));
+        install_new_store(directory, &scratch)?;
+    }
     if scratch.exists() {
         std::fs::remove_dir_all(&scratch)?;
     }
-    let recovered = replace_with_readable_part(directory, identity, &scratch);
-    // The server also removes this directory when it starts.
-    let _ = std::fs::remove_dir_all(&scratch);
-    recovered
+
+    let survivor =
+        build_new_store(directory, identity, &scratch, &mut losses).inspect_err(|_| {
+            let _ = std::fs::remove_dir_all(&scratch);
+        })?;
+    let original = install_new_store(directory, &scratch)?;
+    std::fs::remove_dir_all(&scratch)?;
+    Ok(Recovered {
+        identity: identity.clone(),
+        survivor,
+        losses,
+        original,
+    })
 }
 
-fn replace_with_readable_part(
+/// Writes the readable part of the store to a new store in `scratch`, and adds what is unreadable to `losses`.
+fn build_new_store(
     directory: &Directory,
     identity: &Identity,
     scratch: &Path,
-) -> Result<Recovered> {
+    losses: &mut Vec<String>,
+) -> Result<Survivor> {
     let readable = ReadableStore::open(directory.root(), None, scratch)?;
     let report = readable.report()?;
-    let new_store = scratch.join("store");
+    let new_store = scratch.join(INCOMPLETE_STORE);
     readable.read(|view| {
         let pairs = view.scan(&[], &[0xFF]);
         let mut pairs = pairs.map(|pair| pair.map_err(std::io::Error::other));
@@ -195,20 +260,35 @@ fn replace_with_readable_part(
             .with_context(|| format!("failed to write {}", new_store.display()))
     })?;
 
-    let record = set_aside::Record {
-        cause: "`trireme recover --accept-data-loss` was run".to_owned(),
-        ..set_aside::Record::default()
-    };
-    let original = set_aside::move_store(directory, record)?;
-    set_aside::move_entries(&new_store, &[], &directory.store())?;
-    Ok(Recovered {
-        identity: identity.clone(),
-        survivor: Survivor {
-            revision: report.revision,
-            unapplied: readable.unapplied(),
-            members: known_members(directory),
-        },
-        losses: report.losses,
-        original,
+    losses.extend(report.losses);
+    trireme_atomic_file::replace(&scratch.join(LOSSES_FILE), losses.join("\n").as_bytes())?;
+    std::fs::rename(new_store, scratch.join(COMPLETE_STORE))?;
+    Ok(Survivor {
+        revision: report.revision,
+        unapplied: readable.unapplied(),
+        members: known_members(directory),
     })
+}
+
+/// Replaces the current store by the new one in `scratch`, and returns the store that was set aside. It can be repeated
+/// after an interruption.
+fn install_new_store(directory: &Directory, scratch: &Path) -> Result<Option<SetAsideStore>> {
+    let installing = scratch.join(INSTALLING_STORE);
+    let mut original = None;
+    if !installing.exists() {
+        let record = set_aside::Record {
+            cause: "`trireme recover --accept-data-loss` was run".to_owned(),
+            ..set_aside::Record::default()
+        };
+        original = set_aside::move_store(directory, record)?;
+        std::fs::rename(scratch.join(COMPLETE_STORE), &installing)?;
+    }
+
+    // A server that was started in between has left a database without data.
+    let database = directory.store().join("db");
+    if installing.join("db").exists() && size_of(&database).is_ok_and(|bytes| bytes == 0) {
+        std::fs::remove_dir_all(database)?;
+    }
+    set_aside::move_entries(&installing, &[], &directory.store())?;
+    Ok(original)
 }

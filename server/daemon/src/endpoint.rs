@@ -71,9 +71,8 @@ fn describe(replica: &Replica, identity: &Identity) -> Option<HealthyServer> {
         peer_address: identity.peer_address.parse().ok()?,
         members: replica
             .status()
-            .members
-            .values()
-            .flat_map(|member| member.peer_address.parse())
+            .api_servers()
+            .flat_map(|(_, member)| member.peer_address.parse())
             .collect(),
         bgp_peers: peers.kvs.iter().filter_map(stored::object).collect(),
     })

@@ -128,7 +128,8 @@ impl HeartbeatService {
             if let Some(reply) = self.receive(nodes) {
                 return Ok(reply);
             }
-            if let Some(leader) = leader.and_then(|id| self.replica.member(id)) {
+            let leader = leader.and_then(|id| self.replica.member(id));
+            if let Some(leader) = leader.filter(|leader| !leader.is_witness()) {
                 tokio::select! {
                     reply = self.peers.relay_heartbeats(&leader.api_address, nodes.to_vec()) => match reply {
                         Err(status) if status.code() != Code::Unimplemented => {}

@@ -1,9 +1,11 @@
 //! Joins an additional server to a cluster: exchanges the join token for credentials.
 
 use trireme_client::{JoinToken, tcp_dialer};
-use trireme_proto::v1::{JoinRequest, Server, join_request};
+use trireme_proto::v1::{JoinReply, JoinRequest, Server, join_request};
 
 use crate::directory::{Directory, DirectoryError, Identity};
+use crate::member_record::from_proto;
+use crate::repair::save_members;
 use crate::server_certificates::own_addresses;
 use trireme_identity::{AuthorityError, Credential, certificate_request};
 
@@ -15,6 +17,13 @@ pub enum JoinError {
     Directory(#[from] DirectoryError),
     #[error(transparent)]
     Client(#[from] trireme_client::Error),
+    #[error(
+        "a witness needs a token from `trireme token create --for witness`. This token gives access to the CA keys: \
+         remove it from this machine"
+    )]
+    WitnessWithServerToken,
+    #[error("the join token is valid only for a witness; start this server with --witness")]
+    ServerWithWitnessToken,
 }
 
 impl JoinError {
@@ -26,7 +35,7 @@ impl JoinError {
             }
             JoinError::Client(trireme_client::Error::Lost { .. }) => true,
             JoinError::Client(error) => error.is_transient(),
-            JoinError::Authority(_) | JoinError::Directory(_) => false,
+            _ => false,
         }
     }
 }
@@ -55,6 +64,13 @@ pub async fn join(
         tcp_dialer(),
     )
     .await?;
+
+    match (identity.is_witness(), reply.ca_key_pem.is_empty()) {
+        (true, true) => return save_witness(directory, identity, reply, peer_key_pem),
+        (true, false) => return Err(JoinError::WitnessWithServerToken),
+        (false, true) => return Err(JoinError::ServerWithWitnessToken),
+        (false, false) => {}
+    }
 
     let pairs = [
         ("ca", reply.ca_pem, reply.ca_key_pem),
@@ -89,6 +105,29 @@ pub async fn join(
     identity.cluster_dns = reply.cluster_dns;
     identity.others = addresses(&reply.servers, servers);
     directory.write_identity(&identity)?;
+    Ok(identity)
+}
+
+/// Writes the files of a witness, which receives no keys.
+fn save_witness(
+    directory: &Directory,
+    mut identity: Identity,
+    reply: JoinReply,
+    key_pem: String,
+) -> Result<Identity, JoinError> {
+    let credential = Credential {
+        certificate_pem: reply.peer_certificate_pem,
+        key_pem,
+    };
+    directory.write("tls/peer-ca.pem", &reply.peer_ca_pem)?;
+    directory.write_credential("peer", &credential)?;
+
+    identity.id = reply.server_id;
+    directory.write_identity(&identity)?;
+    save_members(
+        directory,
+        &reply.servers.into_iter().map(from_proto).collect(),
+    )?;
     Ok(identity)
 }
 

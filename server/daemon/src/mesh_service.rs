@@ -37,7 +37,7 @@ impl Mesh for MeshService {
         let mut reply = self.local_status();
         if !request.into_inner().only_this_server {
             let status = self.replica.status();
-            let others = status.members.iter().filter(|(id, _)| **id != status.id);
+            let others = status.api_servers().filter(|(id, _)| **id != status.id);
             let pending = others.map(|(_, member)| async move {
                 let pending = self.peers.mesh_status(&member.api_address);
                 let failed = |cause: String| MeshStatusReply {

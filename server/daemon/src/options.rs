@@ -44,6 +44,10 @@ pub struct ServerOptions {
     pub api_port: Option<u16>,
     pub peer_port: Option<u16>,
     pub start: Start,
+    /// True if the server is a witness. A witness uses only the settings of its identity and of Raft.
+    pub witness: bool,
+    /// The server's failure domain; empty if it has none.
+    pub zone: String,
     /// Pod CIDR of the primary IP family, optionally followed by a comma and the secondary one. Adding IPv6 converts an
     /// IPv4 cluster to dual-stack. Defaults to the standard IPv4 CIDR.
     pub cluster_cidr: Option<String>,

@@ -6,7 +6,7 @@
 //! opened again, even if it is half moved or its damage cannot be detected locally.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,13 +18,15 @@ use trireme_client::{Client, ClientConfig};
 use trireme_raft::damage::is_io_error;
 use trireme_raft::fault_point::FaultPoint;
 use trireme_raft::repair::{Unrepairable, new_server_id, wait_for_intact_quorum};
-use trireme_raft::{Member, Replica};
+use trireme_raft::{Failure, Member, Replica};
 
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
-use crate::directory::{Directory, Identity};
+use crate::contents::has_store;
+use crate::directory::{Directory, DirectoryError, Identity, device_and_inode};
+use crate::member_record::from_proto;
+use crate::remount::Remounted;
 use crate::replica::PeerTransport;
 use crate::set_aside;
-use crate::status::from_proto;
 
 const MEMBERS_FILE: &str = "members.json";
 const RECORD_FILE: &str = "repair.json";
@@ -86,7 +88,7 @@ impl RepairRecord {
     }
 
     fn write(&self, directory: &Directory) -> Result<()> {
-        Ok(directory.write(RECORD_FILE, &serde_json::to_string_pretty(self)?)?)
+        Ok(directory.write_json(RECORD_FILE, self)?)
     }
 
     /// Returns the damage if the server's current store must be assumed to be damaged.
@@ -118,6 +120,25 @@ fn record_damage(directory: &Directory, identity: &Identity, damage: &Damage) ->
         is_unreadable: false,
     };
     record.write(directory)
+}
+
+/// Records that a data directory that has just been mounted is outdated, if the `running` server has taken its place in
+/// the same cluster. Several such directories could otherwise form a quorum, and undo all writes since they were in use.
+pub fn record_outdated_mount(data: &Path, running: &Identity, cluster: &str) -> Result<()> {
+    let mounted = Directory::at(data);
+    let Some((identity, ca_pem)) = mounted.identity()?.zip(mounted.read("tls/peer-ca.pem")?) else {
+        return Ok(());
+    };
+    let has_replaced = running.member && identity.id != running.id;
+    if !has_replaced || crate::replica::cluster(&ca_pem)? != cluster {
+        return Ok(());
+    }
+
+    let damage = Damage {
+        cause: "this disk is older than the data that it was mounted over; to use that data, unmount it".to_owned(),
+        has_unique_writes: false,
+    };
+    record_damage(&mounted, &identity, &damage)
 }
 
 /// Forgets the damage and the other members, after disaster recovery has made this server the only member.
@@ -161,7 +182,10 @@ pub fn known_members(directory: &Directory) -> BTreeMap<u64, Member> {
     members.collect()
 }
 
-fn save_members(directory: &Directory, members: &BTreeMap<u64, Member>) -> Result<()> {
+pub fn save_members(
+    directory: &Directory,
+    members: &BTreeMap<u64, Member>,
+) -> Result<(), DirectoryError> {
     let saved = members.iter().map(|(id, member)| {
         let saved = SavedMember {
             name: member.name.clone(),
@@ -170,8 +194,7 @@ fn save_members(directory: &Directory, members: &BTreeMap<u64, Member>) -> Resul
         };
         (*id, saved)
     });
-    let text = serde_json::to_string_pretty(&saved.collect::<BTreeMap<_, _>>())?;
-    Ok(directory.write(MEMBERS_FILE, &text)?)
+    directory.write_json(MEMBERS_FILE, &saved.collect::<BTreeMap<_, _>>())
 }
 
 /// Keeps `members.json` equal to the Raft membership until the replica stops.
@@ -184,6 +207,27 @@ pub async fn save_membership_changes(directory: Directory, replica: Arc<Replica>
         if let Ok(Err(error)) = saving.await {
             tracing::warn!(%error, "failed to save the member list, which an automatic repair needs");
         }
+    }
+}
+
+/// Returns the error with which the server exits after its replica has stopped.
+pub async fn store_error(
+    directory: &Directory,
+    identity: &Identity,
+    replica: &Replica,
+    failure: Failure,
+    shutdown: &CancellationToken,
+) -> anyhow::Error {
+    match failure {
+        Failure::Damaged(cause) => {
+            let members = replica.status().members;
+            let damage = Damage {
+                cause,
+                has_unique_writes: replica.has_unique_writes(),
+            };
+            stop_for_repair(directory, identity, &members, damage, shutdown).await
+        }
+        Failure::Stopped(reason) => anyhow::anyhow!("the store has failed: {reason}"),
     }
 }
 
@@ -203,6 +247,9 @@ pub async fn stop_for_repair(
     // Do not exit without the record. The store may pass the checks at startup, and the server would then vote again.
     let mut backoff = INITIAL_BACKOFF;
     while let Err(error) = record_damage(directory, identity, &damage) {
+        if directory.is_hidden() {
+            return Remounted(directory.root().to_owned()).into();
+        }
         tracing::error!(%error, cause, "failed to record that the store is damaged; retrying");
         if sleep_with_backoff(&mut backoff, shutdown).await.is_err() {
             return error.context(format!("{cause}: the store is damaged"));
@@ -259,7 +306,13 @@ async fn confirm_quorum(
             "{cause}: the store is damaged, and {MEMBERS_FILE} lists no servers. If the cluster has other servers, start \
              this server with --join HOST:PORT instead of --bootstrap to repair it. Otherwise, {NO_COPY_ADVICE}"
         );
-        known = query_members(identity, &transport.api_tls).await?;
+        let Some(tls) = &transport.api_tls else {
+            bail!(
+                "{cause}: the store is damaged, and {MEMBERS_FILE} lists no servers; {}",
+                set_aside::rejoin_advice(directory)
+            );
+        };
+        known = query_members(identity, tls).await?;
     }
     let dial = transport.dial.clone();
     let timing = transport.timing.clone();
@@ -277,9 +330,8 @@ pub struct StoreMount {
 impl StoreMount {
     pub fn of(directory: &Directory) -> StoreMount {
         let store = directory.store();
-        let metadata = store.metadata().ok();
         StoreMount {
-            device_and_inode: metadata.map(|metadata| (metadata.dev(), metadata.ino())),
+            device_and_inode: device_and_inode(&store),
             has_database: store.join("db/CURRENT").exists(),
         }
     }
@@ -323,8 +375,9 @@ pub async fn replace_store(
     let is_record_unreadable = RepairRecord::read(directory)?.is_unreadable;
     let is_uncertain = is_io_error(cause) || is_record_unreadable;
     let may_be_intact = is_uncertain && identity.member && !FaultPoint::NeverReopen.fires();
-    let is_remounted = || mount.is_some_and(|mount| mount != StoreMount::of(directory));
-    let mount_delay = match set_aside::has_store(directory) {
+    let is_remounted =
+        || directory.is_hidden() || mount.is_some_and(|mount| mount != StoreMount::of(directory));
+    let mount_delay = match has_store(directory) {
         Ok(false) if mount.is_some() => MOUNT_GRACE_PERIOD,
         _ => Duration::ZERO,
     };
@@ -350,13 +403,17 @@ pub async fn replace_store(
                 _ = reminders.tick() => tracing::error!(
                     cause,
                     "the store is damaged; waiting for the other servers to confirm that they have a quorum. If the \
-                     quorum is lost permanently, run `trireme recover` on a server that is intact"
+                     quorum is lost permanently, run `trireme recover` on a server that is intact. If that has been \
+                     done, run `trireme store set-aside` here and join again"
                 ),
             }
         }
     };
     rejecting.stop().await;
 
+    if directory.is_hidden() {
+        return Err(Remounted(directory.root().to_owned()).into());
+    }
     if is_remounted() {
         return Ok(());
     }
@@ -399,7 +456,7 @@ fn start_refill(
     identity.bootstrap = false;
     let others = members
         .into_values()
-        .filter(|member| member.name != identity.name);
+        .filter(|member| member.name != identity.name && !member.is_witness());
     identity.others = others.map(|member| member.api_address).collect();
     directory.write_identity(identity)?;
     tracing::warn!(

@@ -3,32 +3,35 @@
 //! The replica and its peer connections run on a thread of their own, so that no API request can delay a heartbeat.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use trireme_identity::{TrustStore, certificates};
+use trireme_identity::{ReloadableCertificate, TrustStore, certificates};
 use trireme_raft::repair::rejection_service;
 use trireme_raft::{
     Dial, PeerService, Replica, ReplicaConfig, Storage, Timing, TlsDial, serve_listener,
 };
 
-use crate::credentials::Credentials;
-use crate::directory::Identity;
+use crate::directory::{Directory, Identity};
+use crate::existing_cluster::{OtherClusterDetector, cluster_protocol};
+use crate::remount::{PinnedDirectory, wait_for_remount};
 use crate::repair::{self, Finding, RepairRecord, StoreMount};
-use crate::startup::existing_cluster::{OtherClusterDetector, cluster_protocol};
 
 /// Number of digest bytes in a cluster ID: enough to avoid collisions, and few enough for humans to compare.
 const CLUSTER_ID_BYTES: usize = 8;
+/// How long a failing server waits for its store to close. Its disk may hang.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The Raft thread, the Raft port and the connections to peers. Dropping this value stops the thread.
 pub struct PeerTransport {
     pub dial: Arc<dyn Dial>,
     pub timing: Timing,
-    /// The TLS configuration for the other servers' API ports.
-    pub api_tls: rustls::ClientConfig,
+    /// The TLS configuration for the other servers' API ports. A witness has none.
+    pub api_tls: Option<rustls::ClientConfig>,
     /// The ID of the Raft cluster.
     pub cluster: String,
     /// Notified when a server of another cluster connects to the Raft port.
@@ -56,18 +59,17 @@ impl PeerServer {
 
 impl PeerTransport {
     pub fn start(
-        credentials: &Credentials,
+        ca_pem: &str,
+        certificate: Arc<ReloadableCertificate>,
         timing: Timing,
-        api_tls: rustls::ClientConfig,
+        api_tls: Option<rustls::ClientConfig>,
         listener: std::net::TcpListener,
     ) -> Result<PeerTransport> {
-        let ca_pem = credentials.peer_ca.certificate_pem();
         let cluster = cluster(ca_pem)?;
-        let mut dial =
-            trireme_client::live_config(TrustStore::of(ca_pem)?, credentials.peer.clone())?;
+        let mut dial = trireme_client::live_config(TrustStore::of(ca_pem)?, certificate.clone())?;
         dial.alpn_protocols.push(cluster_protocol(&cluster));
         let detector = OtherClusterDetector {
-            certificate: credentials.peer.clone(),
+            certificate,
             own_protocol: cluster_protocol(&cluster),
             detected: Arc::default(),
         };
@@ -108,20 +110,27 @@ impl PeerTransport {
     }
 }
 
+/// A running replica.
+pub struct OpenReplica {
+    pub replica: Arc<Replica>,
+    pub server: PeerServer,
+    /// The store's directory. It is never closed, because the store's threads use it until the process exits.
+    pub store: &'static PinnedDirectory,
+}
+
 /// Opens the replica and serves its peers. A damaged store is first replaced by an empty one, which gives the server a
 /// new ID.
 pub async fn open(
-    credentials: &Credentials,
+    directory: &Directory,
     identity: &mut Identity,
     transport: &PeerTransport,
     shutdown: &CancellationToken,
-) -> Result<(Arc<Replica>, PeerServer)> {
-    let directory = &credentials.directory;
+) -> Result<OpenReplica> {
     let failed = || format!("failed to open {}", directory.store().display());
-    let open = |identity: &Identity| {
+    let open = |identity: &Identity, store: &PinnedDirectory| {
         transport.runtime.spawn(Replica::open(ReplicaConfig {
             id: identity.id,
-            storage: Storage::Directory(directory.store()),
+            storage: Storage::Directory(store.stable_path()),
             dial: transport.dial.clone(),
             timing: transport.timing.clone(),
             free_space: None,
@@ -131,31 +140,64 @@ pub async fn open(
     };
 
     let first_id = identity.id;
-    let replica = loop {
+    let (replica, store) = loop {
+        let store = PinnedDirectory::open(&directory.store()).with_context(failed)?;
         let mount = StoreMount::of(directory);
         let finding = match RepairRecord::read(directory)?.damage(identity) {
             Some(damage) => Finding::Recorded(damage),
-            None => match open(identity).await? {
-                Ok(replica) => break replica,
+            None => match open(identity, &store).await? {
+                Ok(replica) => break (replica, store),
                 // A disk that cannot hold even a new store has failed, so do not replace the store again.
                 Err(error) if identity.id != first_id => return Err(error).with_context(failed),
                 // A disk that was missing during a repair still has the store of the server's earlier ID.
                 Err(error) if error.is_store_of_other_server() => Finding::FailedOpen {
-                    cause: error.to_string(),
+                    cause: format!(
+                        "{error}; if a disk was mounted over the current store, unmount it"
+                    ),
                     mount,
                 },
                 Err(error) => Finding::FailedOpen {
-                    cause: error.damage().ok_or(error).with_context(failed)?,
+                    cause: store.with_real_path(&error.damage().ok_or(error).with_context(failed)?),
                     mount,
                 },
             },
         };
+        // An open directory would keep its disk from being unmounted.
+        drop(store);
         let replacing = repair::replace_store(directory, identity, finding, transport, shutdown);
         replacing.await.with_context(failed)?;
     };
     replica.require_recipient(RepairRecord::read(directory)?.is_refilling(identity));
     let server = transport.serve(replica.service()).await?;
-    Ok((replica, server))
+    Ok(OpenReplica {
+        replica,
+        server,
+        store: Box::leak(Box::new(store)),
+    })
+}
+
+/// Closes the intact store of a server that stops with `error`, and returns that error. RocksDB can abort a process that
+/// exits while its threads are running.
+pub async fn close_store(replica: &Replica, error: anyhow::Error) -> anyhow::Error {
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, replica.shutdown()).await;
+    error
+}
+
+/// Waits until a disk is mounted over the running server's files, and returns the error with which it restarts.
+pub async fn stop_after_remount(
+    directory: &Directory,
+    identity: &Identity,
+    transport: &PeerTransport,
+    store: &PinnedDirectory,
+) -> anyhow::Error {
+    let remounted = wait_for_remount(directory, store).await;
+    if directory.is_hidden()
+        && let Err(error) =
+            repair::record_outdated_mount(directory.root(), identity, &transport.cluster)
+    {
+        tracing::warn!(%error, "failed to check whether the mounted data directory is outdated");
+    }
+    remounted.into()
 }
 
 /// Returns the Raft cluster ID, which is a digest of the certificate of the peer CA (the CA for Raft connections

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use tokio::net::TcpSocket;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -16,8 +16,8 @@ use trireme_proto::raft::membership_server::MembershipServer;
 use trireme_proto::v1::cluster_server::ClusterServer;
 use trireme_proto::v1::heartbeats_server::HeartbeatsServer;
 use trireme_proto::v1::mesh_server::MeshServer;
+use trireme_raft::Replica;
 use trireme_raft::fault_point::FaultPoint;
-use trireme_raft::{Failure, Replica};
 use trireme_server_xds::{MeshSource, Registry};
 use trireme_state::RangeRequest;
 
@@ -29,6 +29,7 @@ use crate::credentials::Credentials;
 use crate::directory::{Directory, Identity, port_of};
 use crate::dual_stack_cidr::{ClusterCidrs, enable_ipv6};
 use crate::etcd::EtcdOptions;
+use crate::existing_cluster::wait_until_duplicate;
 use crate::heartbeats::{HeartbeatEndpoint, HeartbeatService};
 use crate::leader_tasks::{LeaderInputs, supervise_leader_tasks};
 use crate::listener::{LISTEN_BACKLOG, bind, listen};
@@ -37,11 +38,11 @@ use crate::mesh_service::MeshService;
 use crate::metrics::DaemonMetrics;
 use crate::options::ServerOptions;
 use crate::peers::Peers;
-use crate::repair::{self, Damage, RepairRecord};
-use crate::replica::PeerTransport;
+use crate::repair::{self, RepairRecord, store_error};
+use crate::replica::{OpenReplica, PeerTransport, close_store, stop_after_remount};
 use crate::secrets::{Keyring, root};
-use crate::startup::existing_cluster::wait_until_duplicate;
 use crate::startup::{fence, load_or_create_identity};
+use crate::status::LocalStatus;
 use crate::{authentication, dual_stack_cidr, set_aside, token};
 
 /// NodePort range, the same as Kubernetes' default.
@@ -78,9 +79,14 @@ pub async fn run(
     )?;
     let mut identity = load_or_create_identity(&options, &cidrs, &shutdown).await?;
     let directory = Directory::open(&options.data)?;
+    if identity.is_witness() {
+        return crate::witness::run(&options, &directory, identity, &ready, &shutdown).await;
+    }
     apply_network_options(&directory, &mut identity, &options, &cidrs)?;
 
     let credentials = Arc::new(open_credentials(&directory, &mut identity, &options).await?);
+    // Start renewing now, because certificates from a wrong clock would keep this server from joining or repairing.
+    tokio::spawn(credentials.clone().run_renewal(stop.clone()));
     let trust = credentials.trust.clone();
     let client_tls = trireme_client::live_config(trust.clone(), credentials.server.clone())?;
     let client_auth = OptionalClientAuth::new(trust);
@@ -96,13 +102,17 @@ pub async fn run(
     let peer_listener = listen(port_of(&identity.peer_address)?)?;
 
     let transport = PeerTransport::start(
-        &credentials,
+        credentials.peer_ca.certificate_pem(),
+        credentials.peer.clone(),
         options.timing.clone(),
-        client_tls.clone(),
+        Some(client_tls.clone()),
         peer_listener.into_std()?,
     )?;
-    let (replica, peer_server) =
-        crate::replica::open(&credentials, &mut identity, &transport, &shutdown).await?;
+    let OpenReplica {
+        replica,
+        server: peer_server,
+        store,
+    } = crate::replica::open(&directory, &mut identity, &transport, &shutdown).await?;
     tokio::spawn(repair::save_membership_changes(
         directory.clone(),
         replica.clone(),
@@ -131,7 +141,7 @@ pub async fn run(
         &replica,
         Peers::new(client_tls.clone()),
         transport.cluster.clone(),
-    )?);
+    ));
     let membership = MembershipService {
         changes: changes.clone(),
         monitor: monitor.clone(),
@@ -146,7 +156,7 @@ pub async fn run(
         keyring: keyring.clone(),
         service_account_key_pem: service_account_key_pem.clone(),
         peers: Peers::new(client_tls.clone()),
-        version: options.version.clone(),
+        local_status: LocalStatus::new(&directory, &identity, &options),
     };
 
     let mesh_source = MeshSource::new();
@@ -266,7 +276,6 @@ pub async fn run(
         }
     });
 
-    tokio::spawn(credentials.clone().run_renewal(stop.clone()));
     if let Some(schedule) = options.backups {
         let root = keyring.root(schedule.without_key);
         let backups = schedule.run(
@@ -303,9 +312,11 @@ pub async fn run(
             false => Some(store_error(&directory, &identity, &replica, replica.failed().await, &shutdown).await),
         },
         failure = replica.failed() => Some(store_error(&directory, &identity, &replica, failure, &shutdown).await),
-        error = monitor.wait_until_invalid(&shutdown) => Some(error),
+        error = monitor.wait_until_invalid(&shutdown) => Some(close_store(&replica, error).await),
+        error = stop_after_remount(&directory, &identity, &transport, store) => Some(error),
         () = wait_until_duplicate(&directory, &replica, &transport.other_cluster_detected) => {
-            Some(fence(&directory, "it created a new cluster, but the servers of another cluster expect a member at its address"))
+            let reason = "it created a new cluster, but the servers of another cluster expect a member at its address";
+            Some(close_store(&replica, fence(&directory, reason)).await)
         }
     };
     if let Some(failure) = failure {
@@ -456,27 +467,6 @@ fn start_etcd(
     )
 }
 
-/// Returns the error with which the server exits after its replica has stopped.
-async fn store_error(
-    directory: &Directory,
-    identity: &Identity,
-    replica: &Replica,
-    failure: Failure,
-    shutdown: &CancellationToken,
-) -> anyhow::Error {
-    match failure {
-        Failure::Damaged(cause) => {
-            let members = replica.status().members;
-            let damage = Damage {
-                cause,
-                has_unique_writes: replica.has_unique_writes(),
-            };
-            repair::stop_for_repair(directory, identity, &members, damage, shutdown).await
-        }
-        Failure::Stopped(reason) => anyhow!("the store has failed: {reason}"),
-    }
-}
-
 /// Applies the address and port options to `identity`. Returns true if they changed it.
 fn relocate(identity: &mut Identity, options: &ServerOptions) -> Result<bool> {
     let mut address_changed = false;
@@ -521,8 +511,8 @@ async fn transfer_leadership(replica: &Replica) {
         return;
     }
     let best = status
-        .voters
-        .iter()
+        .api_voters()
+        .map(|(id, _)| id)
         .filter(|id| **id != status.id && !status.unresponsive.contains(id))
         .max_by_key(|id| status.matched.get(id).copied().unwrap_or(0));
     let Some(to) = best.copied() else { return };

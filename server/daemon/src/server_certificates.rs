@@ -53,7 +53,8 @@ pub fn peer_subject(identity: &Identity) -> Subject {
 /// its API address and its Raft peer address.
 pub fn own_addresses(identity: &Identity) -> Vec<String> {
     let mut addresses = vec![identity.name.clone()];
-    for address in [&identity.api_address, &identity.peer_address] {
+    let api_address = Some(&identity.api_address).filter(|_| !identity.is_witness());
+    for address in api_address.into_iter().chain([&identity.peer_address]) {
         let host = address
             .rsplit_once(':')
             .map_or(&**address, |(host, _)| host);

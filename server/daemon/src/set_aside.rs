@@ -17,17 +17,13 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use trireme_raft::rocks::Lock;
 
+use crate::contents::{NOT_IN_STORE, SET_ASIDE, contains_server, entries, has_store, size_of};
 use crate::directory::{Directory, IDENTITY, IDENTITY_COPY};
 use crate::secrets::root;
 
-const DIRECTORY: &str = "set-aside";
 const RECORD_FILE: &str = "record.json";
-/// The directory in `store/` in which disaster recovery builds the next store.
-pub(crate) const SALVAGE_DIRECTORY: &str = "making-salvage";
-/// The entries of `store/` that are not part of the current store.
-const NOT_IN_STORE: [&str; 3] = [DIRECTORY, SALVAGE_DIRECTORY, "lost+found"];
 /// The entries of the data directory that stay when the server is set aside.
-const NOT_IN_SERVER: [&str; 4] = [DIRECTORY, "store", "backups", "lost+found"];
+const NOT_IN_SERVER: [&str; 4] = [SET_ASIDE, "store", "backups", "lost+found"];
 /// Maximum number of stores that automatic repairs leave behind. A failing disk can cause a repair every minute.
 const MAX_DELETABLE_STORES: usize = 5;
 /// Free space that a refill needs in addition to a snapshot and its imported copy.
@@ -58,14 +54,19 @@ pub struct SetAsideStore {
 
 impl SetAsideStore {
     fn at(directory: &Directory, number: u64) -> SetAsideStore {
-        let path = directory.store().join(DIRECTORY).join(number.to_string());
+        let path = directory.store().join(SET_ASIDE).join(number.to_string());
         let text = std::fs::read(path.join(RECORD_FILE)).unwrap_or_default();
         SetAsideStore {
             number,
             record: serde_json::from_slice(&text).unwrap_or_default(),
             path,
-            keys: Directory::at(&directory.path(DIRECTORY).join(number.to_string())),
+            keys: Directory::at(&directory.path(SET_ASIDE).join(number.to_string())),
         }
+    }
+
+    /// Returns the directory with the identity and the keys of the store's server.
+    pub fn keys_path(&self) -> &Path {
+        self.keys.root()
     }
 
     /// Returns the size of the database.
@@ -90,7 +91,7 @@ pub(crate) fn rejoin_advice(directory: &Directory) -> String {
 /// Returns the stores that were set aside in the data directory `data`, oldest first.
 pub fn list(data: &Path) -> Result<Vec<SetAsideStore>> {
     let directory = Directory::at(data);
-    let numbers = numbers_in(&directory.store().join(DIRECTORY))?.into_iter();
+    let numbers = numbers_in(&directory.store().join(SET_ASIDE))?.into_iter();
     Ok(numbers
         .map(|number| SetAsideStore::at(&directory, number))
         .collect())
@@ -105,18 +106,6 @@ pub(crate) fn warning(directory: &Directory) -> Option<String> {
          this server",
         store.number
     ))
-}
-
-/// Returns true if the current store has any data.
-pub(crate) fn has_store(directory: &Directory) -> Result<bool> {
-    let store = directory.store();
-    let failed = || format!("failed to read {}", store.display());
-    for entry in entries(&store, &NOT_IN_STORE).with_context(failed)? {
-        if size_of(&entry).with_context(failed)? > 0 {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 /// Moves the current store aside, and leaves the rest of the data directory as it is. Returns `None` if the store has no
@@ -141,7 +130,7 @@ pub fn move_server(data: &Path) -> Result<Option<SetAsideStore>> {
     }
     // The files of a node have the same names, and its volumes must stay where they are.
     anyhow::ensure!(
-        crate::startup::contains_server(data) || directory.path("tls/peer-ca.pem").exists(),
+        contains_server(data) || directory.path("tls/peer-ca.pem").exists(),
         "{} contains no server: set --data to a server's data directory",
         data.display()
     );
@@ -156,11 +145,10 @@ pub fn move_server(data: &Path) -> Result<Option<SetAsideStore>> {
     let store = create(&directory, record)?;
     move_entries(&directory.store(), &NOT_IN_STORE, &store.path)?;
 
-    // `create` has saved only a part of `tls/`. The identity moves last, so that the server never starts without its
-    // other files.
-    let saved_keys = store.keys.path("tls");
+    // The identity moves last, so that the server never starts without its other files.
     if directory.path("tls").exists() {
-        std::fs::remove_dir_all(&saved_keys)?;
+        move_entries(&directory.path("tls"), &[], &store.keys.path("tls"))?;
+        std::fs::remove_dir(directory.path("tls"))?;
     }
     let identity_last = [&NOT_IN_SERVER[..], &[IDENTITY, IDENTITY_COPY]].concat();
     move_entries(data, &identity_last, store.keys.root())?;
@@ -197,8 +185,8 @@ pub(crate) fn make_room(directory: &Directory, store_bytes: u64) -> Result<()> {
 
 /// Creates the directories for the next store, with its record and a copy of what an export needs.
 fn create(directory: &Directory, record: Record) -> Result<SetAsideStore> {
-    let mut numbers = numbers_in(&directory.store().join(DIRECTORY))?;
-    numbers.extend(numbers_in(&directory.path(DIRECTORY))?);
+    let mut numbers = numbers_in(&directory.store().join(SET_ASIDE))?;
+    numbers.extend(numbers_in(&directory.path(SET_ASIDE))?);
     let number = numbers.into_iter().max().unwrap_or(0) + 1;
 
     let mut store = SetAsideStore::at(directory, number);
@@ -234,23 +222,6 @@ pub(crate) fn move_entries(from: &Path, kept: &[&str], to: &Path) -> Result<()> 
     moving().with_context(|| format!("failed to move {} to {}", from.display(), to.display()))
 }
 
-/// Returns the sorted entries of a directory, except those named in `excluded`. A missing directory has none.
-fn entries(directory: &Path, excluded: &[&str]) -> io::Result<Vec<PathBuf>> {
-    let listing = match std::fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        listing => listing?,
-    };
-    let mut paths = Vec::new();
-    for entry in listing {
-        let entry = entry?;
-        if !excluded.iter().any(|name| entry.file_name() == *name) {
-            paths.push(entry.path());
-        }
-    }
-    paths.sort();
-    Ok(paths)
-}
-
 /// Returns the sorted numbers that name the entries of a directory.
 fn numbers_in(directory: &Path) -> Result<Vec<u64>> {
     let paths = entries(directory, &[]);
@@ -262,15 +233,6 @@ fn numbers_in(directory: &Path) -> Result<Vec<u64>> {
         .collect();
     numbers.sort_unstable();
     Ok(numbers)
-}
-
-/// Returns the size of a file, or of all files below a directory.
-fn size_of(path: &Path) -> io::Result<u64> {
-    let metadata = path.symlink_metadata()?;
-    if !metadata.is_dir() {
-        return Ok(metadata.len());
-    }
-    entries(path, &[])?.iter().map(|entry| size_of(entry)).sum()
 }
 
 #[cfg(test)]
@@ -321,7 +283,7 @@ mod tests {
         assert_eq!(read(store.path.join("db/CURRENT")), "data");
         assert_eq!(read(store.keys.path("tls/ca-key.pem")), "key");
         assert_eq!(read(store.keys.path(IDENTITY)), FIRST_RELEASE);
-        assert!(!crate::startup::contains_server(data.path()));
+        assert!(!contains_server(data.path()));
         assert!(move_server(data.path()).unwrap().is_none());
     }
 }

@@ -1,47 +1,37 @@
 //! The first step of startup: loads the server's identity, or creates one by joining or bootstrapping a cluster.
 
 mod decision;
-pub mod existing_cluster;
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trireme_client::JoinToken;
+use trireme_raft::Member;
 use trireme_raft::fault_point::FaultPoint;
 
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::bootstrap::bootstrap;
+use crate::contents::has_data;
 use crate::directory::{
     Directory, DirectoryError, FENCED, IDENTITY, IDENTITY_COPY, Identity, NEW_CLUSTER_MARKER,
-    TOKEN_PUBLISHED,
+    RESTORE_STAGING,
 };
 use crate::dual_stack_cidr::{self, ClusterCidrs};
 use crate::join::join;
 use crate::listener::listen;
 use crate::options::{API_PORT, PEER_PORT, ServerOptions};
-use crate::set_aside;
+use crate::{existing_cluster, set_aside};
 use decision::{
     Contents, Decision, ExistingCluster, Flags, IdentityFile, JoinList, Refusal, decide,
 };
 
-/// Files that exist only after a server has run in the directory.
-const FILES_OF_A_STARTED_SERVER: [&str; 4] =
-    ["members.json", "repair.json", "kubeconfig", TOKEN_PUBLISHED];
 /// Interval at which a waiting server checks whether its data directory has been mounted.
 const MOUNT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a waiting server logs what it waits for.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
-
-/// Returns true if the directory `data` contains a server or its remains. The flags for a new server then do not apply.
-pub fn contains_server(data: &Path) -> bool {
-    let directory = Directory::at(data);
-    let has_identity = [IDENTITY, IDENTITY_COPY].map(|name| directory.path(name).exists());
-    has_identity.contains(&true) || has_data(&directory).unwrap_or(true)
-}
 
 /// Keeps the server from starting until an operator has decided what happens to its data. Returns the error to stop with.
 pub fn fence(directory: &Directory, reason: &str) -> anyhow::Error {
@@ -110,11 +100,6 @@ fn inspect(directory: &Directory) -> Result<Contents> {
     })
 }
 
-fn has_data(directory: &Directory) -> Result<bool> {
-    let mut files = FILES_OF_A_STARTED_SERVER.iter();
-    Ok(files.any(|name| directory.path(name).exists()) || set_aside::has_store(directory)?)
-}
-
 async fn read_flags(options: &ServerOptions) -> Flags {
     let start = &options.start;
     let join = match start.servers.first() {
@@ -166,6 +151,9 @@ fn explain(refusal: Refusal, directory: &Directory) -> anyhow::Error {
                  server's data as a cluster of its own, run `trireme recover --data {data} --force-new-cluster`"
             )
         }
+        Refusal::IdentityLost if directory.path(RESTORE_STAGING).exists() => {
+            anyhow!("a restore into {data} was interrupted; run `trireme backup restore` again")
+        }
         Refusal::IdentityLost => {
             let cause = match directory.identity() {
                 Err(error) => error.to_string(),
@@ -192,6 +180,13 @@ fn resume(directory: &Directory, file: &str, options: &ServerOptions) -> Result<
     let identity = directory.identity_in(file)?;
     let mut identity = identity.with_context(|| format!("{file} has disappeared"))?;
     check_name(&identity, options)?;
+    if options.witness && !identity.is_witness() {
+        bail!(
+            "{} contains a server that is not a witness. Start it without --witness; or, {}",
+            options.data.display(),
+            set_aside::rejoin_advice(directory)
+        );
+    }
     if file == IDENTITY_COPY {
         tracing::warn!("{IDENTITY} is missing or damaged; restoring it from {IDENTITY_COPY}");
         directory.write_identity(&identity)?;
@@ -214,7 +209,7 @@ fn resume(directory: &Directory, file: &str, options: &ServerOptions) -> Result<
 /// Rejects the data directory of another server. A machine whose hostname has changed keeps its server's name, but a
 /// machine with another hostname and another address is more likely a clone.
 fn check_name(identity: &Identity, options: &ServerOptions) -> Result<()> {
-    let stored: SocketAddr = identity.api_address.parse()?;
+    let stored: SocketAddr = identity.peer_address.parse()?;
     let has_same_address = options.address.is_none_or(|address| address == stored.ip());
     if identity.name == options.name || (options.is_default_name && has_same_address) {
         return Ok(());
@@ -237,7 +232,10 @@ fn new_identity(options: &ServerOptions, cidrs: &ClusterCidrs) -> Result<Identit
     Ok(Identity {
         id: 1,
         name: options.name.clone(),
-        api_address: address(options.api_port.unwrap_or(API_PORT)),
+        api_address: match options.witness {
+            true => Member::WITNESS.to_owned(),
+            false => address(options.api_port.unwrap_or(API_PORT)),
+        },
         peer_address: address(options.peer_port.unwrap_or(PEER_PORT)),
         cluster_cidr: cidrs.pods.clone(),
         service_cidr: cidrs.services.clone(),
@@ -275,7 +273,9 @@ async fn join_cluster(
 ) -> Result<Identity> {
     let token: &JoinToken = options.start.token.as_ref().context("no join token")?;
     let identity = new_identity(options, cidrs)?;
-    let directory = Directory::open(&options.data)?;
+    // Do not bind to the current directory, so that a mount is noticed.
+    Directory::open(&options.data)?;
+    let directory = Directory::at(&options.data);
     let joining = async {
         let mut backoff = INITIAL_BACKOFF;
         loop {

@@ -3,11 +3,14 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use prost::Message;
 use tokio::time::Instant;
 use trireme_proto::v1::{Server, ServerStatus, StatusReply};
 use trireme_raft::{Member, PeerState, Replica, ReplicaStatus, Role, replication_problem};
 
 use crate::directory::{Directory, Identity};
+use crate::member_record::to_proto;
+use crate::options::ServerOptions;
 use crate::peers::Peers;
 use crate::set_aside;
 
@@ -34,13 +37,72 @@ enum Unavailable {
     RepairingButUnreachable,
 }
 
+/// What a server reports about itself, in addition to the state of its replica.
+pub struct LocalStatus {
+    directory: Directory,
+    identity: Identity,
+    /// The binary's version and commit.
+    version: String,
+    zone: String,
+}
+
+impl LocalStatus {
+    pub fn new(directory: &Directory, identity: &Identity, options: &ServerOptions) -> Self {
+        Self {
+            directory: directory.clone(),
+            identity: identity.clone(),
+            version: options.version.clone(),
+            zone: options.zone.clone(),
+        }
+    }
+
+    /// Returns this server's status.
+    pub fn of(&self, replica: &Replica) -> ServerStatus {
+        let status = replica.status();
+        let server = status.members.get(&status.id).map_or_else(
+            || Server {
+                id: status.id,
+                name: self.identity.name.clone(),
+                api_address: self.identity.api_address.clone(),
+                peer_address: self.identity.peer_address.clone(),
+            },
+            |member| to_proto(status.id, member),
+        );
+        let health = replica.health();
+        let message = match health.is_healthy() {
+            true => set_aside::warning(&self.directory).unwrap_or_else(|| health.message()),
+            false => health.message(),
+        };
+        let finalization = status.finalization;
+        ServerStatus {
+            server: Some(server),
+            role: status.role.as_str().to_owned(),
+            term: status.term,
+            applied_index: status.applied_index,
+            last_log_index: status.last_log_index,
+            revision: status.revision,
+            healthy: health.is_healthy(),
+            message,
+            pid: std::process::id(),
+            level: status.cluster_version,
+            greatest_level: status.max_cluster_version,
+            program: self.version.clone(),
+            zone: self.zone.clone(),
+            next_level: finalization.map_or(0, |pending| pending.version),
+            next_level_seconds: finalization.map_or(0, |pending| {
+                pending
+                    .at
+                    .saturating_duration_since(Instant::now())
+                    .as_secs()
+            }),
+        }
+    }
+}
+
 pub struct StatusCollector<'a> {
-    pub directory: &'a Directory,
-    pub identity: &'a Identity,
+    pub local: &'a LocalStatus,
     pub replica: &'a Replica,
     pub peers: &'a Peers,
-    /// The binary's version and commit.
-    pub version: &'a str,
 }
 
 impl StatusCollector<'_> {
@@ -48,7 +110,7 @@ impl StatusCollector<'_> {
     /// IDs, but is listed once.
     pub async fn collect(&self, only_this_server: bool) -> StatusReply {
         let status = self.replica.status();
-        let mut servers = vec![self.own_status(&status)];
+        let mut servers = vec![self.local.of(self.replica)];
         if !only_this_server {
             let own_ids = status.ids_of_server(status.id);
             if let [id, _, ..] = own_ids[..] {
@@ -65,45 +127,6 @@ impl StatusCollector<'_> {
         StatusReply {
             servers,
             answered_by: status.id,
-        }
-    }
-
-    fn own_status(&self, status: &ReplicaStatus) -> ServerStatus {
-        let server = status.members.get(&status.id).map_or_else(
-            || Server {
-                id: status.id,
-                name: self.identity.name.clone(),
-                api_address: self.identity.api_address.clone(),
-                peer_address: self.identity.peer_address.clone(),
-            },
-            |member| to_proto(status.id, member),
-        );
-        let health = self.replica.health();
-        let message = match health.is_healthy() {
-            true => set_aside::warning(self.directory).unwrap_or_else(|| health.message()),
-            false => health.message(),
-        };
-        let finalization = status.finalization;
-        ServerStatus {
-            server: Some(server),
-            role: status.role.as_str().to_owned(),
-            term: status.term,
-            applied_index: status.applied_index,
-            last_log_index: status.last_log_index,
-            revision: status.revision,
-            healthy: health.is_healthy(),
-            message,
-            pid: std::process::id(),
-            level: status.cluster_version,
-            greatest_level: status.max_cluster_version,
-            program: self.version.to_owned(),
-            next_level: finalization.map_or(0, |pending| pending.version),
-            next_level_seconds: finalization.map_or(0, |pending| {
-                pending
-                    .at
-                    .saturating_duration_since(Instant::now())
-                    .as_secs()
-            }),
         }
     }
 
@@ -126,7 +149,7 @@ impl StatusCollector<'_> {
     /// Returns the status that another server reports, or the reason why it reports none.
     async fn fetch(&self, id: u64, member: &Member) -> Result<ServerStatus, Unavailable> {
         let overdue_index = self.replica.overdue_index();
-        let fetching = tokio::time::timeout(STATUS_TIMEOUT, self.peers.status(&member.api_address));
+        let fetching = tokio::time::timeout(STATUS_TIMEOUT, self.query(id, member));
         // A damaged server closes its API port, and reports the damage only on its Raft port.
         let raft_port = async {
             tokio::time::sleep(RAFT_QUERY_DELAY).await;
@@ -158,6 +181,18 @@ impl StatusCollector<'_> {
         Ok(reported)
     }
 
+    /// Queries another server's status: on its API port, or on its Raft port if it is a witness.
+    async fn query(&self, id: u64, member: &Member) -> Result<ServerStatus, tonic::Status> {
+        if !member.is_witness() {
+            return self.peers.status(&member.api_address).await;
+        }
+        let details = self.replica.peer_details(id).await?;
+        let status = ServerStatus::decode(details).ok();
+        status
+            .filter(|status| status.server.is_some())
+            .ok_or_else(|| tonic::Status::unavailable("the witness is starting"))
+    }
+
     /// Returns the state of a server that is being repaired, and is therefore a member under all of these IDs.
     async fn repair_state(&self, ids: &[u64]) -> Unavailable {
         let states = join_all(ids.iter().map(|id| self.replica.peer_state(*id))).await;
@@ -182,25 +217,6 @@ fn unavailable(status: &ReplicaStatus, id: u64, message: String) -> ServerStatus
         message,
         ..ServerStatus::default()
     }
-}
-
-pub fn to_proto(id: u64, member: &Member) -> Server {
-    Server {
-        id,
-        name: member.name.clone(),
-        api_address: member.api_address.clone(),
-        peer_address: member.peer_address.clone(),
-    }
-}
-
-/// Returns a server's ID and its record in the Raft membership.
-pub fn from_proto(server: Server) -> (u64, Member) {
-    let member = Member {
-        name: server.name,
-        peer_address: server.peer_address,
-        api_address: server.api_address,
-    };
-    (server.id, member)
 }
 
 fn name(status: &ServerStatus) -> &str {

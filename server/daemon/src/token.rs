@@ -39,12 +39,21 @@ pub fn generate(ca_sha256: [u8; 32]) -> JoinToken {
     JoinToken::new(secret.to_vec(), ca_sha256)
 }
 
-/// The restrictions of a join token: whether it admits servers as well as nodes, and when it expires.
+/// The machines that a join token admits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TokenScope {
+    /// A joining server receives the CA keys.
+    #[default]
+    ServersAndNodes,
+    Nodes,
+    /// A witness keeps its token, so the token must not give access to any Secret, as a node's credentials would.
+    Witnesses,
+}
+
+/// The restrictions of a join token: which machines it admits, and when it expires.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TokenRestrictions {
-    /// True if the token admits only nodes and no servers. The distinction matters because a joining server receives
-    /// the CA keys.
-    pub nodes_only: bool,
+    pub scope: TokenScope,
     /// Expiry time; `None` if the token is valid until it is revoked.
     pub expires_at: Option<Timestamp>,
 }
@@ -63,13 +72,18 @@ pub enum TokenRejection {
          token create --for server`"
     )]
     NodesOnly,
+    #[error(
+        "the join token is valid only for a witness; create a node token with `trireme token create`"
+    )]
+    WitnessesOnly,
 }
 
 impl TokenRestrictions {
     pub fn allow(&self, server: bool, now: Timestamp) -> Result<(), TokenRejection> {
-        match self.expires_at {
-            Some(expiry) if now >= expiry => Err(TokenRejection::Expired(expiry)),
-            _ if self.nodes_only && server => Err(TokenRejection::NodesOnly),
+        match (self.expires_at, self.scope) {
+            (Some(expiry), _) if now >= expiry => Err(TokenRejection::Expired(expiry)),
+            (_, TokenScope::Nodes) if server => Err(TokenRejection::NodesOnly),
+            (_, TokenScope::Witnesses) if !server => Err(TokenRejection::WitnessesOnly),
             _ => Ok(()),
         }
     }
@@ -81,7 +95,11 @@ impl TokenRestrictions {
             String::from_utf8(STANDARD.decode(encoded).ok()?).ok()
         };
         TokenRestrictions {
-            nodes_only: text("for").as_deref() == Some("node"),
+            scope: match text("for").as_deref() {
+                Some("node") => TokenScope::Nodes,
+                Some("witness") => TokenScope::Witnesses,
+                _ => TokenScope::ServersAndNodes,
+            },
             // Treat an unparsable expiry as expired, because the token was meant to expire.
             expires_at: text("ends").map(|expiry| expiry.parse().unwrap_or(Timestamp::UNIX_EPOCH)),
         }
@@ -97,11 +115,13 @@ pub fn object(
     description: &str,
 ) -> Value {
     let mut data = json!({
-        "secret": STANDARD.encode(token.secret()),
+        secret_field(restrictions.scope): STANDARD.encode(token.secret()),
         "description": STANDARD.encode(description),
     });
-    if restrictions.nodes_only {
-        data["for"] = STANDARD.encode("node").into();
+    match restrictions.scope {
+        TokenScope::ServersAndNodes => {}
+        TokenScope::Nodes => data["for"] = STANDARD.encode("node").into(),
+        TokenScope::Witnesses => data["for"] = STANDARD.encode("witness").into(),
     }
     if let Some(expiry) = restrictions.expires_at {
         data["ends"] = STANDARD.encode(expiry.to_string()).into();
@@ -113,6 +133,15 @@ pub fn object(
         "type": SECRET_TYPE,
         "data": data,
     })
+}
+
+/// Returns the key under which a Secret stores its token. Release 0.2.0 must not find a witness token, because it would
+/// treat the unknown scope as unrestricted.
+fn secret_field(scope: TokenScope) -> &'static str {
+    match scope {
+        TokenScope::Witnesses => "witness-secret",
+        TokenScope::ServersAndNodes | TokenScope::Nodes => "secret",
+    }
 }
 
 /// Looks up a token in the local replica and returns its restrictions. Call it after a read barrier.
@@ -135,12 +164,13 @@ pub fn find_restrictions(
     let expected = STANDARD.encode(token.secret());
     Ok(found.kvs.iter().find_map(|kv| {
         let object: Value = serde_json::from_slice(&kv.value).ok()?;
+        let restrictions = TokenRestrictions::of(&object);
         let known = object["type"] == SECRET_TYPE
             && object["metadata"]["deletionTimestamp"].is_null()
-            && object["data"]["secret"]
+            && object["data"][secret_field(restrictions.scope)]
                 .as_str()
                 .is_some_and(|known| constant_time_eq(known.as_bytes(), expected.as_bytes()));
-        known.then(|| TokenRestrictions::of(&object))
+        known.then_some(restrictions)
     }))
 }
 
@@ -176,7 +206,7 @@ mod tests {
         let token = generate([1; 32]);
         let now = Timestamp::now();
         let restrictions = TokenRestrictions {
-            nodes_only: true,
+            scope: TokenScope::Nodes,
             expires_at: Some(now),
         };
         let stored = TokenRestrictions::of(&object("x", &token, &restrictions, ""));

@@ -103,6 +103,7 @@ impl Servers {
     ) -> QueryResponse<Vec<T>> {
         let mut status = self.replica.status();
         status.members.remove(&status.id);
+        status.members.retain(|_, member| !member.is_witness());
         let mut requests = Vec::new();
         for member in status.members.values() {
             requests.push(self.fetch_partial(&member.api_address, path));

@@ -73,10 +73,11 @@ pub use transport::dial;
 pub use types::damage;
 
 pub use health::verdict::{Check, Health, PeerState, Problem, Severity, replication_problem};
+pub use membership::remote::RemoteMembership;
 pub use reads::watch::{Watch, WatchBatch};
 pub use replica::Replica;
 pub use replica::config::{ReplicaConfig, Storage};
-pub use replica::service::RaftService;
+pub use replica::service::{Details, RaftService};
 pub use storage::encryption_at_rest::Encryption;
 pub use transport::dial::{Dial, NoDial, PeerStream, TcpDial, TlsDial};
 pub use transport::listener::{PeerService, serve_connection, serve_listener};

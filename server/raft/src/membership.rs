@@ -8,4 +8,5 @@ pub mod cluster_version;
 mod join_check;
 pub mod joint_consensus;
 mod quorum_check;
+pub mod remote;
 mod response;

@@ -381,6 +381,16 @@ impl Replica {
         Box::pin(self.health.peer_state(id))
     }
 
+    /// Sets what the other members receive from [`peer_details`](Self::peer_details). Only the first call has an effect.
+    pub fn set_details(&self, details: service::Details) {
+        let _ = self.service.details.set(details);
+    }
+
+    /// Returns the details of another member, which it provides on its Raft port. The caller must apply a timeout.
+    pub fn peer_details(&self, id: u64) -> BoxFuture<'_, Result<Bytes, tonic::Status>> {
+        Box::pin(self.health.peer_details(id))
+    }
+
     /// Transfers leadership to a voter, and waits until that voter is the leader.
     pub fn transfer_leader(&self, to: u64) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(self.membership.change(ChangeMessage::TransferLeader { to }))

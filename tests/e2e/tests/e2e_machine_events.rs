@@ -1,11 +1,15 @@
-//! Tests the events that operators cause on servers: reinstalls, VM snapshots, clones, late mounts and forced recoveries.
+//! Tests the events that operators cause on servers: reinstalls, VM snapshots, clones, late mounts, forced recoveries, and
+//! the loss of a site.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use e2e::cluster::trireme;
+use e2e::isolation::in_private_network;
 use e2e::{Cluster, Kubectl, eventually};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -381,4 +385,144 @@ fn a_single_server_survives_a_lost_identity_and_a_damaged_store() -> Result<()> 
     servers.start(&server)?;
     servers.wait_until_healthy(1)?;
     servers.cluster.down()
+}
+
+#[test]
+fn two_sites_with_a_witness_survive_the_loss_of_any_zone() -> Result<()> {
+    const PASSWORD: &str = "correct-horse-battery-staple";
+
+    let servers = Servers::up(3)?;
+    let admin = |arguments: &[&str]| {
+        let mut command = Command::new(trireme()?);
+        succeed(
+            command
+                .args(arguments)
+                .arg("--kubeconfig")
+                .arg(servers.kubectl.kubeconfig()),
+        )
+    };
+    let literal = format!("--from-literal=password={PASSWORD}");
+    servers
+        .kubectl
+        .ok(&["create", "secret", "generic", "password", &literal])?;
+    for (name, zone) in [("server-1", "a"), ("server-2", "b")] {
+        let mut server = servers.kill(name)?;
+        server.arguments.push(format!("--zone={zone}"));
+        servers.start(&server)?;
+        servers.wait_until_healthy(3)?;
+    }
+
+    // The third machine becomes the witness.
+    let token = admin(&["token", "create", "--for", "witness"])?;
+    let mut witness = servers.kill("server-3")?;
+    eventually("the server is removed", TIMEOUT, || {
+        admin(&["member", "remove", "server-3"])
+    })?;
+    witness.unmount(".", servers.cluster.scratch())?;
+    let token_flag = witness
+        .arguments
+        .iter()
+        .position(|flag| flag == "--token-file");
+    witness
+        .arguments
+        .truncate(token_flag.context("no token flag")?);
+    witness.arguments.push(format!("--token={}", token.trim()));
+    servers.start(&witness)?;
+    servers.wait_for_log(&witness, "valid only for a witness")?;
+    witness
+        .arguments
+        .extend(["--witness".to_owned(), "--zone=c".to_owned()]);
+    servers.start(&witness)?;
+    servers.wait_until_healthy(3)?;
+    let status = admin(&["status"])?;
+    ensure!(
+        status.contains("Tolerates the loss of any one zone"),
+        "{status}"
+    );
+
+    for name in ["server-1", "server-2", "server-3"] {
+        let server = servers.kill(name)?;
+        let label = format!("without={name}");
+        eventually("a write succeeds", TIMEOUT, || {
+            servers.kubectl.ok(&[
+                "label",
+                "--overwrite",
+                "--request-timeout=5s",
+                "secret",
+                "kept",
+                &label,
+            ])
+        })?;
+        servers.start(&server)?;
+        servers.wait_until_healthy(3)?;
+    }
+
+    let witness = servers.kill("server-3")?;
+    let search = |arguments: &[&str]| {
+        let output = Command::new("grep")
+            .arg("-rlF")
+            .args(arguments)
+            .arg(&witness.data)
+            .output()?;
+        anyhow::Ok(String::from_utf8(output.stdout)?)
+    };
+    let encoded = STANDARD.encode(PASSWORD);
+    ensure!(search(&["-e", PASSWORD, "-e", &encoded])?.is_empty());
+    let keys = search(&["PRIVATE KEY"])?;
+    ensure!(
+        keys.trim() == witness.data.join("tls/peer-key.pem").to_string_lossy(),
+        "{keys}"
+    );
+
+    std::fs::write(witness.data.join("store/db/CURRENT"), "garbage")?;
+    servers.start(&witness)?;
+    servers.wait_for_log(&witness, "voting as a witness")?;
+    servers.wait_until_healthy(3)?;
+    admin(&["member", "remove", "server-3"])?;
+    servers.wait_for_log(&witness, "was removed from the cluster")?;
+    servers.cluster.down()
+}
+
+#[test]
+fn a_running_server_restarts_from_a_disk_that_is_mounted_over_its_data() -> Result<()> {
+    let scratch = tempfile::tempdir_in("/var/tmp")?;
+    in_private_network(|| {
+        let disk = scratch.path().join("disk");
+        let data = scratch.path().join("data");
+        let log = scratch.path().join("log");
+        let start = |data: &Path| {
+            let mut server = Command::new(trireme()?);
+            server.args([
+                "server",
+                "--bootstrap",
+                "--name=s1",
+                "--address=127.0.0.1",
+                "--data",
+            ]);
+            let server = KillOnDrop(
+                server
+                    .arg(data)
+                    .stderr(std::fs::File::create(&log)?)
+                    .spawn()?,
+            );
+            anyhow::Ok(server)
+        };
+        let kubectl_ok = |data: &Path, arguments: &[&str]| {
+            let kubectl = Kubectl::new("1.37", &data.join("kubeconfig"), scratch.path())?;
+            let succeeded = eventually("kubectl succeeds", TIMEOUT, || kubectl.ok(arguments));
+            succeeded.with_context(|| std::fs::read_to_string(&log).unwrap_or_default())
+        };
+
+        // The restart moves the object from the WAL to an SST file.
+        for verb in ["create", "get"] {
+            let _server = start(&disk)?;
+            kubectl_ok(&disk, &[verb, "configmap", "kept"])?;
+        }
+
+        let _server = start(&data)?;
+        kubectl_ok(&data, &["create", "configmap", "temporary"])?;
+        succeed(Command::new("mount").arg("--bind").args([&disk, &data]))?;
+        kubectl_ok(&data, &["get", "configmap", "kept"])?;
+        Ok(())
+    })
 }

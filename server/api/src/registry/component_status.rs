@@ -77,7 +77,7 @@ fn components(store: &Store) -> Result<Vec<Value>, Status> {
     let reachable: Vec<&Value> = endpoints
         .map(|endpoint| &endpoint["addresses"][0])
         .collect();
-    for member in status.members.values() {
+    for (_, member) in status.api_servers() {
         let address: Option<SocketAddr> = member.api_address.parse().ok();
         let address = address.map(|address| Value::from(address.ip().to_string()));
         let is_reachable = address.is_some_and(|address| reachable.contains(&&address));

@@ -9,8 +9,8 @@ use trireme_proto::v1::Server;
 use trireme_raft::{Member, MembershipError, Replica, ReplicaStatus};
 
 use crate::directory::Identity;
+use crate::member_record::{from_proto, to_proto};
 use crate::peers::Peers;
-use crate::status::{from_proto, to_proto};
 
 /// How long to wait for a joining server, a Raft learner, to catch up so that it can be promoted to a voter. After the
 /// timeout, it stays a learner and the caller must retry.
@@ -23,11 +23,11 @@ pub struct MembershipChanges {
 }
 
 impl MembershipChanges {
-    /// Returns the current members.
+    /// Returns the members that serve the API.
     pub fn servers(&self) -> Vec<Server> {
-        let members = self.replica.status().members;
-        members
-            .iter()
+        let status = self.replica.status();
+        status
+            .api_servers()
             .map(|(id, member)| to_proto(*id, member))
             .collect()
     }
@@ -150,6 +150,11 @@ impl MembershipChanges {
                 "the leader {leader} is not a known member; try again"
             ))
         })?;
+        if member.is_witness() {
+            return Err(Status::unavailable(
+                "the leader is a witness, which is transferring leadership; try again",
+            ));
+        }
         Ok(Some(member.api_address.clone()))
     }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::anyhow;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::broadcast;
@@ -17,10 +17,10 @@ use trireme_raft::{Member, Replica};
 
 use super::verdict::{Verdict, judge};
 use crate::directory::{Directory, Identity};
+use crate::member_record::{from_proto, to_proto};
 use crate::peers::Peers;
 use crate::repair::{Damage, stop_for_repair};
 use crate::set_aside::rejoin_advice;
-use crate::status::{from_proto, to_proto};
 
 /// Interval between exchanges with the servers that do not respond through Raft. It bounds the time for which a reverted
 /// or superseded server serves outdated data.
@@ -34,7 +34,6 @@ pub struct MembershipMonitor {
     replica: Arc<Replica>,
     peers: Peers,
     cluster: String,
-    replaced_clusters: Vec<String>,
     /// The views that other servers have sent. They are dropped until this server has become a member.
     received: broadcast::Sender<MembershipView>,
 }
@@ -46,16 +45,15 @@ impl MembershipMonitor {
         replica: &Arc<Replica>,
         peers: Peers,
         cluster: String,
-    ) -> Result<Self> {
-        Ok(Self {
+    ) -> Self {
+        Self {
             directory: directory.clone(),
             identity: identity.clone(),
             replica: replica.clone(),
             peers,
             cluster,
-            replaced_clusters: directory.replaced_clusters()?,
             received: broadcast::Sender::new(MAX_QUEUED_VIEWS),
-        })
+        }
     }
 
     /// Accepts another server's view, and returns this server's.
@@ -70,7 +68,7 @@ impl MembershipMonitor {
         MembershipView {
             server: Some(to_proto(status.id, &self.identity.as_member())),
             cluster: self.cluster.clone(),
-            replaced_clusters: self.replaced_clusters.clone(),
+            replaced_clusters: self.directory.replaced_clusters().unwrap_or_default(),
             members: members.map(|(id, member)| to_proto(*id, member)).collect(),
             membership_index: status.membership_index,
             is_committed: status.applied_index >= status.membership_index,
@@ -98,10 +96,22 @@ impl MembershipMonitor {
                 Some(response) = exchanges.next() => response.ok(),
                 sent = received.recv() => sent.ok(),
             };
-            if let Some(other) = other
-                && let Some(verdict) = judge(&self.view(), &other)
-            {
+            let Some(other) = other else { continue };
+            if let Some(verdict) = judge(&self.view(), &other) {
                 return self.stop(verdict, other, shutdown).await;
+            }
+            self.learn_replaced_clusters(other);
+        }
+    }
+
+    /// Saves the clusters that this one has replaced, so that the servers that joined after a recovery can fence them too.
+    fn learn_replaced_clusters(&self, other: MembershipView) {
+        if other.cluster != self.cluster {
+            return;
+        }
+        for cluster in other.replaced_clusters {
+            if let Err(error) = self.directory.add_replaced_cluster(cluster) {
+                tracing::warn!(%error, "failed to save the ID of a replaced cluster");
             }
         }
     }
@@ -111,10 +121,10 @@ impl MembershipMonitor {
     fn servers_to_ask(&self, is_first_round: bool) -> BTreeSet<String> {
         let status = self.replica.status();
         let asks_all = is_first_round || self.replica.has_lost_quorum();
-        let members = status.members.into_iter();
-        let mut addresses: BTreeSet<String> = members
+        let mut addresses: BTreeSet<String> = status
+            .api_servers()
             .filter(|(id, _)| asks_all || status.unresponsive.contains(id))
-            .map(|(_, member)| member.api_address)
+            .map(|(_, member)| member.api_address.clone())
             .collect();
         if asks_all {
             addresses.extend(self.identity.others.iter().cloned());

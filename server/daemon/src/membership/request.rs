@@ -13,9 +13,9 @@ use trireme_raft::Replica;
 
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::directory::{Directory, Identity};
+use crate::member_record::to_proto;
 use crate::repair::RepairRecord;
 use crate::set_aside::rejoin_advice;
-use crate::status::to_proto;
 
 /// How often a restarting server checks whether its Raft replica has loaded the member list from the Raft log.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -89,8 +89,11 @@ async fn request_membership(
 ) -> Result<()> {
     // Include this server's own new address: if this server is the only member and its address has changed, none of the
     // stored addresses is reachable.
-    let cluster_members = replica.status().members.into_values();
-    let mut servers: Vec<String> = cluster_members.map(|member| member.api_address).collect();
+    let status = replica.status();
+    let cluster_members = status.api_servers();
+    let mut servers: Vec<String> = cluster_members
+        .map(|(_, member)| member.api_address.clone())
+        .collect();
     servers.extend(identity.others.iter().cloned());
     servers.push(identity.api_address.clone());
     servers.sort();

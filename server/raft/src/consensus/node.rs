@@ -38,6 +38,14 @@ impl RaftNode {
             .cloned()
     }
 
+    /// Returns true if the member with this ID is a witness.
+    pub fn is_witness(&self, id: u64) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let member = metrics.membership_config.membership().get_node(&id);
+        member.is_some_and(Member::is_witness)
+    }
+
     /// Returns true if this server is the leader, and the only voter of a membership that it has applied.
     pub fn leads_alone(&self) -> bool {
         let metrics = self.raft.metrics();

@@ -12,6 +12,7 @@ use crate::fault_point::FaultPoint;
 use crate::protocol::message::ChangeResponse;
 use crate::storage::disk_space::DiskMonitor;
 use crate::transport::link::{Links, PeerReport};
+use crate::types::member::Member;
 
 /// How long the leader waits for the transferee to become the leader.
 pub const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -90,6 +91,11 @@ impl LeaderTransfer {
                 reason: format!("cannot transfer leadership to server {to}: it is not a voter"),
             };
         }
+        if self.node.is_witness(to) {
+            return ChangeResponse::Rejected {
+                reason: format!("cannot transfer leadership to server {to}: it is a witness"),
+            };
+        }
 
         if let Err(error) = self.node.raft.trigger().transfer_leader(to).await {
             return ChangeResponse::Stopped {
@@ -139,7 +145,8 @@ impl LeaderTransfer {
         for (id, matched) in voters {
             match self.current_report(id) {
                 Some(report) if !unusable.contains(&id) => {
-                    if matched >= Some(min_index) && fault.is_avoided_by(&report) {
+                    let is_better = matched >= Some(min_index) && fault.is_avoided_by(&report);
+                    if is_better && !self.node.is_witness(id) {
                         best = best.max(Some((matched, id)));
                     }
                 }
@@ -162,7 +169,9 @@ impl LeaderTransfer {
                 None => silent.push(id),
                 Some(report) => {
                     cut_off.extend(report.is_leader_unreachable.then_some(id));
-                    best = best.max(Some((matched, id)));
+                    if !self.node.is_witness(id) {
+                        best = best.max(Some((matched, id)));
+                    }
                 }
             }
         }
@@ -171,6 +180,20 @@ impl LeaderTransfer {
             |more: &[u64]| self.node.is_quorum_without(&[&silent, more].concat());
         let (_, id) = best?;
         (!is_quorum_without(&cut_off) && is_quorum_without(&[self.node.id])).then_some(id)
+    }
+
+    /// Returns the most up-to-date responding voter that is not a witness, if it has all entries that this leader has
+    /// applied. A lagging transferee would lose the election.
+    pub fn caught_up_voter(&self) -> Option<u64> {
+        let applied = self.node.raft.metrics().borrow_watched().last_applied?;
+        let candidates = self.match_indexes()?.into_iter().filter(|(id, matched)| {
+            *matched >= Some(applied.index)
+                && !self.node.is_witness(*id)
+                && self.current_report(*id).is_some()
+        });
+        candidates
+            .max_by_key(|(_, matched)| *matched)
+            .map(|(id, _)| id)
     }
 
     /// Returns each voter's ID and match index, or `None` if this server is not the leader.
@@ -204,13 +227,15 @@ impl LeaderTransfer {
 
         let metrics = self.node.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let configs = metrics.membership_config.membership().get_joint_config();
+        let membership = metrics.membership_config.membership();
+        let configs = membership.get_joint_config();
         let matched = metrics.replication.iter().flatten();
         let voters =
             matched.filter(|(id, _)| configs.last().is_some_and(|voters| voters.contains(id)));
         // Skip voters that have not responded to this leader yet, because their disks may be full too.
         let most_up_to_date = voters
             .filter(|(id, matched)| !full.contains(id) && matched.is_some())
+            .filter(|(id, _)| !membership.get_node(id).is_some_and(Member::is_witness))
             .max_by_key(|(_, matched)| **matched);
         most_up_to_date.map(|(id, _)| *id)
     }

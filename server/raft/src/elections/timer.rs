@@ -117,7 +117,8 @@ impl ElectionTimer {
                 let is_only_voter = voters == [self.node.id];
                 let is_campaigning = state == ServerState::Candidate && term > stored_term;
                 if !is_only_voter || is_campaigning {
-                    let deadline = self.campaign_deadline(&campaigns, term, &voters);
+                    let deadline =
+                        self.campaign_deadline(&campaigns, term, &voters) + self.witness_delay();
                     wait = deadline.saturating_duration_since(Instant::now());
                 }
                 if wait.is_zero() {
@@ -167,6 +168,17 @@ impl ElectionTimer {
             _ => self.node.timing.lease() + heartbeat_timeout,
         };
         round_end.max(leader.at + wait)
+    }
+
+    /// Returns how much later than other servers this one campaigns. A witness leaves them time to win an election.
+    fn witness_delay(&self) -> Duration {
+        match self.node.is_witness(self.node.id) {
+            true => self
+                .node
+                .timing
+                .election_timeout(self.timeouts.vote_latency(), 1.0),
+            false => Duration::ZERO,
+        }
     }
 
     /// Returns how long to postpone a campaign that is due, or `None` to start it now.

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
-use tonic::Code;
-use trireme_proto::raft::CompareRequest;
+use tonic::{Code, Status};
+use trireme_proto::raft::{CompareRequest, DescribeRequest};
 
 use crate::consensus::node::RaftNode;
 use crate::consensus::quorum_health::QuorumHealth;
@@ -16,6 +17,7 @@ use crate::health::samples::HealthSamples;
 use crate::health::verdict::{Health, Observations, PeerState, evaluate};
 use crate::integrity::divergence::UndecidedDivergence;
 use crate::integrity::quarantine::Quarantine;
+use crate::protocol::describe;
 use crate::reads::linearizable::LinearizableReads;
 use crate::storage::key_space::KeySpace;
 use crate::transport::link::{Links, Purpose};
@@ -113,6 +115,16 @@ impl HealthMonitor {
             Ok(Err(status)) if status.code() == Code::DataLoss => PeerState::Damaged,
             Ok(Err(_)) | Err(_) => PeerState::Unknown,
         }
+    }
+
+    /// Returns the details in another member's description.
+    pub async fn peer_details(&self, id: u64) -> Result<Bytes, Status> {
+        let member = self.node.member(id);
+        let member = member.ok_or_else(|| Status::not_found("the server is not a member"))?;
+        let mut client = self.links.get(id, &member, Purpose::Log).client();
+        let description = client.describe(DescribeRequest::default()).await;
+        let failed = |status: Status| Status::new(status.code(), describe::status(&status));
+        Ok(description.map_err(failed)?.into_inner().details)
     }
 
     /// Performs a linearizable read for the health verdict. If the read fails or is cancelled, it remains due, so the

@@ -27,7 +27,7 @@ use crate::types::member::Member;
 use crate::types::release::Release;
 
 /// Timeout of a membership change. It must allow for sending the whole state to a new server.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Routes membership changes to the leader, and performs them there.
 pub struct MembershipChanges {
@@ -239,6 +239,12 @@ impl MembershipChanges {
             if voters.len() == 1 && voters.contains(&id) {
                 return ChangeResponse::Rejected {
                     reason: format!("cannot remove server {id}: it is the only voter"),
+                };
+            }
+            let is_witness = |voter| membership.get_node(voter).is_some_and(Member::is_witness);
+            if voters.iter().all(|voter| *voter == id || is_witness(voter)) {
+                return ChangeResponse::Rejected {
+                    reason: format!("cannot remove server {id}: all other voters are witnesses"),
                 };
             }
             voters.contains(&id)

@@ -144,6 +144,7 @@ impl ClusterVersions {
             greatest_level: self.node.timing.release.max_cluster_version(),
             program: env!("CARGO_PKG_VERSION").to_owned(),
             cluster: self.cluster.clone().unwrap_or_default(),
+            ..Description::default()
         }
     }
 

@@ -354,6 +354,7 @@ fn version_2_samples() -> Vec<Sample> {
         greatest_level: 2,
         program: "0.1.0".into(),
         cluster: "0123456789abcdef".into(),
+        ..Description::default()
     };
     let all = vec![payload.clone(), Payload::default()];
     vec![

@@ -30,6 +30,7 @@ use crate::elections::observer::LeaderObserver;
 use crate::elections::timeouts::ElectionTimeouts;
 use crate::elections::timer::ElectionTimer;
 use crate::elections::unreachable_leader::transfer_when_unreachable;
+use crate::elections::witness::transfer_when_witness;
 use crate::health::monitor::HealthMonitor;
 use crate::integrity::consistency::ConsistencyCheck;
 use crate::integrity::divergence::UndecidedDivergence;
@@ -379,6 +380,7 @@ async fn start(config: ReplicaConfig, store: Store) -> Result<Replica, OpenError
         timeouts,
     ));
     tasks.spawn(disk_health.run());
+    tasks.spawn(transfer_when_witness(node.clone(), transfer.clone()));
     tasks.spawn(transfer_when_unreachable(node.clone(), links, transfer));
 
     let service = Arc::new(RaftService {
@@ -395,6 +397,7 @@ async fn start(config: ReplicaConfig, store: Store) -> Result<Replica, OpenError
         proposer: proposer.clone(),
         versions: versions.clone(),
         membership: membership.clone(),
+        details: OnceLock::new(),
     });
     Ok(Replica {
         node,

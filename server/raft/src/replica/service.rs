@@ -1,8 +1,9 @@
 //! The Raft gRPC service that a server provides to its peers. It checks each request, and passes it to the component
 //! that handles it.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::{BoxStream, StreamExt};
 use openraft::raft::TransferLeaderRequest;
@@ -32,6 +33,9 @@ use crate::transport::link::MAX_MESSAGE_BYTES;
 use crate::transport::listener::PeerService;
 use crate::writes::propose::Proposer;
 
+/// Returns the data that a server adds to its description. This crate does not interpret it.
+pub type Details = Box<dyn Fn() -> Bytes + Send + Sync>;
+
 /// The Raft service of one replica. Mount it only on a listener that is restricted to peers.
 pub struct RaftService {
     pub(super) guard: RequestGuard,
@@ -47,6 +51,7 @@ pub struct RaftService {
     pub(super) proposer: Arc<Proposer>,
     pub(super) versions: Arc<ClusterVersions>,
     pub(super) membership: Arc<MembershipChanges>,
+    pub(super) details: OnceLock<Details>,
 }
 
 impl RaftService {
@@ -167,7 +172,14 @@ impl Raft for RaftService {
             .versions
             .prepare_for_version(request.get_ref().ready_for);
         ready.await.map_err(internal)?;
-        Ok(Response::new(self.versions.description()))
+        Ok(Response::new(Description {
+            details: self
+                .details
+                .get()
+                .map(|details| details())
+                .unwrap_or_default(),
+            ..self.versions.description()
+        }))
     }
 
     /// The recipient is not checked: any member can respond, and the caller may know this server by an earlier ID.

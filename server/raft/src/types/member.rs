@@ -11,8 +11,19 @@ pub struct Member {
     pub name: String,
     /// Address of the Raft service for other servers, as `host:port`.
     pub peer_address: String,
-    /// Address of the API for clients, as `host:port`.
+    /// Address of the API for clients, as `host:port`, or [`Member::WITNESS`].
     pub api_address: String,
+}
+
+impl Member {
+    /// The API address of a witness, which has no API. The mark is part of the address so that all releases can read and
+    /// replicate the membership.
+    pub const WITNESS: &str = "witness";
+
+    /// Returns true if the server only votes and replicates, and never remains the leader.
+    pub fn is_witness(&self) -> bool {
+        self.api_address == Self::WITNESS
+    }
 }
 
 impl fmt::Display for Member {

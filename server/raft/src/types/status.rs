@@ -89,6 +89,30 @@ pub struct ReplicaStatus {
 }
 
 impl ReplicaStatus {
+    /// Returns the members that serve the API, which excludes witnesses.
+    pub fn api_servers(&self) -> impl Iterator<Item = (&u64, &Member)> {
+        self.members
+            .iter()
+            .filter(|(_, member)| !member.is_witness())
+    }
+
+    /// Returns the voters that serve the API.
+    pub fn api_voters(&self) -> impl Iterator<Item = (&u64, &Member)> {
+        self.api_servers()
+            .filter(|(id, _)| self.voters.contains(id))
+    }
+
+    /// Returns the number of voting witnesses that respond to this leader, or 0 on any other server.
+    pub fn responding_witnesses(&self) -> usize {
+        let is_witness = |id: &&u64| self.members.get(id).is_some_and(Member::is_witness);
+        let responds = |id: &&u64| self.role == Role::Leader && !self.unresponsive.contains(id);
+        self.voters
+            .iter()
+            .filter(is_witness)
+            .filter(responds)
+            .count()
+    }
+
     /// Returns all IDs under which the server with this ID is a member, voters first. A server has more than one ID while
     /// it is being [repaired](crate::repair).
     pub fn ids_of_server(&self, id: u64) -> Vec<u64> {

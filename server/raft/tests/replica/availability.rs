@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trireme_raft::{ElectionCause, Timing};
+use trireme_raft::{ElectionCause, Member, Timing};
 
 use crate::fleet::slow_link::SlowLink;
-use crate::fleet::{Fleet, TIMEOUT, put, wait_until};
+use crate::fleet::{Fleet, TIMEOUT, put, value, wait_until};
 
 /// Returns timings with the default heartbeat interval, and with election timeouts that are too long to expire by
 /// accident on a busy test machine.
@@ -212,4 +212,32 @@ async fn a_leader_that_accepts_no_connections_transfers_leadership() {
     let written = tokio::time::timeout(TIMEOUT, writing).await;
     assert!(written.is_ok(), "the follower's writes keep failing");
     assert_ne!(follower.status().leader, Some(leader));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_witness_passes_on_its_newest_entries_and_does_not_remain_the_leader() {
+    let mut fleet = Fleet::of_three(Timing::default()).await;
+    let witness = Member {
+        api_address: Member::WITNESS.to_owned(),
+        ..fleet.members[&3].clone()
+    };
+    fleet.at(1).add_learner(3, witness).await.unwrap();
+    assert!(fleet.at(1).transfer_leader(3).await.is_err());
+    fleet.converged().await;
+
+    // Only server 1 and the witness have the write.
+    fleet.kill(2).await;
+    while fleet.at(1).propose(put("/key", "x")).await.is_err() {}
+    fleet.kill(1).await;
+    fleet.start(2).await;
+
+    wait_until(fleet.at(2), "server 2 leads", |status| {
+        status.leader == Some(2)
+    })
+    .await;
+    fleet.at(2).read_barrier().await.unwrap();
+    assert!(value(fleet.at(2), "/key").is_some());
+    fleet.at(2).remove(1).await.unwrap();
+    assert!(fleet.at(2).remove(2).await.is_err());
+    fleet.kill_all().await;
 }

@@ -46,10 +46,12 @@ async fn check(replica: &Replica) -> MemberList {
     if !matches!(read, Ok(Ok(_))) || !status.voters.contains(&status.id) {
         return MemberList::default();
     }
-    let voters = status.voters.iter().filter_map(|id| status.members.get(id));
+    let voters = status.api_voters();
     MemberList {
         has_quorum: true,
-        addresses: voters.map(|member| member.api_address.clone()).collect(),
+        addresses: voters
+            .map(|(_, member)| member.api_address.clone())
+            .collect(),
     }
 }
 

@@ -19,7 +19,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use sha2::{Digest, Sha256};
 
-const STAGING: &str = ".trireme-restore";
+use crate::directory::RESTORE_STAGING as STAGING;
+
 const MANIFEST: &str = "manifest.json";
 const IDENTITY: &str = "server.json";
 const STORE: &str = "store";
