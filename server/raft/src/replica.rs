@@ -409,8 +409,8 @@ impl Replica {
         Box::pin(self.quarantine.failed())
     }
 
-    /// Returns true if the replica has stopped because it has committed writes that the leader lacks. Its store may then
-    /// be the only copy of those writes.
+    /// Returns true if the replica has stopped because it may have committed writes that the leader lacks. Its store is
+    /// then the only copy of those writes.
     pub fn has_unique_writes(&self) -> bool {
         self.quarantine.has_unique_writes()
     }

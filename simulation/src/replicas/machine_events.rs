@@ -188,7 +188,7 @@ impl World {
         for machine in lagging.iter().chain([&reverted]) {
             self.schedule(0, Remedy::Start(*machine));
         }
-        self.elect_leader_after(forgotten_term)?;
+        self.elect_leader_from(forgotten_term)?;
 
         let mut returning = Vec::new();
         for machine in holders {
@@ -219,16 +219,16 @@ impl World {
         Ok(())
     }
 
-    /// Restarts leaders until one makes progress in a term after `term`.
+    /// Restarts leaders until one makes progress in `term` or a later one.
     ///
-    /// A reverted server also forgets its votes, so its quorum can use a term a second time. The servers detect lost writes
-    /// by comparing terms, and therefore only if the new leader's term is the later one.
-    fn elect_leader_after(&mut self, term: u64) -> Checked {
+    /// A reverted server also forgets its votes, so its quorum can be in an earlier term than the returning servers. One
+    /// of those could then win an election, which stops the cluster until an operator recovers it.
+    fn elect_leader_from(&mut self, term: u64) -> Checked {
         loop {
             self.wait_for_progress("with a reverted server in the quorum")?;
             if self
                 .leader_status()
-                .is_some_and(|status| status.term > term)
+                .is_some_and(|status| status.term >= term)
             {
                 return Ok(());
             }

@@ -18,13 +18,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use tonic::Request;
+use tonic::metadata::MetadataValue;
 use trireme_proto::raft::{CompareReply, CompareRequest, QuarantineRequest, Slice};
 
 use crate::consensus::node::RaftNode;
 use crate::consensus::status::StatusReporter;
 use crate::fault_point::FaultPoint;
 use crate::integrity::divergence::UndecidedDivergence;
-use crate::integrity::quarantine::Quarantine;
+use crate::integrity::quarantine::{Quarantine, UNIQUE_WRITES_HEADER};
 use crate::integrity::slice_hash::{END_OF_KEYS, SliceHasher};
 use crate::storage::etcd_feed::EtcdFeed;
 use crate::storage::key_space::KeySpace;
@@ -35,6 +37,14 @@ use crate::types::status::ReplicaStatus;
 /// Number of rounds without a slice after the whole key space has been compared. The pause keeps a small, idle cluster
 /// from hashing the same keys in every round.
 const ROUNDS_BETWEEN_PASSES: u32 = 10;
+
+/// Why a member is quarantined.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    LostEntries,
+    /// Its data differs from the quorum's. The quorum may be the side that has lost writes.
+    Diverged,
+}
 
 /// The result of comparing the hashes of one slice.
 #[derive(Debug, PartialEq, Eq)]
@@ -232,7 +242,8 @@ impl ConsistencyCheck {
                     "the Raft log ends at entry {}, but this server has acknowledged entry {acknowledged}",
                     reply.last_index
                 );
-                self.quarantine_member(*id, reason).await;
+                self.quarantine_member(*id, Fault::LostEntries, reason)
+                    .await;
             }
         }
     }
@@ -247,7 +258,8 @@ impl ConsistencyCheck {
         // Quarantine this server last, because doing so stops this task.
         let (this, others): (Vec<u64>, _) = members.iter().partition(|id| **id == self.node.id);
         for id in others.into_iter().chain(this) {
-            self.quarantine_member(id, reason.clone()).await;
+            self.quarantine_member(id, Fault::Diverged, reason.clone())
+                .await;
         }
     }
 
@@ -270,17 +282,22 @@ impl ConsistencyCheck {
         join_all(queries).await.into_iter().flatten().collect()
     }
 
-    async fn quarantine_member(&self, id: u64, reason: String) {
+    async fn quarantine_member(&self, id: u64, fault: Fault, reason: String) {
         FaultPoint::DelayQuarantine.delay().await;
         let Some(member) = self.node.member(id) else {
             return;
         };
         tracing::error!(server = %member, reason, "taking a server with a damaged store out of service");
         if id == self.node.id {
-            return self.quarantine.activate(reason);
+            return self.quarantine.activate_with_unique_writes(reason);
         }
         let mut client = self.links.get(id, &member, Purpose::Log).client();
-        let request = client.quarantine(QuarantineRequest { reason });
+        let mut request = Request::new(QuarantineRequest { reason });
+        if fault == Fault::Diverged {
+            let value = MetadataValue::from_static("true");
+            request.metadata_mut().insert(UNIQUE_WRITES_HEADER, value);
+        }
+        let request = client.quarantine(request);
         // If the request fails, the next round finds the same damage and repeats the request.
         let _ = tokio::time::timeout(self.node.timing.election(), request).await;
     }

@@ -18,15 +18,26 @@ pub fn find_conflict(
     observed_term: Option<u64>,
     request: &AppendEntriesRequest<Types>,
 ) -> Option<String> {
-    let (applied, current_term) = {
+    let (applied, current_term, vote) = {
         let metrics = node.raft.metrics();
         let metrics = metrics.borrow_watched();
-        (metrics.last_applied?, metrics.current_term)
+        (metrics.last_applied?, metrics.current_term, metrics.vote)
     };
     // A deposed leader may lack the entries that its successors have committed.
     let term = request.vote.leader_id.term;
     if term < current_term || Some(term) < observed_term {
         return None;
+    }
+
+    // A server that has forgotten its vote can elect a second leader in a term. The entries of the two leaders have the
+    // same IDs, so the logs cannot be compared.
+    let leader = request.vote.leader_id.voted_for;
+    if vote.committed && vote.leader_id.term == term && vote.leader_id.voted_for != leader {
+        return Some(format!(
+            "servers {} and {leader} were both elected in term {term}, so the other servers may have lost committed \
+             writes",
+            vote.leader_id.voted_for
+        ));
     }
 
     let entries = request.entries.iter().map(|entry| entry.log_id);

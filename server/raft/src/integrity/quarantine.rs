@@ -23,6 +23,9 @@ const SCRUB_PAUSE_FACTOR: u32 = 20;
 /// interval matters only for a replica that has nothing to write.
 const DAMAGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The header with which the leader's `Quarantine` RPC says that the store may have writes that the quorum lacks.
+pub const UNIQUE_WRITES_HEADER: &str = "trireme-unique-writes";
+
 /// Takes this replica out of service when its store is damaged.
 pub struct Quarantine {
     node: Arc<RaftNode>,
@@ -63,13 +66,13 @@ impl Quarantine {
         });
     }
 
-    /// Takes this replica out of service because it has committed writes that the leader lacks.
+    /// Takes this replica out of service because it may have committed writes that the leader lacks.
     pub fn activate_with_unique_writes(&self, reason: String) {
         self.has_unique_writes.store(true, Ordering::Release);
         self.activate(reason);
     }
 
-    /// Returns true if this replica is known to have committed writes that the leader lacks.
+    /// Returns true if this replica was quarantined because it may have committed writes that the leader lacks.
     pub fn has_unique_writes(&self) -> bool {
         self.has_unique_writes.load(Ordering::Acquire)
     }

@@ -17,7 +17,7 @@ use trireme_proto::raft::{
 use crate::consensus::status::StatusReporter;
 use crate::elections::leader_lease::LeaderLease;
 use crate::integrity::divergence::UndecidedDivergence;
-use crate::integrity::quarantine::Quarantine;
+use crate::integrity::quarantine::{Quarantine, UNIQUE_WRITES_HEADER};
 use crate::integrity::slice_hash::SliceHasher;
 use crate::membership::changes::MembershipChanges;
 use crate::membership::cluster_version::ClusterVersions;
@@ -206,7 +206,12 @@ impl Raft for RaftService {
     async fn quarantine(&self, request: Request<QuarantineRequest>) -> RpcResult {
         self.guard.check_headers(&request)?;
         self.guard.check_implemented()?;
-        self.quarantine.activate(request.into_inner().reason);
+        let has_unique_writes = request.metadata().contains_key(UNIQUE_WRITES_HEADER);
+        let reason = request.into_inner().reason;
+        match has_unique_writes {
+            true => self.quarantine.activate_with_unique_writes(reason),
+            false => self.quarantine.activate(reason),
+        }
         Ok(Response::new(Payload::default()))
     }
 

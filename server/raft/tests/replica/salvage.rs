@@ -153,7 +153,8 @@ async fn a_missing_or_truncated_file_is_reported() {
         truncated.insert(path.clone(), file[..file.len() / 2].to_vec());
 
         for damaged in [missing, truncated] {
-            let (pairs, losses) = salvage_image(&damaged).expect(path.to_str().unwrap());
+            let case = path.display().to_string();
+            let (pairs, losses) = salvage_image(&damaged).expect(&case);
             assert!(!pairs.is_empty(), "{}", path.display());
             assert!(
                 pairs == expected || !losses.is_empty(),
