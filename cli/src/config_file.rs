@@ -15,6 +15,8 @@ use serde_yaml_ng::{Mapping, Value};
 pub const VARIABLE: &str = "TRIREME_CONFIG_FILE";
 const DEFAULT_PATH: &str = "/etc/trireme/config.yaml";
 const MAX_FILE_BYTES: u64 = 1 << 20;
+/// Flags that can be combined, although either one on the command line overrides the other in a file.
+const ALTERNATIVE_FLAGS: [&str; 2] = ["bootstrap", "join"];
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Adds `--config` to the commands that read the file.
@@ -110,7 +112,10 @@ impl<'a> Invocation<'a> {
     }
 
     fn are_conflicting(&self, one: &Arg, other: &Arg) -> bool {
-        self.command.get_arg_conflicts_with(one).contains(&other)
+        let names = [one, other].map(|flag| flag.get_long().unwrap_or_default());
+        let are_alternatives = ALTERNATIVE_FLAGS.iter().all(|name| names.contains(name));
+        are_alternatives
+            || self.command.get_arg_conflicts_with(one).contains(&other)
             || self.command.get_arg_conflicts_with(other).contains(&one)
     }
 }
