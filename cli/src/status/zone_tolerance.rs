@@ -51,7 +51,7 @@ impl ZoneTolerance {
     pub fn text(&self) -> String {
         if !self.servers_without_zone.is_empty() {
             let names = self.servers_without_zone.join(", ");
-            format!("Zone tolerance is unknown: no zone is reported by {names}")
+            format!("Zone tolerance is unknown: no response or no --zone from {names}")
         } else if !self.critical_zones.is_empty() {
             let zones = self.critical_zones.join(" or ");
             format!("Does not tolerate the loss of zone {zones}")
@@ -95,7 +95,7 @@ mod tests {
             ),
             (
                 &["a", "b", ""],
-                "Zone tolerance is unknown: no zone is reported by s2",
+                "Zone tolerance is unknown: no response or no --zone from s2",
             ),
         ] {
             assert_eq!(text(zones).as_deref(), Some(expected), "{zones:?}");

@@ -162,6 +162,11 @@ impl Directory {
         self.identity_in(IDENTITY)
     }
 
+    /// Returns true if the directory belongs to a witness.
+    pub fn is_witness(&self) -> bool {
+        matches!(self.identity(), Ok(Some(identity)) if identity.is_witness())
+    }
+
     /// Reads the identity from `server.json` or from its copy.
     pub fn identity_in(&self, name: &str) -> Result<Option<Identity>, DirectoryError> {
         let Some(text) = self.read(name)? else {

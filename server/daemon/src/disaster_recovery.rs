@@ -64,6 +64,13 @@ fn open(data: &Path) -> Result<(Directory, Identity)> {
     Ok((directory, identity))
 }
 
+/// Returns the ID of the server's Raft cluster. The peer CA's key is not read, because it does not match the certificate
+/// after an interrupted recovery.
+fn cluster_of(directory: &Directory) -> Result<String> {
+    let ca_pem = directory.read("tls/peer-ca.pem")?;
+    cluster(&ca_pem.context("tls/peer-ca.pem is missing from the data directory")?)
+}
+
 fn open_error(store: &Path, error: std::io::Error) -> anyhow::Error {
     let store = store.display();
     match damage_of(&error) {
@@ -100,7 +107,7 @@ pub fn survivor(data: &Path) -> Result<(Identity, Survivor)> {
 /// not apply to a copy of a server that is still running, because the cluster never contacts that copy.
 pub async fn check_quorum_is_lost(data: &Path) -> Result<()> {
     let (directory, identity) = open(data)?;
-    let own_cluster = cluster(&required(&directory, "peer-ca")?.certificate_pem)?;
+    let own_cluster = cluster_of(&directory)?;
     let ca = required(&directory, "ca")?.certificate_pem;
     // The server's certificate may be damaged, which must not prevent a recovery.
     let tls = required(&directory, "server").and_then(|server| {
@@ -174,7 +181,7 @@ pub fn recover(data: &Path, accept_data_loss: bool) -> Result<Recovered> {
     let (directory, mut identity) = open(data)?;
     let ca = required(&directory, "ca")?;
     let ca = CertificateAuthority::from_pem(&ca.certificate_pem, &ca.key_pem)?;
-    let old_cluster = cluster(&required(&directory, "peer-ca")?.certificate_pem)?;
+    let old_cluster = cluster_of(&directory)?;
     let root_key = root::text(&root::of(&directory)?);
 
     identity.member = true;

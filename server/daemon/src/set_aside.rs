@@ -82,8 +82,12 @@ impl SetAsideStore {
 
 /// Returns the advice for a server that must become a new member.
 pub(crate) fn rejoin_advice(directory: &Directory) -> String {
+    let flags = match directory.is_witness() {
+        true => "--witness, --join and a witness token",
+        false => "--join and a token",
+    };
     format!(
-        "to rejoin, run `trireme store set-aside --data {}`, and start the server with --join and a token",
+        "to rejoin, run `trireme store set-aside --data {}`, and start the server with {flags}",
         directory.root().display()
     )
 }
@@ -97,9 +101,20 @@ pub fn list(data: &Path) -> Result<Vec<SetAsideStore>> {
         .collect())
 }
 
-/// Returns a warning if a store that was set aside may have writes that the cluster lacks.
+/// Returns a warning if a store that was set aside may have writes that the cluster lacks, or if a witness has the keys of
+/// an earlier server.
 pub(crate) fn warning(directory: &Directory) -> Option<String> {
     let stores = list(directory.root()).ok()?;
+    let with_keys = stores
+        .iter()
+        .find(|store| store.keys.path(root::FILE).exists());
+    if let Some(store) = with_keys.filter(|_| directory.is_witness()) {
+        return Some(format!(
+            "this witness has the keys of an earlier server: move {} off its machine",
+            store.keys.root().display()
+        ));
+    }
+
     let store = stores.iter().find(|store| store.record.needs_export)?;
     Some(format!(
         "an earlier store may have writes that the cluster lacks: run `trireme store export --set-aside {} FILE` on \
@@ -191,6 +206,8 @@ fn create(directory: &Directory, record: Record) -> Result<SetAsideStore> {
 
     let mut store = SetAsideStore::at(directory, number);
     store.record = Record {
+        // A witness lacks the key that an export needs.
+        needs_export: record.needs_export && !directory.is_witness(),
         time: Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
         ..record
     };

@@ -15,13 +15,12 @@ use trireme_identity::ReloadableCertificate;
 use trireme_raft::{Member, RemoteMembership, Replica};
 
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
-use crate::credentials::required;
 use crate::directory::{Directory, Identity, port_of};
 use crate::listener::listen;
 use crate::options::ServerOptions;
 use crate::repair::{self, Damage, RepairRecord, known_members};
 use crate::replica::{OpenReplica, PeerTransport, close_store, stop_after_remount};
-use crate::set_aside::rejoin_advice;
+use crate::set_aside::{self, rejoin_advice};
 use crate::status::LocalStatus;
 
 /// Interval at which a witness without a quorum checks whether it is still a member.
@@ -36,10 +35,18 @@ pub async fn run(
     shutdown: &CancellationToken,
 ) -> Result<()> {
     check_address(options, directory, &identity)?;
-    let ca_pem = directory.read("tls/peer-ca.pem")?;
+    let (ca_pem, certificate) = load_credentials(directory).with_context(|| {
+        let rejoin = rejoin_advice(directory);
+        format!(
+            "failed to load the witness's certificates; never copy them from a server; {rejoin}"
+        )
+    })?;
+    if let Some(warning) = set_aside::warning(directory) {
+        tracing::warn!("{warning}");
+    }
     let transport = PeerTransport::start(
-        &ca_pem.context("tls/peer-ca.pem is missing from the data directory")?,
-        ReloadableCertificate::new(&required(directory, "peer")?)?,
+        &ca_pem,
+        certificate,
         options.timing.clone(),
         None,
         listen(port_of(&identity.peer_address)?)?.into_std()?,
@@ -89,6 +96,17 @@ pub async fn run(
     replica.shutdown().await;
     tracing::info!("stopped");
     Ok(())
+}
+
+/// Returns the peer CA's certificate and the witness's own credential.
+fn load_credentials(directory: &Directory) -> Result<(String, Arc<ReloadableCertificate>)> {
+    let ca_pem = directory.read("tls/peer-ca.pem")?;
+    let ca_pem = ca_pem.context("tls/peer-ca.pem is missing")?;
+    trireme_identity::check_ca_bundle(&ca_pem)?;
+    let credential = directory.credential("peer")?;
+    let credential = credential.context("tls/peer.pem or its key is missing")?;
+    credential.check_key()?;
+    Ok((ca_pem, ReloadableCertificate::new(&credential)?))
 }
 
 /// Rejects a new address, because a witness cannot reissue its certificate.

@@ -16,6 +16,11 @@ const ADVICE: &str =
 
 /// Loads the certificate and key of a CA, which every server must have.
 pub fn required(directory: &Directory, name: &str) -> Result<Credential> {
+    ensure!(
+        !directory.is_witness(),
+        "{} belongs to a witness, which must not have any CA key; use another server",
+        directory.root().display()
+    );
     let certificate_file = format!("tls/{name}.pem");
     let key_file = format!("tls/{name}-key.pem");
     let credential = Credential {
