@@ -95,7 +95,7 @@ pub fn name(root: &KeyMaterial) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trireme_identity::{Credential, new_material, signing_key_pem};
+    use trireme_identity::{CertificateAuthority, new_material};
 
     #[test]
     fn key_round_trips_through_text() {
@@ -133,11 +133,8 @@ mod tests {
             of(&directory).is_err(),
             "an empty directory should have no key"
         );
-        let ca = Credential {
-            certificate_pem: String::new(),
-            key_pem: signing_key_pem().unwrap(),
-        };
-        directory.write_credential("peer-ca", &ca).unwrap();
+        let ca = CertificateAuthority::generate("peer-ca").unwrap();
+        crate::bootstrap::write_ca(&directory, "peer-ca", &ca).unwrap();
         let derived = of(&directory).unwrap();
         assert_eq!(derived, of(&directory).unwrap());
         let other = new_material().unwrap();

@@ -92,11 +92,14 @@ pub fn wait_for_intact_quorum(
                 }
             });
             let responses = join_all(queries).await;
-            if let Some(members) = responses.iter().flatten().next() {
-                return match members.values().any(|member| member.name == name) {
-                    true => Ok(members.clone()),
-                    false => Err(Unrepairable::Removed),
+            // A first server that was reverted to before the others joined confirms a membership without them.
+            let mut memberships = responses.iter().flatten().peekable();
+            if memberships.peek().is_some() {
+                let lists_this_server = |members: &&BTreeMap<u64, Member>| {
+                    members.values().any(|member| member.name == name)
                 };
+                let members = memberships.find(lists_this_server);
+                return members.cloned().ok_or(Unrepairable::Removed);
             }
             for (report, response) in damage_reports.iter_mut().zip(responses) {
                 if response.is_err_and(|status| status.code() == DAMAGED_CODE) {
