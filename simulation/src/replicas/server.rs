@@ -97,8 +97,9 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
     match &failure {
         Failure::Damaged(cause) => {
             if replica.has_unique_writes() {
+                // The servers cannot tell a silently changed value from a write that the quorum has lost.
                 anyhow::ensure!(
-                    cluster.may_lose_writes.get(),
+                    cluster.may_lose_writes.get() || disk.had_silent_damage(),
                     "a server has writes that the leader lacks: {cause}"
                 );
                 cluster
