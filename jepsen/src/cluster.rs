@@ -3,6 +3,7 @@
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use e2e::servers::Servers;
@@ -13,6 +14,8 @@ use crate::api::Server;
 use crate::authentication;
 use crate::fault::disk::Disks;
 
+/// How long a server that restarts itself may have no command line, while its process executes the new program.
+const EXEC_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the servers keep old revisions, in seconds. The period is short, so that watches encounter compaction
 /// during a test round.
 const HISTORY_RETENTION_SECONDS: &str = "10";
@@ -109,6 +112,10 @@ impl Machines {
     }
 
     pub(crate) fn is_running(&self, machine: &str) -> bool {
+        if self.arguments(machine).is_some() {
+            return true;
+        }
+        std::thread::sleep(EXEC_TIMEOUT);
         self.arguments(machine).is_some()
     }
 

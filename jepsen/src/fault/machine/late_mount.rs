@@ -16,7 +16,7 @@ use crate::cluster::Machines;
 use crate::fault::{ActiveFault, has_three_servers};
 
 /// Time within which a server must use the disk that was mounted. A server that already runs on the directory below the
-/// mount notices the change at its next scrub, after about 30 s.
+/// mount restarts, and may have to refill its store.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// An empty file system that hides a directory. To a server, dropping this value looks like the mount of that directory.
