@@ -19,16 +19,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use sha2::{Digest, Sha256};
 
-use crate::directory::RESTORE_STAGING as STAGING;
+use crate::contents::NOT_IN_STORE;
+use crate::directory::{IDENTITY, RESTORE_STAGING as STAGING};
 
 const MANIFEST: &str = "manifest.json";
-const IDENTITY: &str = "server.json";
 const STORE: &str = "store";
 /// The subdirectories of the data directory that do not count as content. `trireme store set-aside` leaves them in
 /// place, and `backups` may contain the backup that is restored.
 const IGNORED_IN_DATA: [&str; 3] = ["backups", "lost+found", "set-aside"];
-/// The subdirectories of the store that do not count as content, for the same reason.
-const IGNORED_IN_STORE: [&str; 3] = ["lost+found", "making-salvage", "set-aside"];
 const DIRECTORY_MODE: u32 = 0o700;
 
 /// The hash of each file that is moved before `server.json`, by its path relative to the data directory.
@@ -220,7 +218,7 @@ fn files_in(directory: &Path, prefix: &Path) -> Result<Vec<PathBuf>> {
 
 fn is_ignored(path: &Path) -> bool {
     let (name, ignored) = match path.strip_prefix(STORE) {
-        Ok(in_store) => (in_store, IGNORED_IN_STORE),
+        Ok(in_store) => (in_store, NOT_IN_STORE),
         Err(_) => (path, IGNORED_IN_DATA),
     };
     ignored.map(Path::new).contains(&name)
