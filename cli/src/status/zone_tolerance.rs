@@ -10,7 +10,7 @@ use super::Server;
 pub struct ZoneTolerance {
     /// The zones whose loss would stop the API.
     pub critical_zones: Vec<String>,
-    /// The voters that have no zone or do not respond. `critical_zones` is empty unless this is.
+    /// The voters that have no zone or do not respond. If there are any, `critical_zones` is empty.
     pub servers_without_zone: Vec<String>,
 }
 

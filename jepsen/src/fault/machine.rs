@@ -49,7 +49,7 @@ impl Target {
     }
 }
 
-/// What a machine event has done to the cluster.
+/// The effect of a machine event on the cluster.
 #[derive(Default)]
 pub(crate) struct Impact {
     /// The servers that count as failed during the event. All others are intact.

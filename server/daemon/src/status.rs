@@ -37,7 +37,7 @@ enum Unavailable {
     RepairingButUnreachable,
 }
 
-/// What a server reports about itself, in addition to the state of its replica.
+/// The source of a server's own status, in addition to the state of its replica.
 pub struct LocalStatus {
     directory: Directory,
     identity: Identity,

@@ -53,7 +53,7 @@ fn boot_with_wrong_clock(
         for server in &servers {
             server.wait_until_healthy(machines)?;
         }
-        // The servers have recovered. The manual still asks for a restart, because their timers may have stayed ahead.
+        // The servers have recovered, but their timers may still be ahead. They restart themselves only minutes later.
         for server in &servers {
             server.restart(machines)?;
             server.wait_until_healthy(machines)?;

@@ -131,7 +131,7 @@ impl Bucket {
     }
 
     /// Uploads `file` as the new object `name`, and reads the object back to verify it. If the object differs from the
-    /// file, it is deleted, so that nobody takes it for a backup.
+    /// file, it is deleted, so that it cannot be mistaken for a valid backup.
     pub fn upload<'a>(
         &'a self,
         file: &'a Path,

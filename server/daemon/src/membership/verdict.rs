@@ -1,8 +1,8 @@
-//! What a server concludes from another server's view of the membership.
+//! Decides from another server's view of the membership whether this server must stop.
 //!
 //! Memberships are ordered by their log index, and a committed membership was decided by a quorum. A server therefore
-//! believes only a committed membership that is at least as new as its own. A server that was reverted to an old copy has
-//! an older one, and cannot stop anybody.
+//! accepts only a committed membership that is at least as new as its own. A server that was reverted to an old copy has
+//! an older membership, so its view cannot stop another server.
 
 use trireme_proto::raft::MembershipView;
 

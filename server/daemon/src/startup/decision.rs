@@ -11,7 +11,7 @@ pub enum IdentityFile {
     Valid,
 }
 
-/// What the data directory contains.
+/// The state of the files in the data directory.
 #[derive(Clone, Copy, Debug)]
 pub struct Contents {
     pub identity: IdentityFile,
