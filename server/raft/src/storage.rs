@@ -20,3 +20,4 @@ pub mod salvage;
 pub mod snapshot;
 pub mod state_machine;
 pub mod store_check;
+pub mod term_history;

@@ -6,17 +6,18 @@
 //! state would differ from the leader's without any error.
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::AppendEntriesRequest;
 
 use crate::consensus::node::RaftNode;
-use crate::protocol::entry::{LogId, Types};
+use crate::protocol::entry::{LogId, Vote};
 
-/// Returns a description of the conflict if `request` shows that its sender lacks this replica's last applied entry.
-/// `observed_term` is the highest term of a leader that has contacted this replica.
+/// Returns a description of the conflict if a leader lacks this replica's last applied entry. The leader has sent
+/// `leader_vote`, and `leader_entries` are or were in its log. `observed_term` is the highest term of a leader that has
+/// contacted this replica.
 pub fn find_conflict(
     node: &RaftNode,
     observed_term: Option<u64>,
-    request: &AppendEntriesRequest<Types>,
+    leader_vote: &Vote,
+    mut leader_entries: impl Iterator<Item = LogId>,
 ) -> Option<String> {
     let (applied, current_term, vote) = {
         let metrics = node.raft.metrics();
@@ -24,14 +25,14 @@ pub fn find_conflict(
         (metrics.last_applied?, metrics.current_term, metrics.vote)
     };
     // A deposed leader may lack the entries that its successors have committed.
-    let term = request.vote.leader_id.term;
+    let term = leader_vote.leader_id.term;
     if term < current_term || Some(term) < observed_term {
         return None;
     }
 
     // A server that has forgotten its vote can elect a second leader in a term. The entries of the two leaders have the
     // same IDs, so the logs cannot be compared.
-    let leader = request.vote.leader_id.voted_for;
+    let leader = leader_vote.leader_id.voted_for;
     if vote.committed && vote.leader_id.term == term && vote.leader_id.voted_for != leader {
         return Some(format!(
             "servers {} and {leader} were both elected in term {term}, so the other servers may have lost committed \
@@ -40,9 +41,7 @@ pub fn find_conflict(
         ));
     }
 
-    let entries = request.entries.iter().map(|entry| entry.log_id);
-    let mut log_ids = request.prev_log_id.into_iter().chain(entries);
-    let conflicting = log_ids.find(|log_id| !can_share_a_log(applied, *log_id))?;
+    let conflicting = leader_entries.find(|log_id| !can_share_a_log(applied, *log_id))?;
     Some(format!(
         "this server has applied Raft log entry {} of term {}, but the leader has entry {} of term {}, so the other \
          servers have lost committed writes",

@@ -251,6 +251,7 @@ async fn start(config: ReplicaConfig, store: Store) -> Result<Replica, OpenError
         &applied,
         &space,
         &free_space,
+        &quarantine,
         &tasks,
     ));
     let snapshot_supervisor = SnapshotSupervisor::new(

@@ -15,7 +15,7 @@ use crate::elections::observer::{LeaderObserver, LeaderStream};
 use crate::integrity::log_conflict::find_conflict;
 use crate::integrity::quarantine::Quarantine;
 use crate::protocol::describe;
-use crate::protocol::entry::Types;
+use crate::protocol::entry::{LogId, Types};
 use crate::protocol::message::{internal, parse, payload};
 use crate::storage::disk_space::DiskMonitor;
 use crate::storage::log::sync_latency::SyncLatency;
@@ -77,16 +77,19 @@ impl AppendHandler {
                     reject.store(true, Ordering::Release);
                     None
                 }
-                Ok(message) => match find_conflict(&node, observer.leader_term(), &message) {
-                    Some(conflict) => {
-                        quarantine.activate_with_unique_writes(conflict);
-                        None
+                Ok(message) => {
+                    let term = observer.leader_term();
+                    match find_conflict(&node, term, &message.vote, log_ids(&message)) {
+                        Some(conflict) => {
+                            quarantine.activate_with_unique_writes(conflict);
+                            None
+                        }
+                        None => {
+                            leader.record(&message.vote, round_trip_us);
+                            Some(message)
+                        }
                     }
-                    None => {
-                        leader.record(&message.vote, round_trip_us);
-                        Some(message)
-                    }
-                },
+                }
                 Err(status) => {
                     tracing::debug!(status = %describe::status(&status), "AppendEntries stream failed");
                     None
@@ -120,4 +123,10 @@ impl AppendHandler {
         });
         Box::pin(responses.chain(rejection.filter_map(std::future::ready)))
     }
+}
+
+/// Returns the IDs of the leader's log entries that a request names.
+fn log_ids(request: &AppendEntriesRequest<Types>) -> impl Iterator<Item = LogId> {
+    let entries = request.entries.iter().map(|entry| entry.log_id);
+    request.prev_log_id.into_iter().chain(entries)
 }

@@ -24,7 +24,8 @@ use trireme_state::{ClusterVersion, View};
 pub enum Column {
     /// Log entries, keyed by big-endian log index.
     Log,
-    /// Raft metadata: this server's vote, the last purged log ID, the last applied log ID and the membership.
+    /// Raft metadata: this server's vote, the last purged log ID, the last applied log ID, the membership
+    /// and the term history.
     Meta,
     /// The keys and values of the replicated state machine, which result from applying the Raft log.
     State,

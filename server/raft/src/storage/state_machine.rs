@@ -21,6 +21,7 @@ use crate::storage::retention::Retention;
 use crate::storage::snapshot::{
     APPLIED, AppliedState, Snapshot, SnapshotData, applied_state, snapshot,
 };
+use crate::storage::term_history::{TERM_HISTORY, TermHistory};
 
 /// A write to the engine ends with the entry that brings it to this many commands. That bounds the memory for replies and
 /// events, and allows pipelining: the clients of one batch get their responses while the next batch is applied. With 256
@@ -38,6 +39,7 @@ pub struct StateMachine {
     etcd: Arc<EtcdFeed>,
     retention: Arc<Retention>,
     state: AppliedState,
+    terms: TermHistory,
     /// A copy of the key-value store's metadata (revision, compaction progress and cluster version) as of the last
     /// write.
     meta: Meta,
@@ -81,6 +83,7 @@ impl StateMachine {
         let applied = Arc::new(Applied::new(KeySpace::Cluster, index, meta));
         Ok(StateMachine {
             etcd: Arc::new(EtcdFeed::open(&*engine)?),
+            terms: TermHistory::decode(engine.get(Column::Meta, TERM_HISTORY)?)?,
             engine,
             retention: Arc::new(Retention::new(log.limit_bytes())),
             log,
@@ -144,13 +147,19 @@ impl StateMachine {
         })??;
 
         let mut state = self.state.clone();
+        let mut has_new_term = false;
         for (entry, _) in &entries.as_slice()[..outcome.replies.len()] {
-            state.0 = Some(entry.log_id);
+            if let Some(previous) = state.0.replace(entry.log_id) {
+                has_new_term |= self.terms.observe(previous, entry.log_id);
+            }
             if let EntryPayload::Membership(membership) = &entry.payload {
                 state.1 = StoredMembership::new(Some(entry.log_id), membership.clone());
             }
         }
         let mut batch = writes(outcome.mutations);
+        if has_new_term {
+            batch.push(self.terms.to_write());
+        }
         let key = Bytes::from_static(APPLIED);
         batch.push(Write::Put {
             column: Column::Meta,
@@ -311,15 +320,19 @@ impl RaftStateMachine<Types> for StateMachine {
     ) -> io::Result<()> {
         let state: AppliedState = (meta.last_log_id, meta.last_membership.clone());
         let key = Bytes::from_static(APPLIED);
-        let with = vec![Write::Put {
+        let applied = Write::Put {
             column: Column::Meta,
             key,
             value: encode(&state),
-        }];
+        };
+        let terms = TermHistory::decode(checkpoint.meta(TERM_HISTORY)?)?;
+        let with = vec![applied, terms.to_write()];
+
         let engine = self.engine.clone();
         self.applied.read_cache.suspend();
         await_callback(|done| engine.install(checkpoint, with, done)).await?;
         self.state = state;
+        self.terms = terms;
         let index = self.state.0.map_or(0, |id| id.index);
         self.meta = self::meta(&*self.engine)?;
         self.etcd.reset(&*self.engine)?;

@@ -18,7 +18,22 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_with_writes_that_the_leader_lacks_stops_and_keeps_them() {
-    let mut fleet = Fleet::of_three(Timing::default()).await;
+    check_that_forgotten_writes_are_kept(Timing::default(), 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_does_not_replace_writes_that_the_leader_lacks() {
+    let timing = Timing {
+        snapshot_entries: 40,
+        keep_entries: 5,
+        ..Timing::default()
+    };
+    check_that_forgotten_writes_are_kept(timing, 120).await;
+}
+
+/// Lets a reverted server and a lagging one forget the writes of server 1, which returns after `later_writes` others.
+async fn check_that_forgotten_writes_are_kept(timing: Timing, later_writes: usize) {
+    let mut fleet = Fleet::of_three(timing).await;
     let snapshot = fleet.directory.path().join("snapshot");
     fleet.converged().await;
     fleet.kill(2).await;
@@ -41,7 +56,9 @@ async fn a_server_with_writes_that_the_leader_lacks_stops_and_keeps_them() {
         let _ = fleet.at(leader).transfer_leader(follower).await;
     }
     let leader = fleet.leader().await;
-    while fleet.at(leader).propose(put("/later", "x")).await.is_err() {}
+    for _ in 0..later_writes {
+        while fleet.at(leader).propose(put("/later", "x")).await.is_err() {}
+    }
     fleet.start(1).await;
 
     let failure = tokio::time::timeout(TIMEOUT, fleet.at(1).failed()).await;

@@ -16,12 +16,15 @@ use trireme_proto::raft::{Payload, SnapshotChunk, SnapshotFile, SnapshotOffer, S
 use super::WarningLimiter;
 use crate::consensus::node::RaftNode;
 use crate::fault_point::FaultPoint;
+use crate::integrity::log_conflict::find_conflict;
+use crate::integrity::quarantine::Quarantine;
 use crate::protocol::message::{SnapshotHeader, internal, parse, payload};
 use crate::storage::applied::Applied;
 use crate::storage::disk_space::{DiskMonitor, FreeSpace, RESERVE_BYTES};
 use crate::storage::engine::{Engine, IncomingCheckpoint};
 use crate::storage::log::LogStore;
 use crate::storage::snapshot::{Snapshot, snapshot};
+use crate::storage::term_history::{TERM_HISTORY, TermHistory};
 
 /// Interval between checks of whether the data of an interrupted transfer should be deleted.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -105,6 +108,7 @@ pub struct SnapshotReceiver {
     applied: Arc<Applied>,
     space: Arc<DiskMonitor>,
     free_space: FreeSpace,
+    quarantine: Arc<Quarantine>,
     tasks: TaskTracker,
     /// Locked by the request that is preparing, receiving or installing a snapshot.
     state: Arc<tokio::sync::Mutex<State>>,
@@ -121,6 +125,7 @@ impl SnapshotReceiver {
         applied: &Arc<Applied>,
         space: &Arc<DiskMonitor>,
         free_space: &FreeSpace,
+        quarantine: &Arc<Quarantine>,
         tasks: &TaskTracker,
     ) -> Self {
         Self {
@@ -130,6 +135,7 @@ impl SnapshotReceiver {
             applied: applied.clone(),
             space: space.clone(),
             free_space: free_space.clone(),
+            quarantine: quarantine.clone(),
             tasks: tasks.clone(),
             state: Arc::default(),
             superseded: Mutex::default(),
@@ -309,8 +315,29 @@ impl SnapshotReceiver {
             let cause = "the received snapshot's last log ID differs from the one that the leader announced";
             return Err(damaged(cause.to_owned()));
         }
+
+        self.check_against_applied_log(&header, &received)?;
         let response = self.node.raft.install_full_snapshot(header.vote, received);
         Ok(payload(&response.await.map_err(internal)?))
+    }
+
+    /// Stops this replica if it has applied entries that the snapshot lacks. Installing it would destroy those writes.
+    fn check_against_applied_log(
+        &self,
+        header: &SnapshotHeader,
+        received: &Snapshot,
+    ) -> Result<(), Status> {
+        let history = received.snapshot.meta(TERM_HISTORY);
+        let history = history.and_then(TermHistory::decode).map_err(internal)?;
+        let entries = history.entries().iter().copied();
+        let entries = entries.chain(received.meta.last_log_id);
+        let Some(conflict) = find_conflict(&self.node, None, &header.vote, entries) else {
+            return Ok(());
+        };
+
+        self.quarantine
+            .activate_with_unique_writes(conflict.clone());
+        Err(Status::failed_precondition(conflict))
     }
 
     /// Aborts the stream that is being received, if any, and locks the state. An installation is awaited, not aborted.
