@@ -200,13 +200,21 @@ fn main() -> ExitCode {
         Some("stress") => trireme_agent::stress_main().map_err(Into::into),
         _ => parse().and_then(|arguments| run(arguments.command)),
     };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("trireme: {error:#}");
-            ExitCode::FAILURE
-        }
+    if let Err(error) = &result {
+        eprintln!("trireme: {error:#}");
     }
+
+    let code = u8::from(result.is_err());
+    if std::env::args().nth(1).as_deref() == Some("server") {
+        exit_without_destructors(code);
+    }
+    ExitCode::from(code)
+}
+
+/// Ends a server's process at once. RocksDB's static destructors would abort it if the store is still in use.
+fn exit_without_destructors(code: u8) -> ! {
+    // SAFETY: `_exit` has no preconditions. A server's log is not buffered.
+    unsafe { libc::_exit(code.into()) }
 }
 
 /// Number of glibc malloc arenas. The default of eight per core wastes memory: each arena retains its peak size, and
