@@ -2,6 +2,7 @@
 
 mod cluster_version;
 mod failure_tolerance;
+mod split_brain;
 mod zone_tolerance;
 
 use std::collections::BTreeMap;
@@ -27,8 +28,9 @@ use zone_tolerance::ZoneTolerance;
 /// Window over which CPU usage is measured.
 const USAGE_WINDOW: Duration = Duration::from_secs(1);
 
-const NO_QUORUM: &str = "Quorum is lost: nothing can be read or written until more servers are reachable. If they are lost \
-     permanently, use `trireme recover` to continue with one server.";
+const NO_QUORUM: &str = "Quorum is lost: nothing can be read or written until more servers are reachable. If the network is \
+     partitioned, the other side may have a quorum: run `trireme status` there too. If the servers are lost permanently, use \
+     `trireme recover` to continue with one server.";
 
 const NO_LEADER: &str = "The cluster has no leader: nothing can be read or written. See the HEALTH column for each server's problem; a \
      server whose disk is completely full cannot vote.";
@@ -59,6 +61,9 @@ pub struct Status {
     pub majority: bool,
     /// True if the cluster has a leader. If there is no leader, the nodes and workloads cannot be listed.
     pub led: bool,
+    /// The servers that lead separate clusters, if there are several.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub split_brain: Vec<String>,
     pub failure_tolerance: FailureTolerance,
     /// `None` if no server has a zone.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -126,6 +131,9 @@ pub async fn run(options: Options) -> Result<()> {
         Format::Json => println!("{}", serde_json::to_string_pretty(&status)?),
         Format::Text => print!("{}", text(&status)),
     }
+    if !status.split_brain.is_empty() {
+        bail!(split_brain::advice(&status.split_brain));
+    }
     if let Some(error) = status.list_error {
         bail!("failed to list the nodes and workloads: {error}");
     }
@@ -133,7 +141,8 @@ pub async fn run(options: Options) -> Result<()> {
 }
 
 pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<Status> {
-    let cluster = client.cluster_status().await?;
+    let mut cluster = split_brain::fetch_settled_status(client).await?;
+    let split_brain = split_brain::mark_leaders(&mut cluster);
     let newest = cluster
         .servers
         .iter()
@@ -172,6 +181,7 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
     let mut status = Status {
         majority: has_quorum(&servers),
         led: servers.iter().any(|server| server.role == "leader"),
+        split_brain,
         failure_tolerance: FailureTolerance::of(&servers, None),
         zone_tolerance: ZoneTolerance::of(&servers),
         servers,
@@ -437,7 +447,7 @@ pub fn text(status: &Status) -> String {
     if !status.led {
         return format!("{}\n{NO_LEADER}\n", table(&headings, &servers));
     }
-    if status.list_error.is_some() {
+    if status.list_error.is_some() || !status.split_brain.is_empty() {
         return table(&headings, &servers);
     }
 
