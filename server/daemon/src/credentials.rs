@@ -25,8 +25,8 @@ use crate::directory::{Directory, Identity};
 use crate::endpoint::{NAMES_FILE, StableEndpoint};
 use crate::kubeconfig::with_endpoint;
 use crate::server_certificates::{peer_subject, server_subject};
-pub use files::required;
-use files::{check_service_account_key, load_ca, load_leaf};
+pub use files::{check_keys, key_digest, replace_ca, required};
+use files::{load_ca, load_leaf};
 
 /// Interval between comparisons of the certificates' dates with the clock, which read no file. It bounds the delay
 /// after the clock has been corrected.
@@ -67,9 +67,9 @@ impl Credentials {
         address_changed: bool,
         endpoint: &StableEndpoint,
     ) -> Result<Credentials> {
+        check_keys(directory, identity)?;
         let ca = Arc::new(load_ca(directory, "ca")?.with_lifetime(lifetime));
         let peer_ca = Arc::new(load_ca(directory, "peer-ca")?.with_lifetime(lifetime));
-        check_service_account_key(directory)?;
 
         let names = endpoint.names();
         let names_text = names.join("\n");
@@ -121,7 +121,7 @@ impl Credentials {
         let next = CertificateAuthority::from_pem(&ca.certificate_pem, &ca.key_pem)?;
         let next = Arc::new(next.with_lifetime(self.lifetime));
         let mut admin = self.lock_admin();
-        self.directory.write_credential("ca", ca)?;
+        replace_ca(&self.directory, "ca", ca)?;
         // Trust the new CA before issuing any certificate from it.
         self.trust.replace(next.certificate_pem())?;
         *self.ca.write().unwrap_or_else(PoisonError::into_inner) = next.clone();

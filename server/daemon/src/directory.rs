@@ -81,6 +81,13 @@ pub struct Identity {
     /// The cluster's IPv6 pod and Service CIDRs; empty if it has none.
     #[serde(default)]
     pub ipv6: String,
+    /// True from a change of this server's address until the cluster has accepted the new address.
+    #[serde(default)]
+    pub is_moving: bool,
+    /// A digest of the cluster's service account key, which shows if that key or this file is from another cluster. It
+    /// is empty until the server has started with a release after 0.2.0, and on a witness.
+    #[serde(default)]
+    pub key_digest: String,
 }
 
 impl Identity {
@@ -162,9 +169,17 @@ impl Directory {
         self.identity_in(IDENTITY)
     }
 
+    /// Reads the identity from `server.json`, or from its copy if that file is missing or damaged.
+    pub fn identity_or_copy(&self) -> Result<Option<Identity>, DirectoryError> {
+        match (self.identity(), self.identity_in(IDENTITY_COPY)) {
+            (Ok(Some(identity)), _) | (_, Ok(Some(identity))) => Ok(Some(identity)),
+            (original, _) => original,
+        }
+    }
+
     /// Returns true if the directory belongs to a witness.
     pub fn is_witness(&self) -> bool {
-        matches!(self.identity(), Ok(Some(identity)) if identity.is_witness())
+        matches!(self.identity_or_copy(), Ok(Some(identity)) if identity.is_witness())
     }
 
     /// Reads the identity from `server.json` or from its copy.

@@ -6,22 +6,21 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use futures_util::future::join_all;
-use trireme_identity::CertificateAuthority;
+use trireme_identity::{CertificateAuthority, Credential};
 use trireme_raft::Member;
 use trireme_raft::damage::damage_of;
 use trireme_raft::force_new_cluster::{Survivor, force_new_cluster, inspect, restore_store};
 use trireme_raft::rocks::Owner;
 
-use crate::bootstrap::write_ca;
 use crate::contents::{SALVAGE_DIRECTORY, size_of};
-use crate::credentials::required;
-use crate::directory::{Directory, FENCED, IDENTITY_COPY, Identity, NEW_CLUSTER_MARKER, port_of};
+use crate::credentials::{replace_ca, required};
+use crate::directory::{Directory, FENCED, Identity, NEW_CLUSTER_MARKER, port_of};
 use crate::export::ReadableStore;
 use crate::peers::Peers;
 use crate::repair::{RepairRecord, known_members};
 use crate::replica::cluster;
 use crate::secrets::root;
-use crate::server_certificates::issue_server_certificates;
+use crate::server_certificates::{issue_server_certificates, server_subject};
 use crate::set_aside::{self, SetAsideStore};
 
 const DAMAGE_ADVICE: &str = "recover from another server, or keep the readable part of this store with `trireme recover \
@@ -47,13 +46,11 @@ pub struct Recovered {
 
 fn open(data: &Path) -> Result<(Directory, Identity)> {
     let directory = Directory::at(data);
-    let identity = match (directory.identity(), directory.identity_in(IDENTITY_COPY)) {
-        (Ok(Some(identity)), _) | (_, Ok(Some(identity))) => identity,
-        (Err(error), _) => return Err(error.into()),
-        (Ok(None), _) => bail!(
+    let Some(identity) = directory.identity_or_copy()? else {
+        bail!(
             "{} contains no server: set --data to a server's data directory",
             data.display()
-        ),
+        );
     };
     if identity.is_witness() {
         bail!(
@@ -64,8 +61,7 @@ fn open(data: &Path) -> Result<(Directory, Identity)> {
     Ok((directory, identity))
 }
 
-/// Returns the ID of the server's Raft cluster. The peer CA's key is not read, because it does not match the certificate
-/// after an interrupted recovery.
+/// Returns the ID of the server's Raft cluster.
 fn cluster_of(directory: &Directory) -> Result<String> {
     let ca_pem = directory.read("tls/peer-ca.pem")?;
     cluster(&ca_pem.context("tls/peer-ca.pem is missing from the data directory")?)
@@ -108,13 +104,7 @@ pub fn survivor(data: &Path) -> Result<(Identity, Survivor)> {
 pub async fn check_quorum_is_lost(data: &Path) -> Result<()> {
     let (directory, identity) = open(data)?;
     let own_cluster = cluster_of(&directory)?;
-    let ca = required(&directory, "ca")?.certificate_pem;
-    // The server's certificate may be damaged, which must not prevent a recovery.
-    let tls = required(&directory, "server").and_then(|server| {
-        let credential = (&*server.certificate_pem, &*server.key_pem);
-        Ok(trireme_client::client_config(&ca, Some(credential))?)
-    });
-    let Ok(tls) = tls else { return Ok(()) };
+    let tls = client_tls(&directory, &identity)?;
 
     let members = known_members(&directory).into_values();
     let mut addresses: BTreeSet<String> = members
@@ -144,6 +134,18 @@ pub async fn check_quorum_is_lost(data: &Path) -> Result<()> {
         ),
         None => Ok(()),
     }
+}
+
+/// Returns a TLS configuration with a new certificate, because the stored one may be damaged or may have expired.
+fn client_tls(directory: &Directory, identity: &Identity) -> Result<rustls::ClientConfig> {
+    let stored = required(directory, "ca")?;
+    let ca = CertificateAuthority::from_pem(&stored.certificate_pem, &stored.key_pem)?;
+    let issued = ca.issue(&server_subject(identity, &[]))?;
+    let credential = (&*issued.certificate_pem, &*issued.key_pem);
+    Ok(trireme_client::client_config(
+        &stored.certificate_pem,
+        Some(credential),
+    )?)
 }
 
 /// Returns a member's API address. Release 0.2.0 saves only the Raft address, and servers usually share an API port.
@@ -185,6 +187,7 @@ pub fn recover(data: &Path, accept_data_loss: bool) -> Result<Recovered> {
     let root_key = root::text(&root::of(&directory)?);
 
     identity.member = true;
+    identity.is_moving = false;
     identity.others.clear();
     let recovered = match accept_data_loss {
         true => recover_readable_part(&directory, &identity)?,
@@ -196,7 +199,11 @@ pub fn recover(data: &Path, accept_data_loss: bool) -> Result<Recovered> {
     directory.write(root::FILE, &root_key)?;
     directory.add_replaced_cluster(old_cluster)?;
     let peer = CertificateAuthority::generate("trireme-peer-ca")?;
-    write_ca(&directory, "peer-ca", &peer)?;
+    let credential = Credential {
+        certificate_pem: peer.certificate_pem().to_owned(),
+        key_pem: peer.key_pem().to_owned(),
+    };
+    replace_ca(&directory, "peer-ca", &credential)?;
     issue_server_certificates(&directory, &identity, &ca, &peer)?;
     directory.write_identity(&identity)?;
     crate::repair::reset(&directory)?;

@@ -27,7 +27,7 @@ use crate::stored;
 const CLUSTER_PROTOCOL_PREFIX: &str = "trireme-cluster/";
 /// How long a new cluster gives way to an existing one. The other cluster cannot be authenticated, so the time is limited
 /// to what the other machines need to boot after a power failure.
-const PROBATION: Duration = Duration::from_secs(3600);
+const DUPLICATE_DETECTION_PERIOD: Duration = Duration::from_secs(3600);
 
 /// Returns the ALPN protocol that names a cluster.
 pub fn cluster_protocol(cluster: &str) -> Vec<u8> {
@@ -102,7 +102,8 @@ impl ResolvesServerCert for OtherClusterDetector {
 /// connects to its Raft port. Otherwise, never completes.
 pub async fn wait_until_duplicate(directory: &Directory, replica: &Replica, detected: &Notify) {
     if directory.path(NEW_CLUSTER_MARKER).exists() {
-        let is_detected = tokio::time::timeout(PROBATION, detected.notified()).await;
+        let is_detected =
+            tokio::time::timeout(DUPLICATE_DETECTION_PERIOD, detected.notified()).await;
         if is_detected.is_ok() && is_unused(replica).unwrap_or(false) {
             return;
         }

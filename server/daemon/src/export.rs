@@ -8,7 +8,7 @@ use bytes::Bytes;
 use trireme_raft::salvage::{Loss, Salvaged, salvage};
 use trireme_state::View;
 
-use crate::directory::{Directory, IDENTITY, IDENTITY_COPY};
+use crate::directory::{Directory, IDENTITY};
 use crate::secrets::root::{self, Root};
 use crate::set_aside::{self, SetAsideStore};
 
@@ -73,10 +73,7 @@ impl ReadableStore {
 
     /// Writes the readable part as a backup, which includes the key that decrypts its Secrets.
     pub fn write_backup(&self, out: &mut dyn Write) -> Result<()> {
-        let files = [IDENTITY, IDENTITY_COPY].into_iter();
-        let identity = files
-            .filter_map(|name| self.keys.identity_in(name).ok()?)
-            .next();
+        let identity = self.keys.identity_or_copy().ok().flatten();
         let identity = identity.with_context(|| {
             let path = self.keys.path(IDENTITY);
             format!(

@@ -4,9 +4,10 @@ mod changes;
 mod monitor;
 mod request;
 mod service;
-mod verdict;
+mod view;
 
 pub use changes::MembershipChanges;
 pub use monitor::MembershipMonitor;
 pub use request::become_member;
 pub use service::MembershipService;
+pub use view::membership_view;

@@ -1,5 +1,5 @@
-//! Automatic repair of a damaged store: the steps that concern the data directory. [`trireme_raft::repair`] describes
-//! the protocol.
+//! Automatic repair of a damaged store: the records in the data directory. [`crate::store_replacement`] acts on them,
+//! and [`trireme_raft::repair`] describes the protocol.
 //!
 //! Two files outside the store support a repair. `members.json` lists the servers to ask for an intact copy.
 //! `repair.json` names the server ID whose store is damaged. That record survives a restart, so a damaged store is never
@@ -7,40 +7,22 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
-use trireme_client::{Client, ClientConfig};
-use trireme_raft::damage::is_io_error;
-use trireme_raft::fault_point::FaultPoint;
-use trireme_raft::repair::{Unrepairable, new_server_id, wait_for_intact_quorum};
+use trireme_raft::repair::Unrepairable;
 use trireme_raft::{Failure, Member, Replica};
 
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
-use crate::contents::has_store;
-use crate::directory::{Directory, DirectoryError, Identity, device_and_inode};
-use crate::member_record::from_proto;
+use crate::directory::{Directory, DirectoryError, Identity};
 use crate::remount::Remounted;
-use crate::replica::PeerTransport;
 use crate::set_aside;
 
-const MEMBERS_FILE: &str = "members.json";
+pub const MEMBERS_FILE: &str = "members.json";
 const RECORD_FILE: &str = "repair.json";
-/// Interval at which a damaged server logs that it is still waiting for a quorum.
-const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a server whose disk has returned an I/O error waits for a quorum before it tries to open its store again.
-const REOPEN_INTERVAL: Duration = Duration::from_secs(15);
-/// How long a member with an empty store waits for its disk to be mounted, before it refills the store.
-const MOUNT_GRACE_PERIOD: Duration = Duration::from_secs(15);
-/// Interval at which a waiting server checks whether a disk has been mounted.
-const MOUNT_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between requests for the member list, if the server has not saved one.
-const QUERY_INTERVAL: Duration = Duration::from_secs(1);
-const NO_COPY_ADVICE: &str = "restore a backup with `trireme backup restore`, or keep the readable part of this store with \
+pub const NO_COPY_ADVICE: &str = "restore a backup with `trireme backup restore`, or keep the readable part of this store with \
     `trireme recover --force-new-cluster --accept-data-loss`";
 
 /// The error with which a server stops after finding damage while running. Starting the server again repairs its store.
@@ -70,7 +52,7 @@ pub struct RepairRecord {
     pub count: u64,
     /// True if the file is itself damaged, so that it is unknown whether the store is.
     #[serde(skip)]
-    is_unreadable: bool,
+    pub is_unreadable: bool,
 }
 
 impl RepairRecord {
@@ -108,7 +90,7 @@ impl RepairRecord {
     }
 }
 
-fn record_damage(directory: &Directory, identity: &Identity, damage: &Damage) -> Result<()> {
+pub fn record_damage(directory: &Directory, identity: &Identity, damage: &Damage) -> Result<()> {
     let record = RepairRecord::read(directory)?;
     if record.damaged_id == Some(identity.id) {
         return Ok(());
@@ -147,7 +129,7 @@ pub fn reset(directory: &Directory) -> Result<()> {
     forget_damage(directory)
 }
 
-fn forget_damage(directory: &Directory) -> Result<()> {
+pub fn forget_damage(directory: &Directory) -> Result<()> {
     let record = RepairRecord {
         damaged_id: None,
         is_unreadable: false,
@@ -263,206 +245,10 @@ pub async fn stop_for_repair(
     RestartToRepair(damage.cause).into()
 }
 
-fn unrepairable(directory: &Directory, cause: &str, reason: Unrepairable) -> anyhow::Error {
+pub fn unrepairable(directory: &Directory, cause: &str, reason: Unrepairable) -> anyhow::Error {
     let next_step = match reason {
         Unrepairable::NoIntactCopy => NO_COPY_ADVICE.to_owned(),
         Unrepairable::Removed => set_aside::rejoin_advice(directory),
     };
     anyhow::anyhow!("{cause}: the store is damaged, and {reason}; {next_step}")
-}
-
-/// Returns the members that the first responding server of `identity.others` reports.
-async fn query_members(
-    identity: &Identity,
-    tls: &rustls::ClientConfig,
-) -> Result<BTreeMap<u64, Member>> {
-    let config = ClientConfig::new(identity.others.clone(), tls.clone(), "trireme-server");
-    let client = Client::new(config)?;
-    let status = loop {
-        match client.cluster_status().await {
-            Ok(status) => break status,
-            Err(_) => tokio::time::sleep(QUERY_INTERVAL).await,
-        }
-    };
-    let servers = status
-        .servers
-        .into_iter()
-        .filter_map(|reported| reported.server);
-    Ok(servers.map(from_proto).collect())
-}
-
-/// Waits until the other servers confirm that they have a quorum, and returns the membership.
-async fn confirm_quorum(
-    directory: &Directory,
-    identity: &Identity,
-    cause: &str,
-    transport: &PeerTransport,
-) -> Result<BTreeMap<u64, Member>> {
-    let mut known = known_members(directory);
-    if known.is_empty() {
-        // Release 0.1.0 writes no member list.
-        ensure!(
-            !identity.others.is_empty(),
-            "{cause}: the store is damaged, and {MEMBERS_FILE} lists no servers. If the cluster has other servers, start \
-             this server with --join HOST:PORT instead of --bootstrap to repair it. Otherwise, {NO_COPY_ADVICE}"
-        );
-        let Some(tls) = &transport.api_tls else {
-            bail!(
-                "{cause}: the store is damaged, and {MEMBERS_FILE} lists no servers; {}",
-                set_aside::rejoin_advice(directory)
-            );
-        };
-        known = query_members(identity, tls).await?;
-    }
-    let dial = transport.dial.clone();
-    let timing = transport.timing.clone();
-    let confirmed = wait_for_intact_quorum(identity.name.clone(), known, dial, timing).await;
-    confirmed.map_err(|reason| unrepairable(directory, cause, reason))
-}
-
-/// The disk that is mounted at the store's path, and whether it has a database.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoreMount {
-    device_and_inode: Option<(u64, u64)>,
-    has_database: bool,
-}
-
-impl StoreMount {
-    pub fn of(directory: &Directory) -> StoreMount {
-        let store = directory.store();
-        StoreMount {
-            device_and_inode: device_and_inode(&store),
-            has_database: store.join("db/CURRENT").exists(),
-        }
-    }
-}
-
-/// How a starting server has learned that its store is damaged.
-pub enum Finding {
-    Recorded(Damage),
-    /// The store failed to open while `mount` was in place.
-    FailedOpen {
-        cause: String,
-        mount: StoreMount,
-    },
-}
-
-/// Waits until the other servers confirm that they have a quorum. Then sets the damaged store aside and gives the server
-/// a new ID, with which the server must join the cluster. If no other server has an intact copy, leaves the store
-/// unchanged.
-///
-/// Returns without replacing the store if the cause may have gone away, so that the caller tries to open it again. That is
-/// the case if another disk has been mounted. It is also the case after an I/O error if no quorum responds, because an
-/// outage of shared storage can hit several servers at once, and leave their stores intact.
-pub async fn replace_store(
-    directory: &Directory,
-    identity: &mut Identity,
-    finding: Finding,
-    transport: &PeerTransport,
-    shutdown: &CancellationToken,
-) -> Result<()> {
-    let (damage, mount) = match finding {
-        Finding::Recorded(damage) => (damage, None),
-        Finding::FailedOpen { cause, mount } => {
-            let damage = Damage {
-                cause,
-                has_unique_writes: false,
-            };
-            (damage, Some(mount))
-        }
-    };
-    let cause = &damage.cause;
-    let is_record_unreadable = RepairRecord::read(directory)?.is_unreadable;
-    let is_uncertain = is_io_error(cause) || is_record_unreadable;
-    let may_be_intact = is_uncertain && identity.member && !FaultPoint::NeverReopen.fires();
-    let is_remounted =
-        || directory.is_hidden() || mount.is_some_and(|mount| mount != StoreMount::of(directory));
-    let mount_delay = match has_store(directory) {
-        Ok(false) if mount.is_some() => MOUNT_GRACE_PERIOD,
-        _ => Duration::ZERO,
-    };
-
-    let rejecting = transport.reject_peers().await?;
-    let confirmed = {
-        let mut confirming = pin!(async {
-            tokio::time::sleep(mount_delay).await;
-            confirm_quorum(directory, identity, cause, transport).await
-        });
-        let mut reminders = tokio::time::interval(REMINDER_INTERVAL);
-        let mut mount_checks = tokio::time::interval(MOUNT_POLL_INTERVAL);
-        let mut reopening = pin!(tokio::time::sleep(REOPEN_INTERVAL));
-        loop {
-            tokio::select! {
-                biased;
-                confirmed = &mut confirming => break confirmed.map(Some),
-                () = shutdown.cancelled() => bail!("{cause}: the store is damaged; stopped before it was repaired"),
-                () = &mut reopening, if may_be_intact => break Ok(None),
-                _ = mount_checks.tick() => if is_remounted() {
-                    break Ok(None);
-                },
-                _ = reminders.tick() => tracing::error!(
-                    cause,
-                    "the store is damaged; waiting for the other servers to confirm that they have a quorum. If the \
-                     quorum is lost permanently, run `trireme recover` on a server that is intact. If that has been \
-                     done, run `trireme store set-aside` here and join again"
-                ),
-            }
-        }
-    };
-    rejecting.stop().await;
-
-    if directory.is_hidden() {
-        return Err(Remounted(directory.root().to_owned()).into());
-    }
-    if is_remounted() {
-        return Ok(());
-    }
-    let Ok(Some(members)) = confirmed else {
-        if may_be_intact {
-            forget_damage(directory)?;
-        }
-        if may_be_intact && is_record_unreadable {
-            return Ok(());
-        }
-        return confirmed.map(drop);
-    };
-    start_refill(directory, identity, damage, members)
-}
-
-/// Sets the store aside and takes a new ID. The order of the steps makes a crash between any two of them safe: until the
-/// new ID is saved, a restart finds the damage record and repeats all of them.
-fn start_refill(
-    directory: &Directory,
-    identity: &mut Identity,
-    damage: Damage,
-    members: BTreeMap<u64, Member>,
-) -> Result<()> {
-    record_damage(directory, identity, &damage)?;
-    save_members(directory, &members)?;
-    let record = set_aside::Record {
-        cause: damage.cause,
-        is_deletable: !damage.has_unique_writes,
-        needs_export: damage.has_unique_writes,
-        ..set_aside::Record::default()
-    };
-    if let Some(store) = set_aside::move_store(directory, record)? {
-        tracing::warn!(path = %store.path.display(), "set the damaged store aside");
-        set_aside::make_room(directory, store.size_bytes())?;
-    }
-
-    let old_id = std::mem::replace(&mut identity.id, new_server_id());
-    identity.member = false;
-    // With an empty store, the server that created the cluster would otherwise create another one.
-    identity.bootstrap = false;
-    let others = members
-        .into_values()
-        .filter(|member| member.name != identity.name && !member.is_witness());
-    identity.others = others.map(|member| member.api_address).collect();
-    directory.write_identity(identity)?;
-    tracing::warn!(
-        old_id,
-        id = identity.id,
-        "refilling the store from the other servers"
-    );
-    Ok(())
 }

@@ -3,7 +3,6 @@
 //! The replica and its peer connections run on a thread of their own, so that no API request can delay a heartbeat.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tokio::runtime::Handle;
@@ -19,12 +18,11 @@ use trireme_raft::{
 use crate::directory::{Directory, Identity};
 use crate::existing_cluster::{OtherClusterDetector, cluster_protocol};
 use crate::remount::{PinnedDirectory, wait_for_remount};
-use crate::repair::{self, Finding, RepairRecord, StoreMount};
+use crate::repair::{self, RepairRecord};
+use crate::store_replacement::{Finding, StoreMount, replace_store};
 
 /// Number of digest bytes in a cluster ID: enough to avoid collisions, and few enough for humans to compare.
 const CLUSTER_ID_BYTES: usize = 8;
-/// How long a failing server waits for its store to close. Its disk may hang.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The Raft thread, the Raft port and the connections to peers. Dropping this value stops the thread.
 pub struct PeerTransport {
@@ -164,7 +162,7 @@ pub async fn open(
         };
         // An open directory would keep its disk from being unmounted.
         drop(store);
-        let replacing = repair::replace_store(directory, identity, finding, transport, shutdown);
+        let replacing = replace_store(directory, identity, finding, transport, shutdown);
         replacing.await.with_context(failed)?;
     };
     replica.require_recipient(RepairRecord::read(directory)?.is_refilling(identity));
@@ -174,13 +172,6 @@ pub async fn open(
         server,
         store: Box::leak(Box::new(store)),
     })
-}
-
-/// Closes the intact store of a server that stops with `error`, and returns that error. RocksDB can abort a process that
-/// exits while its threads are running.
-pub async fn close_store(replica: &Replica, error: anyhow::Error) -> anyhow::Error {
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, replica.shutdown()).await;
-    error
 }
 
 /// Waits until a disk is mounted over the running server's files, and returns the error with which it restarts.

@@ -39,7 +39,7 @@ use crate::metrics::DaemonMetrics;
 use crate::options::ServerOptions;
 use crate::peers::Peers;
 use crate::repair::{self, RepairRecord, store_error};
-use crate::replica::{OpenReplica, PeerTransport, close_store, stop_after_remount};
+use crate::replica::{OpenReplica, PeerTransport, stop_after_remount};
 use crate::secrets::{Keyring, root};
 use crate::startup::{fence, load_or_create_identity};
 use crate::status::LocalStatus;
@@ -312,11 +312,11 @@ pub async fn run(
             false => Some(store_error(&directory, &identity, &replica, replica.failed().await, &shutdown).await),
         },
         failure = replica.failed() => Some(store_error(&directory, &identity, &replica, failure, &shutdown).await),
-        error = monitor.wait_until_invalid(&shutdown) => Some(close_store(&replica, error).await),
+        error = monitor.wait_until_invalid(&shutdown) => Some(error),
         error = stop_after_remount(&directory, &identity, &transport, store) => Some(error),
         () = wait_until_duplicate(&directory, &replica, &transport.other_cluster_detected) => {
             let reason = "it created a new cluster, but the servers of another cluster expect a member at its address";
-            Some(close_store(&replica, fence(&directory, reason)).await)
+            Some(fence(&directory, reason))
         }
     };
     if let Some(failure) = failure {
@@ -393,6 +393,7 @@ async fn open_credentials(
             "moved"
         );
         // Save the identity only after the certificates have been reissued for the new address.
+        identity.is_moving = true;
         directory.write_identity(identity)?;
     }
     Ok(credentials)

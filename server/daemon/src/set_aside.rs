@@ -216,7 +216,7 @@ fn create(directory: &Directory, record: Record) -> Result<SetAsideStore> {
 
     // A damaged identity or key must not prevent the move.
     let keys = Directory::open(store.keys.root())?;
-    if let Ok(Some(identity)) = directory.identity() {
+    if let Ok(Some(identity)) = directory.identity_or_copy() {
         keys.write_identity(&identity)?;
     }
     if let Ok(key) = root::of(directory) {

@@ -1,7 +1,5 @@
 //! The first step of startup: loads the server's identity, or creates one by joining or bootstrapping a cluster.
 
-mod decision;
-
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -15,6 +13,10 @@ use trireme_raft::fault_point::FaultPoint;
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::bootstrap::bootstrap;
 use crate::contents::has_data;
+use crate::credentials::{check_keys, key_digest};
+use crate::decision::startup::{
+    Contents, Decision, ExistingCluster, Flags, IdentityFile, JoinList, Refusal, decide,
+};
 use crate::directory::{
     Directory, DirectoryError, FENCED, IDENTITY, IDENTITY_COPY, Identity, NEW_CLUSTER_MARKER,
     RESTORE_STAGING,
@@ -24,9 +26,6 @@ use crate::join::join;
 use crate::listener::listen;
 use crate::options::{API_PORT, PEER_PORT, ServerOptions};
 use crate::{existing_cluster, set_aside};
-use decision::{
-    Contents, Decision, ExistingCluster, Flags, IdentityFile, JoinList, Refusal, decide,
-};
 
 /// Interval at which a waiting server checks whether its data directory has been mounted.
 const MOUNT_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -95,9 +94,17 @@ fn inspect(directory: &Directory) -> Result<Contents> {
     Ok(Contents {
         identity: state_of(IDENTITY)?,
         identity_copy: state_of(IDENTITY_COPY).unwrap_or(IdentityFile::Unreadable),
+        has_unusable_key: find_unusable_key(directory).is_some(),
         has_data: has_data(directory)?,
         is_fenced: directory.path(FENCED).exists(),
     })
+}
+
+/// Returns the reason why a key of the directory's server cannot be used. A witness has no keys.
+fn find_unusable_key(directory: &Directory) -> Option<anyhow::Error> {
+    let identity = directory.identity_or_copy().ok().flatten();
+    let identity = identity.filter(|identity| !identity.is_witness())?;
+    check_keys(directory, &identity).err()
 }
 
 async fn read_flags(options: &ServerOptions) -> Flags {
@@ -164,6 +171,8 @@ fn explain(refusal: Refusal, directory: &Directory) -> anyhow::Error {
                  replace this one: {rejoin}"
             )
         }
+        Refusal::UnusableKey => find_unusable_key(directory)
+            .unwrap_or_else(|| anyhow!("the keys in {data} changed during startup")),
         Refusal::TokenRequired => anyhow!(
             "joining requires --token or --token-file; `trireme token` on a server prints the token. With --bootstrap, \
              only the first server in --join creates the cluster"
@@ -191,9 +200,9 @@ fn resume(directory: &Directory, file: &str, options: &ServerOptions) -> Result<
         tracing::warn!("{IDENTITY} is missing or damaged; restoring it from {IDENTITY_COPY}");
         directory.write_identity(&identity)?;
     }
-    // The copy is not needed to run, so a full disk must not prevent the start.
-    if let Err(error) = directory.copy_identity() {
-        tracing::warn!(%error, "failed to save a copy of the server's identity");
+    // These writes are not needed to run, so a full disk must not prevent the start.
+    if let Err(error) = protect_identity(directory, &mut identity) {
+        tracing::warn!(%error, "failed to update the server's identity files");
     }
 
     // Add the addresses from `--join` to the stored list of other servers, because all servers in that list may have
@@ -204,6 +213,15 @@ fn resume(directory: &Directory, file: &str, options: &ServerOptions) -> Result<
         identity.others.extend(servers.iter().cloned());
     }
     Ok(identity)
+}
+
+/// Adds the digest of the cluster's key to the identity if it has none, and saves a copy of the identity.
+fn protect_identity(directory: &Directory, identity: &mut Identity) -> Result<()> {
+    if identity.key_digest.is_empty() && !identity.is_witness() {
+        identity.key_digest = key_digest(directory)?;
+        directory.write_identity(identity)?;
+    }
+    Ok(directory.copy_identity()?)
 }
 
 /// Rejects the data directory of another server. A machine whose hostname has changed keeps its server's name, but a
@@ -246,11 +264,13 @@ fn new_identity(options: &ServerOptions, cidrs: &ClusterCidrs) -> Result<Identit
         others: Vec::new(),
         restored: false,
         ipv6: cidrs.ipv6.map(|cidr| cidr.to_string()).unwrap_or_default(),
+        is_moving: false,
+        key_digest: String::new(),
     })
 }
 
 fn create_cluster(options: &ServerOptions, cidrs: &ClusterCidrs) -> Result<Identity> {
-    let identity = Identity {
+    let mut identity = Identity {
         bootstrap: true,
         ..new_identity(options, cidrs)?
     };
@@ -261,7 +281,7 @@ fn create_cluster(options: &ServerOptions, cidrs: &ClusterCidrs) -> Result<Ident
     let directory = Directory::open(&options.data)?;
     directory.write(NEW_CLUSTER_MARKER, "")?;
     bootstrap(&directory, &identity)?;
-    directory.copy_identity()?;
+    protect_identity(&directory, &mut identity)?;
     Ok(identity)
 }
 

@@ -19,7 +19,7 @@ use crate::directory::{Directory, Identity, port_of};
 use crate::listener::listen;
 use crate::options::ServerOptions;
 use crate::repair::{self, Damage, RepairRecord, known_members};
-use crate::replica::{OpenReplica, PeerTransport, close_store, stop_after_remount};
+use crate::replica::{OpenReplica, PeerTransport, stop_after_remount};
 use crate::set_aside::{self, rejoin_advice};
 use crate::status::LocalStatus;
 
@@ -88,7 +88,7 @@ pub async fn run(
         error = stop_after_remount(directory, &identity, &transport, store) => return Err(error),
         stopped = voting => {
             let (Ok(error) | Err(error)) = stopped;
-            return Err(close_store(&replica, error).await);
+            return Err(error);
         }
     }
 

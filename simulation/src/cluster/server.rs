@@ -161,6 +161,8 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
         others: Vec::new(),
         restored: false,
         ipv6: String::new(),
+        is_moving: false,
+        key_digest: String::new(),
     };
 
     let inputs = AssemblyInputs {

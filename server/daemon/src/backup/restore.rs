@@ -82,6 +82,8 @@ fn write_files(
         others: Vec::new(),
         restored: true,
         ipv6: backup.header.ipv6.clone(),
+        is_moving: false,
+        key_digest: String::new(),
     };
 
     let member = identity.as_member();

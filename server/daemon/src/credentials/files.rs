@@ -8,7 +8,7 @@ use trireme_identity::{
     check_private_key,
 };
 
-use crate::directory::Directory;
+use crate::directory::{Directory, IDENTITY, Identity};
 
 const SERVICE_ACCOUNT_KEY: &str = "tls/service-account-key.pem";
 const ADVICE: &str =
@@ -23,8 +23,19 @@ pub fn required(directory: &Directory, name: &str) -> Result<Credential> {
     );
     let certificate_file = format!("tls/{name}.pem");
     let key_file = format!("tls/{name}-key.pem");
+    let certificate_pem = read_irreplaceable(directory, &certificate_file, check_ca_bundle)?;
+    if let Ok(Some(key_pem)) = directory.read(&next_key_file(name)) {
+        let interrupted = Credential {
+            certificate_pem: certificate_pem.clone(),
+            key_pem,
+        };
+        if interrupted.check_key().is_ok() {
+            return Ok(interrupted);
+        }
+    }
+
     let credential = Credential {
-        certificate_pem: read_irreplaceable(directory, &certificate_file, check_ca_bundle)?,
+        certificate_pem,
         key_pem: read_irreplaceable(directory, &key_file, check_private_key)?,
     };
     credential.check_key().map_err(|_| {
@@ -37,14 +48,52 @@ pub fn required(directory: &Directory, name: &str) -> Result<Credential> {
     Ok(credential)
 }
 
+/// Returns the file that holds a CA's new key while [`replace_ca`] is in progress.
+fn next_key_file(name: &str) -> String {
+    format!("tls/{name}-next-key.pem")
+}
+
+/// Replaces the certificate and the key of a CA. After a crash, [`required`] returns either the old or the new pair.
+pub fn replace_ca(directory: &Directory, name: &str, ca: &Credential) -> Result<()> {
+    directory.write(&next_key_file(name), &ca.key_pem)?;
+    directory.write(&format!("tls/{name}.pem"), &ca.certificate_pem)?;
+    finish_replacement(directory, name, ca)
+}
+
+fn finish_replacement(directory: &Directory, name: &str, ca: &Credential) -> Result<()> {
+    directory.write(&format!("tls/{name}-key.pem"), &ca.key_pem)?;
+    Ok(directory.remove(&next_key_file(name))?)
+}
+
+/// Loads a CA, and completes its replacement if that was interrupted.
 pub(super) fn load_ca(directory: &Directory, name: &str) -> Result<CertificateAuthority> {
     let credential = required(directory, name)?;
+    if directory.path(&next_key_file(name)).exists() {
+        finish_replacement(directory, name, &credential)?;
+    }
+
     let ca = CertificateAuthority::from_pem(&credential.certificate_pem, &credential.key_pem);
     ca.map_err(|error| damaged(directory, &format!("tls/{name}.pem"), &error))
 }
 
-pub(super) fn check_service_account_key(directory: &Directory) -> Result<()> {
-    read_irreplaceable(directory, SERVICE_ACCOUNT_KEY, check_private_key).map(drop)
+/// Returns the value for [`Identity::key_digest`].
+pub fn key_digest(directory: &Directory) -> Result<String> {
+    let key_pem = read_irreplaceable(directory, SERVICE_ACCOUNT_KEY, check_private_key)?;
+    Ok(crate::backup::cluster_id(&key_pem.replace("\r\n", "\n")))
+}
+
+/// Checks the keys that no server can create again, and changes nothing.
+pub fn check_keys(directory: &Directory, identity: &Identity) -> Result<()> {
+    required(directory, "ca")?;
+    required(directory, "peer-ca")?;
+    let digest = key_digest(directory)?;
+    ensure!(
+        identity.key_digest.is_empty() || identity.key_digest == digest,
+        "{} and {IDENTITY} belong to different clusters. Restore the one that was replaced; the key can be copied from \
+         another server of this cluster. If you have changed the key on purpose, remove `key_digest` from {IDENTITY}",
+        directory.path(SERVICE_ACCOUNT_KEY).display()
+    );
+    Ok(())
 }
 
 /// Reads a file that all servers share and that none of them can create again.

@@ -210,3 +210,59 @@ fn ca_rotation_reissues_the_server_and_admin_certificates() {
         assert_eq!(server.leaves(), leaves);
     }
 }
+
+#[test]
+fn a_ca_rotation_that_is_interrupted_at_any_step_leaves_a_usable_ca() {
+    let next = CertificateAuthority::generate("next").unwrap();
+    let steps = [
+        ("tls/ca-next-key.pem", next.key_pem()),
+        ("tls/ca.pem", next.certificate_pem()),
+        ("tls/ca-key.pem", next.key_pem()),
+    ];
+    for completed in 1..=steps.len() {
+        let server = Server::bootstrap();
+        for (file, content) in &steps[..completed] {
+            server.replace(file, Some(content.as_bytes()));
+        }
+
+        let credentials = server.start().unwrap();
+        let is_rotated = credentials.ca().key_pem() == next.key_pem();
+        assert_eq!(is_rotated, completed > 1);
+        assert_eq!(server.read("tls/ca-next-key.pem"), None);
+        server.assert_valid(&server.start().unwrap(), SystemTime::now());
+    }
+}
+
+#[test]
+fn the_service_account_key_of_another_cluster_is_rejected() {
+    const FILE: &str = "tls/service-account-key.pem";
+
+    let mut server = Server::bootstrap();
+    server.identity.key_digest = key_digest(&server.directory).unwrap();
+    let own = String::from_utf8(server.read(FILE).unwrap()).unwrap();
+    server.replace(FILE, Some(own.replace('\n', "\r\n").as_bytes()));
+    server.start().unwrap();
+
+    server.replace(FILE, Server::bootstrap().read(FILE).as_deref());
+    let error = server.start().err().unwrap().to_string();
+    assert!(error.contains("different clusters"), "{error}");
+}
+
+#[test]
+fn no_error_advises_copying_a_key_to_a_witness() {
+    let folder = tempfile::tempdir().unwrap();
+    let directory = Directory::open(folder.path()).unwrap();
+    let witness = Identity {
+        api_address: trireme_raft::Member::WITNESS.to_owned(),
+        ..serde_json::from_str(FIRST_RELEASE).unwrap()
+    };
+    directory.write_identity(&witness).unwrap();
+
+    for name in ["ca", "peer-ca"] {
+        let error = required(&directory, name).err().unwrap().to_string();
+        assert!(
+            error.contains("witness") && !error.contains("copy"),
+            "{error}"
+        );
+    }
+}

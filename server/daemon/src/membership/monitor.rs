@@ -15,9 +15,10 @@ use tokio_util::sync::CancellationToken;
 use trireme_proto::raft::MembershipView;
 use trireme_raft::{Member, Replica};
 
-use super::verdict::{Verdict, judge};
+use super::view::membership_view;
+use crate::decision::membership::{Verdict, judge};
 use crate::directory::{Directory, Identity};
-use crate::member_record::{from_proto, to_proto};
+use crate::member_record::from_proto;
 use crate::peers::Peers;
 use crate::repair::{Damage, stop_for_repair};
 use crate::set_aside::rejoin_advice;
@@ -63,17 +64,10 @@ impl MembershipMonitor {
     }
 
     fn view(&self) -> MembershipView {
-        let status = self.replica.status();
-        let members = status.members.iter();
         MembershipView {
-            server: Some(to_proto(status.id, &self.identity.as_member())),
             cluster: self.cluster.clone(),
             replaced_clusters: self.directory.replaced_clusters().unwrap_or_default(),
-            members: members.map(|(id, member)| to_proto(*id, member)).collect(),
-            membership_index: status.membership_index,
-            is_committed: status.applied_index >= status.membership_index,
-            has_quorum: status.leader.is_some() && !self.replica.has_lost_quorum(),
-            is_only_voter: status.voters == [status.id],
+            ..membership_view(&self.replica, &self.identity.as_member())
         }
     }
 

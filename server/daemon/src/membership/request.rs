@@ -43,9 +43,16 @@ pub async fn become_member(
     }
 
     let known = replica.member(identity.id);
-    let address_changed = known.is_some_and(|known| known != member);
+    // The log of a server that is moving can have an uncommitted new address, or lack a superseded ID.
+    let is_still_moving = identity.member && identity.is_moving;
+    let address_changed = is_still_moving || known.is_some_and(|known| known != member);
     if identity.member && !address_changed {
         return Ok(());
+    }
+    if address_changed && !identity.is_moving {
+        // A server with a superseded ID is added as a learner first. If it then restarts, it must ask again.
+        identity.is_moving = true;
+        directory.write_identity(identity)?;
     }
 
     if identity.bootstrap && !address_changed {
@@ -75,6 +82,7 @@ pub async fn become_member(
     }
 
     identity.member = true;
+    identity.is_moving = false;
     directory.write_identity(identity)?;
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The startup decision: whether a server resumes, joins, bootstraps, waits or refuses to start.
 //!
 //! It is a pure function of the data directory, the flags and the other servers' responses. The server writes nothing
-//! before it has decided.
+//! before it has decided. The files that do not appear in [`Contents`] are created again if they are damaged.
 
 /// The state of `server.json`, or of its copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,6 +16,8 @@ pub enum IdentityFile {
 pub struct Contents {
     pub identity: IdentityFile,
     pub identity_copy: IdentityFile,
+    /// True if a CA or the service account key is missing or damaged, or does not match the other files.
+    pub has_unusable_key: bool,
     /// True if the store has data, or if a file shows that a server has run here. Keys alone do not, because an
     /// interrupted bootstrap or join leaves keys that protect nothing.
     pub has_data: bool,
@@ -48,7 +50,7 @@ pub enum ExistingCluster {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Start the server that the directory contains. If its store is damaged, the server then repairs it.
+    /// Start the server that the directory contains. If its store does not open, [`super::repair`] decides the rest.
     Resume,
     /// Restore `server.json` from its copy, and resume.
     ResumeFromCopy,
@@ -66,6 +68,7 @@ pub enum Refusal {
     Fenced,
     /// The directory has data or a damaged identity. A new identity would replace the keys that protect that data.
     IdentityLost,
+    UnusableKey,
     TokenRequired,
     NoServer,
 }
@@ -77,6 +80,9 @@ pub fn decide(contents: Contents, flags: Flags, existing: ExistingCluster) -> De
         return Decision::Refuse(Refusal::Fenced);
     }
     match (contents.identity, contents.identity_copy) {
+        (Valid, _) | (_, Valid) if contents.has_unusable_key => {
+            Decision::Refuse(Refusal::UnusableKey)
+        }
         (Valid, _) => Decision::Resume,
         (_, Valid) => Decision::ResumeFromCopy,
         (Missing, Missing) if !contents.has_data => decide_for_new_server(flags, existing),
@@ -129,12 +135,15 @@ mod tests {
         for identity in FILES {
             for identity_copy in FILES {
                 for has_data in [false, true] {
-                    all.extend([false, true].map(|is_fenced| Contents {
-                        identity,
-                        identity_copy,
-                        has_data,
-                        is_fenced,
-                    }));
+                    for has_unusable_key in [false, true] {
+                        all.extend([false, true].map(|is_fenced| Contents {
+                            identity,
+                            identity_copy,
+                            has_unusable_key,
+                            has_data,
+                            is_fenced,
+                        }));
+                    }
                 }
             }
         }
@@ -202,12 +211,12 @@ mod tests {
     }
 
     #[test]
-    fn a_server_with_an_identity_resumes_with_any_flags_unless_it_is_fenced() {
+    fn a_server_with_its_identity_and_keys_resumes_with_any_flags_unless_it_is_fenced() {
         assert_always(|contents, _, _, decision| {
             let has_identity =
                 [contents.identity, contents.identity_copy].contains(&IdentityFile::Valid);
             let resumes = matches!(decision, Decision::Resume | Decision::ResumeFromCopy);
-            resumes == (has_identity && !contents.is_fenced)
+            resumes == (has_identity && !contents.has_unusable_key && !contents.is_fenced)
         });
     }
 
