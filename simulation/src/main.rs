@@ -179,10 +179,13 @@ enum Action {
         #[arg(long, value_parser = Suite::Witness.planted_names().collect::<Vec<_>>())]
         planted: Option<String>,
     },
-    /// Simulate Raft replicas whose machines are reverted, reinstalled, moved or blocked by a firewall.
+    /// Simulate Raft replicas whose machines are reverted, reinstalled, cloned, moved, renamed or mounted late.
     Machines {
         #[command(flatten)]
         seeds: Seeds,
+        /// Plant a known bug.
+        #[arg(long, value_parser = Suite::Machines.planted_names().collect::<Vec<_>>())]
+        planted: Option<String>,
     },
     /// Compare the state machine with a model, and run the scheduler and controllers to convergence, for one or more
     /// seeds.
@@ -422,7 +425,7 @@ fn main() -> anyhow::Result<()> {
         Action::Etcd { seeds, planted } => seeds.run_replicas(Suite::Etcd, planted),
         Action::Replicas { seeds, planted } => seeds.run_replicas(Suite::Replicas, planted),
         Action::Witness { seeds, planted } => seeds.run_replicas(Suite::Witness, planted),
-        Action::Machines { seeds } => seeds.run_replicas(Suite::Machines, None),
+        Action::Machines { seeds, planted } => seeds.run_replicas(Suite::Machines, planted),
         Action::Logic {
             seeds,
             planted,

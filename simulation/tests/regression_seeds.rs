@@ -124,6 +124,13 @@ fn a_witness_that_remains_the_leader_is_found_in_a_few_seeds() {
     assert!(text.contains("the witness did not give up"), "{text}");
 }
 
+#[test]
+fn every_planted_bug_of_machine_events_is_found_in_a_few_seeds() {
+    for bug in ["mount-ignored", "views-ignored"] {
+        find_planted("machines", bug, REPLICA_BUGS_WITHIN);
+    }
+}
+
 /// The command line that `--shrink` prints must reproduce the failure without any further arguments.
 #[test]
 fn a_failing_simulation_is_shrunk() {
@@ -151,7 +158,7 @@ fn a_failing_simulation_is_shrunk() {
 
 #[test]
 fn regression_seeds_pass() {
-    for kind in ["world", "replicas", "logic", "proxy"] {
+    for kind in ["world", "replicas", "machines", "logic", "proxy"] {
         for seed in seeds(kind) {
             let output = simulation(kind, &["--seed", &seed]);
             assert!(output.status.success(), "{}", output_text(&output));

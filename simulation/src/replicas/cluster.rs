@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use trireme_daemon::MembershipView;
 use trireme_raft::{Member, Replica};
 
 use super::plan::{Bug, Plan};
@@ -23,6 +24,10 @@ pub struct Directory {
     pub is_damaged: bool,
     /// True if the server has replaced its store and is not yet a voter again.
     pub is_refilling: bool,
+    /// True from a change of the server's address until the cluster has accepted it.
+    pub is_moving: bool,
+    /// True while the store looks empty, because its disk is not mounted.
+    pub is_store_unmounted: bool,
 }
 
 /// A server's latest report on its own health and on its peers.
@@ -44,6 +49,14 @@ pub struct Cluster {
     /// The Raft ports of the machines that have moved. A simulated host keeps its IP address, so a new port stands for a
     /// new address.
     moved_ports: RefCell<BTreeMap<u64, u16>>,
+    /// The number of times that each machine's server has been renamed.
+    renames: RefCell<BTreeMap<u64, u64>>,
+    /// The view of the membership with which each machine's server has last responded.
+    views: RefCell<BTreeMap<u64, MembershipView>>,
+    /// The machines that a machine event has hit. Only their servers may find that they are no longer members.
+    pub victims: RefCell<BTreeSet<u64>>,
+    /// The IDs of the servers that have exited because they were removed or displaced.
+    exclusions: RefCell<BTreeSet<u64>>,
     /// True once a reverted server has been allowed to form a quorum with lagging servers.
     pub may_lose_writes: Cell<bool>,
     /// The machines whose server has stopped because it has writes that the leader lacks.
@@ -65,6 +78,10 @@ impl Cluster {
             runtimes: RefCell::default(),
             reports: RefCell::default(),
             moved_ports: RefCell::default(),
+            renames: RefCell::default(),
+            views: RefCell::default(),
+            victims: RefCell::default(),
+            exclusions: RefCell::default(),
             may_lose_writes: Cell::new(false),
             stopped_with_unique_writes: RefCell::default(),
             clients_enabled: Cell::new(false),
@@ -88,12 +105,39 @@ impl Cluster {
     pub fn change_address(&self, machine: u64) {
         let port = self.peer_port(machine) + 1;
         self.moved_ports.borrow_mut().insert(machine, port);
+        self.directory(machine).is_moving = true;
+    }
+
+    /// Gives the next server on a machine a new name.
+    pub fn rename(&self, machine: u64) {
+        *self.renames.borrow_mut().entry(machine).or_default() += 1;
+    }
+
+    pub fn view(&self, machine: u64) -> Option<MembershipView> {
+        self.views.borrow().get(&machine).cloned()
+    }
+
+    pub fn set_view(&self, machine: u64, view: MembershipView) {
+        self.views.borrow_mut().insert(machine, view);
+    }
+
+    /// Records that the server `id` exits because it was removed or displaced.
+    pub fn record_exclusion(&self, id: u64) {
+        self.exclusions.borrow_mut().insert(id);
+    }
+
+    /// Returns true if an exclusion of the server `id` has been recorded since the last call.
+    pub fn take_exclusion(&self, id: u64) -> bool {
+        self.exclusions.borrow_mut().remove(&id)
     }
 
     /// Returns the membership record that a machine's server should have.
     pub fn member(&self, machine: u64) -> Member {
         let mut member = machine::member(machine);
         member.peer_address = format!("{}:{}", member.name, self.peer_port(machine));
+        if let Some(renames) = self.renames.borrow().get(&machine) {
+            member.name = format!("{}-renamed-{renames}", member.name);
+        }
         if self.plan.is_witness(machine) && self.plan.bug != Some(Bug::WitnessLeads) {
             member.api_address = Member::WITNESS.to_owned();
         }

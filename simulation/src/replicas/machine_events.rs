@@ -1,7 +1,8 @@
-//! `simulation machines`: machines that are reverted, reinstalled, moved or blocked by a firewall.
+//! `simulation machines`: machines that are reverted, reinstalled, moved, mounted late or blocked by a firewall.
 //!
-//! In each round, events hit a minority of the machines, and random faults overlap with the recovery. No acknowledged
-//! write may be lost, and every server must become an intact voter again.
+//! In each round, events hit a minority of the machines, and random faults overlap with the recovery. One of the
+//! [operator events](super::operator_events) follows. No acknowledged write may be lost, and every server must become an
+//! intact voter again.
 //!
 //! In the last phase, a reverted server forms a quorum with lagging servers. Raft then loses acknowledged writes, but
 //! the loss must not be silent.
@@ -16,6 +17,7 @@ use trireme_raft::repair::new_server_id;
 use trireme_state::RangeRequest;
 
 use super::client;
+use super::operator_events::VERY_LATE_MOUNT;
 use super::world::{Checked, Remedy, World};
 use crate::machine::{InstalledServer, name};
 
@@ -36,30 +38,44 @@ enum Event {
     Reinstall,
     NewAddress,
     BlockedLeader,
+    LateMount,
 }
 
-const EVENTS: [Event; 4] = [
+const EVENTS: [Event; 5] = [
     Event::Revert,
     Event::Reinstall,
     Event::NewAddress,
     Event::BlockedLeader,
+    Event::LateMount,
 ];
+
+/// A VM snapshot.
+struct DiskCopy {
+    /// The name that the server had.
+    name: String,
+    server: InstalledServer,
+}
 
 impl World {
     pub(super) fn run_machine_phases(&mut self) -> Checked {
         self.start()?;
         let mut copies = Vec::new();
         for _ in 0..ROUNDS {
-            copies.extend(self.copy_disks());
+            copies.extend(self.copy_disks()?);
             self.run_round(&copies)?;
+            self.run_operator_event()?;
         }
         self.check_history()?;
 
-        copies.extend(self.copy_disks());
+        // Only in these clusters are a reverted server and a minority a quorum.
+        if ![3, 5].contains(&self.cluster.plan.servers) {
+            return Ok(());
+        }
+        copies.extend(self.copy_disks()?);
         self.check_loss_is_reported(&copies)
     }
 
-    fn run_round(&mut self, copies: &[InstalledServer]) -> Checked {
+    fn run_round(&mut self, copies: &[DiskCopy]) -> Checked {
         let mut machines = self.servers();
         machines.shuffle(&mut self.random);
         let mut events = EVENTS;
@@ -71,54 +87,113 @@ impl World {
                 Event::Reinstall => self.reinstall(machine),
                 Event::NewAddress => self.change_address(machine),
                 Event::BlockedLeader => self.block_leader()?,
+                Event::LateMount => {
+                    self.make_victim(machine);
+                    self.boot_without_store(machine)?;
+                }
             }
         }
+        if !self.unmounted.is_empty() && self.random.random() {
+            self.run_for(VERY_LATE_MOUNT.as_millis() as u64)?;
+        }
 
+        self.run_overlapping_faults()?;
+        self.mount_stores();
+        self.recover()
+    }
+
+    /// Injects random faults for a while, and ends them.
+    pub(super) fn run_overlapping_faults(&mut self) -> Checked {
         self.inject_random_faults_for(FAULTS_MS)?;
         self.heal();
+        Ok(())
+    }
+
+    /// Waits until the cluster has recovered from all events.
+    pub(super) fn recover(&mut self) -> Checked {
         self.wait_until_healthy()?;
         self.expects_quarantine = false;
         self.wait_for_progress("after machine events")?;
-        self.wait_until_healthy()
+        self.wait_until_healthy()?;
+        self.cluster.victims.borrow_mut().clear();
+        Ok(())
     }
 
-    /// Takes a snapshot of every machine's disk.
-    fn copy_disks(&mut self) -> Vec<InstalledServer> {
+    /// Counts a machine as failed until [`recover`](Self::recover), although it may look intact.
+    pub(super) fn make_victim(&mut self, machine: u64) {
+        self.cluster.victims.borrow_mut().insert(machine);
+        self.damaged.insert(machine);
+        self.expects_quarantine = true;
+    }
+
+    /// Takes a snapshot of a machine's disk.
+    pub(super) fn copy_of(&mut self, machine: u64) -> Checked<InstalledServer> {
+        let InstalledServer { id, disk } = self.installed(machine)?;
+        let disk = disk.copy(self.random.random());
+        Ok(InstalledServer { id, disk })
+    }
+
+    fn copy_disks(&mut self) -> Checked<Vec<DiskCopy>> {
         let mut copies = Vec::new();
         for machine in self.servers() {
-            if let Some(InstalledServer { id, disk }) = self.cluster.machines.installed(machine) {
-                let disk = disk.copy(self.random.random());
-                copies.push(InstalledServer { id, disk });
-            }
+            copies.push(DiskCopy {
+                name: self.cluster.member(machine).name,
+                server: self.copy_of(machine)?,
+            });
         }
-        copies
+        Ok(copies)
     }
 
-    /// Reverts a stopped machine to a random copy that has its current server ID. A server with a superseded ID needs the
-    /// daemon's comparison of memberships, which this simulation does not run.
-    fn revert(&mut self, machine: u64, copies: &[InstalledServer]) -> Checked {
-        let machines = &self.cluster.machines;
-        let id = machines.installed(machine).map(|server| server.id);
-        let copies: Vec<_> = copies.iter().filter(|copy| Some(copy.id) == id).collect();
-        let Some(copy) = copies.choose(&mut self.random) else {
+    /// Reverts a stopped machine to one of `candidates`.
+    fn revert(&mut self, machine: u64, candidates: &[&DiskCopy]) -> Checked {
+        let Some(copy) = candidates.choose(&mut self.random) else {
             return Err(self.violation(format_args!("{} has no copy", name(machine))));
         };
-        self.cluster
-            .record
-            .fault("machine", format_args!("{} is reverted", name(machine)));
-        machines.install(machine, copy.id, copy.disk.copy(self.random.random()));
+        let InstalledServer { id, disk } = &copy.server;
+        let message = format_args!("{} is reverted to a copy with the ID {id}", name(machine));
+        self.cluster.record.fault("machine", message);
+        let disk = disk.copy(self.random.random());
+        self.cluster.machines.install(machine, *id, disk);
         Ok(())
     }
 
     /// Reverts a machine once a quorum of the others has all entries that it acknowledged, so that no write can be lost.
-    fn revert_behind_quorum(&mut self, machine: u64, copies: &[InstalledServer]) -> Checked {
+    /// The copy can be from before a repair. A copy from before a rename is a removed server.
+    fn revert_behind_quorum(&mut self, machine: u64, copies: &[DiskCopy]) -> Checked {
         self.stop(machine, true);
         self.wait_for_progress("while a machine was down")?;
-        self.revert(machine, copies)?;
-        self.damaged.insert(machine);
-        self.expects_quarantine = true;
+
+        let current_name = self.cluster.member(machine).name;
+        let candidates = copies.iter().filter(|copy| copy.name == current_name);
+        self.revert(machine, &candidates.collect::<Vec<_>>())?;
+        self.make_victim(machine);
         self.schedule(0, Remedy::Start(machine));
         Ok(())
+    }
+
+    /// Reboots a machine without mounting the disk of its store.
+    pub(super) fn boot_without_store(&mut self, machine: u64) -> Checked {
+        let message = format_args!("{} boots without its store", name(machine));
+        self.cluster.record.fault("machine", message);
+        self.power_cycle(machine, 0);
+        self.cluster.directory(machine).is_store_unmounted = true;
+        self.unmounted.insert(machine, self.installed(machine)?);
+        Ok(())
+    }
+
+    /// Mounts the missing disks. A server that has refilled its store restarts, and finds the store of an earlier ID.
+    pub(super) fn mount_stores(&mut self) {
+        let cluster = self.cluster.clone();
+        for (machine, mounted) in std::mem::take(&mut self.unmounted) {
+            cluster.record.note(&name(machine), "has its store mounted");
+            cluster.directory(machine).is_store_unmounted = false;
+            let current = cluster.machines.installed(machine);
+            if let Some(refilled) = current.filter(|current| current.id != mounted.id) {
+                self.power_cycle(machine, 0);
+                cluster.machines.install(machine, refilled.id, mounted.disk);
+                cluster.directory(machine).is_damaged = true;
+            }
+        }
     }
 
     /// Gives a machine an empty disk. Its server joins under a new ID, with its old name and address.
@@ -140,7 +215,7 @@ impl World {
             .fault("machine", format_args!("{} moves", name(machine)));
         self.power_cycle(machine, 0);
         self.cluster.change_address(machine);
-        self.damaged.insert(machine);
+        self.make_victim(machine);
     }
 
     /// Blocks the connections to the leader for the rest of the round. Another server must take over.
@@ -164,7 +239,7 @@ impl World {
 
     /// Lets a reverted server and a lagging minority elect a leader that lacks an acknowledged write. Each server that has
     /// applied the write must report it, and all replicas must be equal in the end.
-    fn check_loss_is_reported(&mut self, copies: &[InstalledServer]) -> Checked {
+    fn check_loss_is_reported(&mut self, copies: &[DiskCopy]) -> Checked {
         let cluster = self.cluster.clone();
         let mut holders = self.servers();
         holders.shuffle(&mut self.random);
@@ -184,17 +259,16 @@ impl World {
             self.stop(*machine, true);
         }
         cluster.may_lose_writes.set(true);
-        self.revert(reverted, copies)?;
+        let id = self.installed(reverted)?.id;
+        let candidates = copies.iter().filter(|copy| copy.server.id == id);
+        self.revert(reverted, &candidates.collect::<Vec<_>>())?;
         for machine in lagging.iter().chain([&reverted]) {
             self.schedule(0, Remedy::Start(*machine));
         }
         self.elect_leader_from(forgotten_term)?;
 
-        let mut returning = Vec::new();
-        for machine in holders {
-            let disk = self.disk(machine)?;
-            returning.push((machine, disk.installed(), disk));
-            self.schedule(0, Remedy::Start(machine));
+        for machine in &holders {
+            self.schedule(0, Remedy::Start(*machine));
         }
         self.wait_until_healthy()?;
         self.converge()?;
@@ -202,21 +276,14 @@ impl World {
         if self.has_forgotten_key() {
             return Ok(());
         }
-        for (machine, snapshots_before, disk) in returning {
-            // A known limit: a server that receives a snapshot does not compare it with its own log.
-            let has_received_snapshot = disk.installed() > snapshots_before;
-            let has_reported = cluster
-                .stopped_with_unique_writes
-                .borrow()
-                .contains(&machine);
-            if !has_reported && !has_received_snapshot {
-                let host = name(machine);
-                return Err(
-                    self.violation(format_args!("{host} silently lost an acknowledged write"))
-                );
+        let reporters = cluster.stopped_with_unique_writes.borrow();
+        match holders.iter().find(|holder| !reporters.contains(holder)) {
+            Some(silent) => {
+                let host = name(*silent);
+                Err(self.violation(format_args!("{host} silently lost an acknowledged write")))
             }
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// Restarts leaders until one makes progress in `term` or a later one.

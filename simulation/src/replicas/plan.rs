@@ -55,7 +55,10 @@ impl Suite {
             Suite::Replicas => &BUGS,
             Suite::Etcd => &[("stale-read", Bug::StaleEtcdRead)],
             Suite::Witness => &[("witness-leads", Bug::WitnessLeads)],
-            Suite::Machines => &[],
+            Suite::Machines => &[
+                ("mount-ignored", Bug::MountIgnored),
+                ("views-ignored", Bug::ViewsIgnored),
+            ],
         }
     }
 
@@ -66,7 +69,8 @@ impl Suite {
     fn server_counts(self) -> &'static [u64] {
         match self {
             Suite::Replicas | Suite::Etcd => &[1, 3, 3, 3, 5, 5],
-            Suite::Witness | Suite::Machines => &[3, 5],
+            Suite::Witness => &[3, 5],
+            Suite::Machines => &[1, 2, 3, 3, 3, 4, 5, 5],
         }
     }
 }
@@ -118,6 +122,10 @@ pub enum Bug {
     StaleEtcdRead,
     /// The membership does not mark the witness, which therefore remains the leader.
     WitnessLeads,
+    /// A server that has found its store empty does not look again.
+    MountIgnored,
+    /// A server does not compare its membership with that of the others.
+    ViewsIgnored,
 }
 
 const BUGS: [(&str, Bug); 20] = [
@@ -171,7 +179,9 @@ impl Bug {
             | Bug::SyncSkipped
             | Bug::ScrubSkipped
             | Bug::ComparisonSkipped
-            | Bug::WitnessLeads => return None,
+            | Bug::WitnessLeads
+            | Bug::MountIgnored
+            | Bug::ViewsIgnored => return None,
         })
     }
 }

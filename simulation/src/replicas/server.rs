@@ -1,5 +1,4 @@
-//! A server process that runs only a Raft replica and a client. It repairs a damaged store with the steps of the real
-//! server (`server/daemon/src/repair.rs`).
+//! A server process that runs only a Raft replica and a client.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -8,19 +7,18 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
-use trireme_raft::repair::{
-    Unrepairable, new_server_id, rejection_service, wait_for_intact_quorum,
-};
-use trireme_raft::{
-    Failure, Member, MembershipError, OpenError, PeerService, Replica, ReplicaConfig, Storage,
-    serve_connection,
-};
+use trireme_daemon::decision::membership::Verdict;
+use trireme_daemon::decision::repair::Problem;
+use trireme_daemon::{MembershipView, member_from_proto};
+use trireme_raft::repair::Unrepairable;
+use trireme_raft::{Failure, Member, MembershipError, OpenError, Replica, ReplicaConfig, Storage};
 
-use super::cluster::{Cluster, Directory, Report};
+use super::cluster::{Cluster, Report};
 use super::plan::{Bug, Suite};
-use super::{client, etcd_server};
+use super::repair::{replace_store, serve_peers};
+use super::{client, etcd_server, monitor};
 use crate::disk::{Disk, EngineOpenError, SimulatedEngine};
-use crate::machine::{InstalledServer, PEER_PORT, name};
+use crate::machine::{API_PORT, InstalledServer, name};
 use crate::record::Record;
 use crate::server::{wait_for_next_revision, watch_leadership};
 use crate::sim::{Exit, TcpListener};
@@ -29,6 +27,7 @@ use crate::verdict;
 /// Timeout of one request to add a server, and the pause before the next request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs a server process. If the server exits by itself, the driver restarts it.
@@ -41,22 +40,59 @@ pub async fn run(cluster: Rc<Cluster>, machine: u64) -> Exit {
     std::future::pending().await
 }
 
-/// Runs the server, and returns the reason why it exits. An error is an exit that no injected fault explains.
-async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
-    let replica = loop {
-        if !cluster.directory(machine).is_damaged {
-            match open(cluster, machine).await {
-                Ok(replica) => break replica,
+/// Runs a second server under the ID of a member, at an address that the membership does not list.
+pub async fn run_duplicate(cluster: Rc<Cluster>, server: InstalledServer, member: Member) -> Exit {
+    let replica = open(&cluster, server).await.map_err(anyhow::Error::from)?;
+    let mut leadership = replica.leadership();
+    tokio::select! {
+        biased;
+        _ = leadership.wait_for(|now| now.is_leader) => cluster.record.violation("a duplicate was elected"),
+        _ = monitor::wait_until_invalid(&cluster, &replica, &member) => cluster.record_exclusion(replica.id()),
+    }
+    std::future::pending().await
+}
+
+/// Opens the replica. A store that cannot be used is repaired first, if that is possible.
+async fn open_or_repair(
+    cluster: &Cluster,
+    machine: u64,
+) -> anyhow::Result<Result<Arc<Replica>, Unrepairable>> {
+    loop {
+        let problem = if cluster.directory(machine).is_damaged {
+            Problem::Damaged
+        } else if cluster.directory(machine).is_store_unmounted {
+            Problem::Empty
+        } else {
+            let server = installed(cluster, machine)?;
+            let message = format_args!("starts as {}", server.id);
+            cluster.record.note(&name(machine), message);
+            match open(cluster, server).await {
+                Ok(replica) => return Ok(Ok(replica)),
                 Err(error) => check_damage(cluster, machine, &error.damage().ok_or(error)?)?,
             }
+            Problem::Damaged
+        };
+        if let Err(reason) = replace_store(cluster, machine, problem).await? {
+            return Ok(Err(reason));
         }
-        match replace_store(cluster, machine).await? {
-            Ok(()) => {}
-            Err(reason @ Unrepairable::NoIntactCopy) => {
-                cluster.unrepairable_exits.update(|count| count + 1);
-                return Ok(reason.to_string());
-            }
-            Err(reason) => return Err(reason.into()),
+    }
+}
+
+/// Runs the server, and returns the reason why it exits. An error is an exit that no injected fault explains.
+async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
+    let replica = match open_or_repair(cluster, machine).await? {
+        Ok(replica) => replica,
+        Err(reason @ Unrepairable::NoIntactCopy) => {
+            cluster.unrepairable_exits.update(|count| count + 1);
+            return Ok(reason.to_string());
+        }
+        Err(Unrepairable::Removed) => {
+            return stop_as_invalid(
+                cluster,
+                machine,
+                Verdict::Removed,
+                MembershipView::default(),
+            );
         }
     };
 
@@ -78,9 +114,6 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
 
     let serving = async {
         rejoin(cluster, machine, &replica).await;
-        if cluster.peer_port(machine) != PEER_PORT {
-            tokio::task::spawn_local(announce_address(cluster.clone(), machine));
-        }
         if cluster.plan.is_witness(machine) {
             return std::future::pending().await;
         }
@@ -93,7 +126,21 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
         biased;
         failure = replica.failed() => failure,
         never = serving => match never {},
+        invalid = watch_membership(cluster, machine, &replica) => {
+            let (verdict, other) = invalid?;
+            return stop_as_invalid(cluster, machine, verdict, other);
+        }
     };
+    stop_after_failure(cluster, machine, &replica, failure)
+}
+
+fn stop_after_failure(
+    cluster: &Cluster,
+    machine: u64,
+    replica: &Replica,
+    failure: Failure,
+) -> anyhow::Result<String> {
+    let disk = installed(cluster, machine)?.disk;
     match &failure {
         Failure::Damaged(cause) => {
             if replica.has_unique_writes() {
@@ -116,6 +163,58 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
     Ok(failure.to_string())
 }
 
+/// Announces a new address, and then waits until the server is no longer a valid member. Only machine events cause either.
+async fn watch_membership(
+    cluster: &Rc<Cluster>,
+    machine: u64,
+    replica: &Arc<Replica>,
+) -> anyhow::Result<(Verdict, MembershipView)> {
+    if cluster.plan.suite != Suite::Machines {
+        return std::future::pending().await;
+    }
+    // The log is loaded after the replica has opened.
+    while replica.status().members.is_empty() || cluster.directory(machine).is_refilling {
+        tokio::time::sleep(LOG_POLL_INTERVAL).await;
+    }
+    let listener = TcpListener::bind(API_PORT)?;
+    let serving = monitor::serve_views(cluster.clone(), machine, replica.clone(), listener);
+    tokio::task::spawn_local(serving);
+
+    let member = cluster.member(machine);
+    let known = replica.member(replica.id());
+    if cluster.directory(machine).is_moving || known.is_some_and(|known| known != member) {
+        cluster.directory(machine).is_moving = true;
+        request_membership(cluster, machine, replica.id()).await;
+        cluster.directory(machine).is_moving = false;
+    }
+
+    if cluster.plan.bug == Some(Bug::ViewsIgnored) {
+        return std::future::pending().await;
+    }
+    Ok(monitor::wait_until_invalid(cluster, replica, &member).await)
+}
+
+/// Acts on the verdict that the view `other` has led to. Fails if no machine event has hit the server.
+fn stop_as_invalid(
+    cluster: &Cluster,
+    machine: u64,
+    verdict: Verdict,
+    other: MembershipView,
+) -> anyhow::Result<String> {
+    anyhow::ensure!(
+        cluster.victims.borrow().contains(&machine),
+        "an intact server took itself for invalid: {verdict:?}"
+    );
+    if verdict == Verdict::Replaced {
+        let mut directory = cluster.directory(machine);
+        directory.is_damaged = true;
+        directory.members = other.members.into_iter().map(member_from_proto).collect();
+    } else {
+        cluster.record_exclusion(installed(cluster, machine)?.id);
+    }
+    Ok(format!("{verdict:?}"))
+}
+
 fn installed(cluster: &Cluster, machine: u64) -> anyhow::Result<InstalledServer> {
     let installed = cluster.machines.installed(machine);
     installed.ok_or_else(|| anyhow::anyhow!("no server is installed on the machine"))
@@ -133,13 +232,9 @@ fn check_damage(cluster: &Cluster, machine: u64, cause: &str) -> anyhow::Result<
     Ok(())
 }
 
-async fn open(cluster: &Cluster, machine: u64) -> Result<Arc<Replica>, OpenError> {
-    let installed = installed(cluster, machine);
-    let InstalledServer { id, disk } =
-        installed.map_err(|error| OpenError::Config(error.to_string()))?;
-    let record = &cluster.record;
+async fn open(cluster: &Cluster, server: InstalledServer) -> Result<Arc<Replica>, OpenError> {
+    let InstalledServer { id, disk } = server;
     let timing = cluster.plan.timing.clone();
-    record.note(&name(machine), format_args!("starts as {id}"));
     let engine = match SimulatedEngine::open(disk, timing.release.max_cluster_version()) {
         Ok(engine) => engine,
         Err(EngineOpenError::Disk(error)) => return Err(error.into()),
@@ -157,59 +252,26 @@ async fn open(cluster: &Cluster, machine: u64) -> Result<Arc<Replica>, OpenError
     .await
 }
 
-/// Rejects all peers until they confirm that they have a quorum. Then deletes the store and takes a new server ID.
-async fn replace_store(
-    cluster: &Cluster,
-    machine: u64,
-) -> anyhow::Result<Result<(), Unrepairable>> {
-    let plan = &cluster.plan;
-    let old_id = installed(cluster, machine)?.id;
-    let mut members = cluster.directory(machine).members.clone();
-    if plan.bug != Some(Bug::WipedUnconfirmed) {
-        let listener = TcpListener::bind(cluster.peer_port(machine))?;
-        let stop = CancellationToken::new();
-        let _close_connections = stop.clone().drop_guard();
-        let dial = cluster.dial();
-        let confirmed = tokio::select! {
-            biased;
-            confirmed = wait_for_intact_quorum(name(machine), members, dial, plan.timing.clone()) => confirmed,
-            () = serve_peers(rejection_service(), listener, stop) => anyhow::bail!("the Raft port was closed"),
-        };
-        members = match confirmed {
-            Ok(members) => members,
-            Err(reason) => return Ok(Err(reason)),
-        };
-    }
-
-    let id = match plan.bug {
-        Some(Bug::OldIdReused) => old_id,
-        _ => new_server_id(),
-    };
-    cluster.install(machine, id);
-    *cluster.directory(machine) = Directory {
-        members,
-        is_damaged: false,
-        is_refilling: true,
-    };
-
-    let mut recorded = cluster.record.lock();
-    recorded.replaced += 1;
-    recorded.note(&name(machine), "deletes its store");
-    Ok(Ok(()))
-}
-
 /// If the server has replaced its store, asks the leader to add it until it is a voter.
 async fn rejoin(cluster: &Cluster, machine: u64, replica: &Replica) {
-    let id = replica.id();
-    while cluster.directory(machine).is_refilling {
+    if !cluster.directory(machine).is_refilling {
+        return;
+    }
+    request_membership(cluster, machine, replica.id()).await;
+    cluster.directory(machine).is_refilling = false;
+    replica.require_recipient(false);
+    cluster.record.note(&name(machine), "is a voter again");
+}
+
+/// Asks the leader until the server `id` is a voter at the machine's current address.
+async fn request_membership(cluster: &Cluster, machine: u64, id: u64) {
+    loop {
         let member = cluster.member(machine);
         if let Some(mut request) = cluster.on_leader(|leader| add_server(leader, id, member)) {
             let added = tokio::time::timeout(JOIN_TIMEOUT, &mut request).await;
             request.abort();
             if let Ok(Ok(Ok(()))) = added {
-                cluster.directory(machine).is_refilling = false;
-                replica.require_recipient(false);
-                return cluster.record.note(&name(machine), "is a voter again");
+                return;
             }
         }
         tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
@@ -218,28 +280,19 @@ async fn rejoin(cluster: &Cluster, machine: u64, replica: &Replica) {
 
 /// Adds a server as a learner and promotes it, like the `AddServer` RPC.
 async fn add_server(leader: Arc<Replica>, id: u64, member: Member) -> Result<(), MembershipError> {
+    let barrier = leader.read_barrier().await;
+    barrier.map_err(|_| MembershipError::NoLeader)?;
+
     // A promotion replaces only those earlier IDs that have the same address.
     update_address(leader.clone(), member.clone()).await?;
     if leader.member(id).is_none() {
         leader.add_learner(id, member).await?;
     }
-    if !leader.status().voters.contains(&id) {
+    let status = leader.status();
+    if status.in_joint_consensus || !status.voters.contains(&id) {
         leader.promote(id).await?;
     }
     Ok(())
-}
-
-/// Keeps the membership record of a server that has moved up to date.
-async fn announce_address(cluster: Rc<Cluster>, machine: u64) {
-    loop {
-        let member = cluster.member(machine);
-        if let Some(mut request) = cluster.on_leader(|leader| update_address(leader, member)) {
-            // The next round repeats a request that has failed.
-            let _ = tokio::time::timeout(JOIN_TIMEOUT, &mut request).await;
-            request.abort();
-        }
-        tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
-    }
 }
 
 /// Updates the outdated records of all IDs of a server.
@@ -250,12 +303,6 @@ async fn update_address(leader: Arc<Replica>, member: Member) -> Result<(), Memb
         }
     }
     Ok(())
-}
-
-async fn serve_peers(service: impl PeerService, listener: TcpListener, stop: CancellationToken) {
-    while let Ok((stream, _)) = listener.accept().await {
-        tokio::task::spawn_local(serve_connection(service.clone(), stream, stop.clone()));
-    }
 }
 
 async fn save_members(cluster: Rc<Cluster>, machine: u64, replica: Arc<Replica>) {

@@ -1,6 +1,6 @@
 //! The machines and the clock of a replica simulation: starts and stops servers, and waits for conditions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use trireme_raft::ReplicaStatus;
 use super::cluster::Cluster;
 use super::server;
 use crate::disk::Disk;
-use crate::machine::name;
+use crate::machine::{InstalledServer, name};
 use crate::sim::Sim;
 
 /// Interval at which the driver checks conditions and ends faults.
@@ -49,6 +49,8 @@ pub struct World {
     pub damaged: BTreeSet<u64>,
     /// True while a reverted server may still be quarantined, although it looks intact. `damaged` is not emptied then.
     pub expects_quarantine: bool,
+    /// The disks that are not mounted, by machine.
+    pub unmounted: BTreeMap<u64, InstalledServer>,
     /// The machines of the zone that is lost. No remedy starts them or connects them to the other machines.
     pub lost_zone: Vec<u64>,
     /// The leader's term and last log index when it was first seen with no repair in progress.
@@ -64,6 +66,7 @@ impl World {
             remedies: Vec::new(),
             damaged: BTreeSet::new(),
             expects_quarantine: false,
+            unmounted: BTreeMap::new(),
             lost_zone: Vec::new(),
             repaired_at: None,
         }
@@ -84,9 +87,13 @@ impl World {
         servers
     }
 
+    pub fn installed(&self, machine: u64) -> Checked<InstalledServer> {
+        let installed = self.cluster.machines.installed(machine);
+        installed.ok_or_else(|| self.violation(format_args!("machine {machine} has no disk")))
+    }
+
     pub fn disk(&self, machine: u64) -> Checked<Arc<Disk>> {
-        let disk = self.cluster.machines.disk(machine);
-        disk.ok_or_else(|| self.violation(format_args!("machine {machine} has no disk")))
+        Ok(self.installed(machine)?.disk)
     }
 
     pub fn violation(&self, message: impl std::fmt::Display) -> Violated {
@@ -222,6 +229,7 @@ impl World {
                     && status.members.get(&server.id) == Some(&self.cluster.member(machine))
             }) && !directory.is_damaged
                 && !directory.is_refilling
+                && !directory.is_moving
         };
         !status.in_joint_consensus
             && status.members.len() as u64 == self.cluster.plan.servers
