@@ -19,6 +19,8 @@ use anyhow::{Context, Result};
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 
+use self::machine::disaster::{self, Recovery};
+use self::machine::witness::{self, Zone};
 use self::machine::{Impact, Target, boot, clone, late_mount, procedures, revert};
 pub(crate) use self::store_file::DamagedFile;
 use self::store_file::FileKind;
@@ -411,6 +413,58 @@ pub const ALL: &[Fault] = &[
         "force a recovery on one server while the others have a quorum",
         true,
         procedures::needless_recovery,
+    ),
+    fault(
+        "lost-identity",
+        "boot a server without server.json and its copy, then put the file back",
+        true,
+        procedures::lost_identity,
+    )
+    // The server exits at once.
+    .with_duration(3),
+    fault(
+        "forced-recovery",
+        "kill all servers, recover from the leader, and let the old servers return",
+        false,
+        |machines, random| disaster::forced_recovery(machines, random, Recovery::Plain),
+    ),
+    fault(
+        "interrupted-recovery",
+        "like forced-recovery, but kill the command halfway and repeat it",
+        false,
+        |machines, random| disaster::forced_recovery(machines, random, Recovery::Interrupted),
+    ),
+    fault(
+        "interrupted-salvage",
+        "like interrupted-recovery, with --accept-data-loss",
+        false,
+        |machines, random| {
+            disaster::forced_recovery(machines, random, Recovery::InterruptedSalvage)
+        },
+    ),
+    fault(
+        "misplaced-restore",
+        "restore a backup on one server while the others keep running",
+        true,
+        disaster::misplaced_restore,
+    ),
+    fault(
+        "lose-leader-site",
+        "with a witness 100 ms away, lose the leader's site while the other site lags",
+        true,
+        |machines, random| witness::lose_zone(machines, random, Zone::LeaderSite),
+    ),
+    fault(
+        "lose-follower-site",
+        "with a witness 100 ms away, lose the site without the leader",
+        true,
+        |machines, random| witness::lose_zone(machines, random, Zone::FollowerSite),
+    ),
+    fault(
+        "lose-witness",
+        "lose a witness that is 100 ms away",
+        true,
+        |machines, random| witness::lose_zone(machines, random, Zone::Witness),
     ),
 ];
 

@@ -16,12 +16,13 @@ use trireme_client::{Client, ClientConfig};
 use crate::cluster::Machines;
 use crate::workload::Verdict;
 
+const PEER_CA_KEY: &str = "tls/peer-ca-key.pem";
 /// The files that must never disappear, relative to a data directory. RocksDB's `IDENTITY` file contains a UUID, and
 /// stands for the whole store.
 const KEPT_FILES: [&str; 4] = [
     "store/db/IDENTITY",
     "tls/ca-key.pem",
-    "tls/peer-ca-key.pem",
+    PEER_CA_KEY,
     "tls/service-account-key.pem",
 ];
 /// The directories to which a server moves what it sets aside, relative to its data directory.
@@ -53,6 +54,12 @@ impl Baseline {
             files: kept_files(&machines.cluster.data().join(server)),
             log_bytes: usize::try_from(log.metadata()?.len())?,
         })
+    }
+
+    /// Returns this baseline without the peer CA's key, which a forced recovery replaces.
+    pub fn without_peer_ca(mut self) -> Self {
+        self.files.retain(|(name, _)| *name != PEER_CA_KEY);
+        self
     }
 
     /// Returns the first line that the server has logged since the baseline, and that contains one of `texts`.
@@ -93,16 +100,20 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Starts to watch. If a server has several `baselines`, the last one applies.
+    /// Starts to watch. If a server has several `baselines`, the last one applies. The server `separate_cluster` may have
+    /// a CA of its own.
     pub fn start(
         machines: &Machines,
         baselines: Vec<Baseline>,
         victims: Vec<String>,
+        separate_cluster: Option<&String>,
     ) -> Result<Self> {
         let observer = Observer::new(machines, &[])?;
         let data = machines.cluster.data();
         let ca_file = |server: &String| data.join(server).join("tls/ca.pem");
-        let ca_files: Vec<PathBuf> = machines.servers.iter().map(ca_file).collect();
+        let servers = machines.servers.iter();
+        let servers = servers.filter(|server| Some(*server) != separate_cluster);
+        let ca_files: Vec<PathBuf> = servers.map(ca_file).collect();
         let (stop, stopped) = mpsc::channel();
         let by_server = |baseline: Baseline| (baseline.server.clone(), baseline);
         Ok(Self {

@@ -264,7 +264,13 @@ pub fn with_faults(
                 repairable.clone_from(&impact.victims);
             }
             baselines.extend(impact.baselines);
-            monitor = Some(Monitor::start(machines, baselines, impact.victims)?);
+            let separate = impact.separate_cluster.as_ref();
+            monitor = Some(Monitor::start(
+                machines,
+                baselines,
+                impact.victims,
+                separate,
+            )?);
         }
         interrupted.sleep(
             faults

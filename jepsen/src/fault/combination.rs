@@ -11,7 +11,7 @@ use super::{ActiveFault, Fault, leader};
 use crate::cluster::Machines;
 
 /// The machine events that other faults can follow.
-const EVENTS: [&str; 15] = [
+const EVENTS: [&str; 16] = [
     "revert",
     "clone",
     "reinstall",
@@ -27,9 +27,10 @@ const EVENTS: [&str; 15] = [
     "rejoin",
     "interrupted-set-aside",
     "needless-recovery",
+    "lost-identity",
 ];
 /// The faults that need all servers to be healthy.
-const EXCLUSIVE: [&str; 7] = [
+const EXCLUSIVE: [&str; 14] = [
     "upgrade",
     "replace",
     "late-servers",
@@ -37,6 +38,13 @@ const EXCLUSIVE: [&str; 7] = [
     "revert-first",
     "late-stores",
     "boot-clocks",
+    "forced-recovery",
+    "interrupted-recovery",
+    "interrupted-salvage",
+    "misplaced-restore",
+    "lose-leader-site",
+    "lose-follower-site",
+    "lose-witness",
 ];
 /// The faults that do not count as a failed server, because they affect no server, or all servers alike.
 const WITHOUT_VICTIM: [&str; 9] = [

@@ -194,17 +194,22 @@ fn reset(namespace: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Degrades the links between the servers in `affected` and all other servers.
 fn degrade(
     machines: &Machines,
     random: &mut ChaCha8Rng,
+    affected: &[String],
     quality: LinkQuality,
-) -> Result<Option<ActiveFault>> {
+) -> Result<ActiveFault> {
     let mut relays = Vec::new();
     let mut namespaces: Vec<PathBuf> = Vec::new();
     for server in &machines.servers {
         let namespace = machines.namespace(server)?;
         let mut redirections = String::new();
         for other in machines.servers.iter().filter(|other| *other != server) {
+            if !affected.contains(server) && !affected.contains(other) {
+                continue;
+            }
             let address = machines.address(other)?;
             let to: SocketAddr = format!("{address}:{PEER_PORT}")
                 .parse()
@@ -226,8 +231,8 @@ fn degrade(
         namespaces.push(namespace);
     }
 
-    let description = machines.servers.join(", ");
-    Ok(Some(ActiveFault::new(description, move |_| {
+    let description = affected.join(", ");
+    Ok(ActiveFault::new(description, move |_| {
         for namespace in &namespaces {
             let script = format!("table ip {TABLE} {{}}\ndelete table ip {TABLE}");
             nft(namespace, &script)?;
@@ -236,7 +241,22 @@ fn degrade(
             relay.stop();
         }
         Ok(())
-    })))
+    }))
+}
+
+/// Adds `rtt` to the round-trip time between one server and the others.
+pub fn distance(
+    machines: &Machines,
+    random: &mut ChaCha8Rng,
+    server: &str,
+    rtt: Duration,
+) -> Result<ActiveFault> {
+    let one_way_ms = u64::try_from(rtt.as_millis() / 2)?;
+    let quality = LinkQuality {
+        delay_ms: (one_way_ms, one_way_ms),
+        lost_one_in: None,
+    };
+    degrade(machines, random, &[server.to_owned()], quality)
 }
 
 pub fn slow(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
@@ -244,7 +264,7 @@ pub fn slow(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Activ
         delay_ms: (50, 150),
         lost_one_in: None,
     };
-    degrade(machines, random, quality)
+    degrade(machines, random, &machines.servers, quality).map(Some)
 }
 
 pub fn lossy(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
@@ -252,5 +272,5 @@ pub fn lossy(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Acti
         delay_ms: (0, 2),
         lost_one_in: Some(10),
     };
-    degrade(machines, random, quality)
+    degrade(machines, random, &machines.servers, quality).map(Some)
 }

@@ -6,12 +6,16 @@
 //! A server that has lost its data counts as a failed server, so such events need three servers.
 
 pub mod boot;
+mod client_firewall;
 pub mod clone;
+pub mod disaster;
 mod disk_copy;
+mod interrupt;
 pub mod late_mount;
 pub mod procedures;
 pub mod revert;
 mod server;
+pub mod witness;
 
 use std::path::Path;
 use std::process::Command;
@@ -58,6 +62,8 @@ pub(crate) struct Impact {
     pub allows_repair: bool,
     /// New baselines for the servers whose files the event itself has replaced.
     pub baselines: Vec<Baseline>,
+    /// The server that the event has deliberately made a cluster of its own, with another CA.
+    pub separate_cluster: Option<String>,
 }
 
 impl Impact {
@@ -74,7 +80,7 @@ impl Impact {
         Self {
             victims: vec![victim.to_owned()],
             allows_repair: true,
-            baselines: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -113,6 +119,45 @@ fn wait_for_quorum_without(machines: &Machines, name: &str) -> Result<()> {
         Ok(())
     })?;
     Ok(())
+}
+
+fn remove_member(machines: &Machines, name: &str) -> Result<()> {
+    eventually(&format!("{name} is removed"), STEP_TIMEOUT, || {
+        if is_member(machines, name)? {
+            machines.members.remove(name)?;
+        }
+        Ok(())
+    })?;
+    Ok(())
+}
+
+fn is_member(machines: &Machines, name: &str) -> Result<bool> {
+    let statuses = machines.members.status()?.into_iter();
+    let mut members = statuses.filter_map(|status| status.server);
+    Ok(members.any(|member| member.name == name))
+}
+
+/// Runs a `trireme` command as the cluster's administrator, and returns its output.
+fn run_as_admin(machines: &Machines, arguments: &[&str]) -> Result<String> {
+    let kubeconfig = machines.cluster.data().join("kubeconfig");
+    run_with_kubeconfig(machines, &kubeconfig, arguments)
+}
+
+fn run_with_kubeconfig(
+    machines: &Machines,
+    kubeconfig: &Path,
+    arguments: &[&str],
+) -> Result<String> {
+    let mut command = Command::new(&machines.program);
+    command.args(arguments).arg("--kubeconfig").arg(kubeconfig);
+    let output = command.output()?;
+    let error = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.success(),
+        "`trireme {}` failed: {error}",
+        arguments.join(" ")
+    );
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 /// Runs `ip` with space-separated arguments in a network namespace.

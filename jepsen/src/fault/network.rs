@@ -118,6 +118,22 @@ pub fn isolate(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ac
     partition(name, rules)
 }
 
+/// Partitions a group of servers from all other machines. The group's members still reach each other.
+pub fn isolate_group(machines: &Machines, group: &[String]) -> Result<ActiveFault> {
+    let all = machines.servers.iter().chain(&machines.nodes);
+    let (inside, outside): (Vec<&String>, Vec<&String>) =
+        all.partition(|name| group.contains(name));
+    let mut pairs = Vec::new();
+    pairs.extend(inside.iter().map(|receiver| (*receiver, outside.clone())));
+    pairs.extend(outside.iter().map(|receiver| (*receiver, inside.clone())));
+
+    let rules = rules(machines, &pairs)?;
+    apply_rules(&rules)?;
+    Ok(ActiveFault::new(group.join(", "), move |_| {
+        remove_rules(&rules)
+    }))
+}
+
 pub fn deaf(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     let (name, others) = pick_server(machines, random)?;
     let rules = rules(machines, &[(&name, others.iter().collect())])?;

@@ -63,18 +63,18 @@ fn running_servers(machines: &Machines) -> Vec<String> {
 }
 
 /// Kills servers and discards everything that they have written but not synced.
-fn cut_power(machines: &Machines, names: &[String]) -> Result<Option<ActiveFault>> {
+pub fn cut_power(machines: &Machines, names: &[String]) -> Result<ActiveFault> {
     let killed = kill_servers(machines, names.to_vec())?;
     machines.disks.cut_power(names)?;
-    Ok(Some(killed))
+    Ok(killed)
 }
 
 pub fn power_loss(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
-    cut_power(machines, &running_servers(machines))
+    cut_power(machines, &running_servers(machines)).map(Some)
 }
 
 pub fn leader_power_loss(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
-    cut_power(machines, &[leader(machines)?])
+    cut_power(machines, &[leader(machines)?]).map(Some)
 }
 
 /// Pauses the current leader until the server called `name` wins the election. Killing the leader would not work: its

@@ -14,10 +14,12 @@ use crate::fault::disk::run;
 
 /// Number of copies that are kept for each server: its first one, and the newest ones. A copy can have 300 MB.
 const MAX_COPIES: usize = 4;
+/// The directory of the copies, in the cluster's scratch directory.
+const COPIES: &str = "copies";
 
 fn directory(machines: &Machines, server: &Server) -> PathBuf {
     let scratch = machines.cluster.scratch();
-    scratch.join("copies").join(&server.machine)
+    scratch.join(COPIES).join(&server.machine)
 }
 
 /// Returns the numbers of a server's copies, oldest first.
@@ -51,6 +53,15 @@ pub fn save(machines: &Machines, server: &Server) -> Result<PathBuf> {
     let path = directory.join(number.to_string());
     take(machines, server, &path)?;
     Ok(path)
+}
+
+/// Deletes the saved copies of all servers.
+pub fn delete_all(machines: &Machines) -> Result<()> {
+    let copies = machines.cluster.scratch().join(COPIES);
+    if copies.exists() {
+        std::fs::remove_dir_all(copies)?;
+    }
+    Ok(())
 }
 
 /// Copies a server's data directory to `path`. A running server is paused, so that the copy is crash-consistent.

@@ -8,16 +8,14 @@ use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 
 use super::server::Server;
-use super::{Impact, STEP_TIMEOUT, Target, disk_copy, wait_for_quorum_without};
+use super::{Impact, STEP_TIMEOUT, Target, client_firewall, disk_copy, wait_for_quorum_without};
 use crate::cluster::Machines;
-use crate::fault::{ActiveFault, has_three_servers, late_servers, network};
+use crate::fault::{ActiveFault, has_three_servers, late_servers};
 use crate::intact;
 use crate::invariants::Baseline;
 
 /// How long a server keeps acknowledging writes after its newest copy was taken.
 const MIN_COPY_AGE: Duration = Duration::from_secs(2);
-/// The nftables table that keeps clients away from a server.
-const TABLE: &str = "jepsen_clients";
 
 /// Reverts a server to a copy from this round or from an earlier one.
 pub fn to_any_copy(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
@@ -72,26 +70,13 @@ pub fn to_single_member(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Optio
         impact = impact.with_baseline(Baseline::of(machines, name)?);
     }
     // The server runs as a cluster of its own until another server contacts it. That is a documented limit.
-    reject_clients(machines, &first.machine)?;
+    client_firewall::block(machines, &first.machine)?;
     first.start(machines)?;
 
     Ok(Some(impact.until(first.machine.clone(), move |machines| {
         first.start_if_exited(machines)?;
-        let namespace = machines.namespace(&first.machine)?;
-        network::nft(&namespace, &format!("delete table ip {TABLE}"))
+        client_firewall::unblock(machines, &first.machine)
     })))
-}
-
-/// Rejects the connections to a machine that do not come from a server.
-fn reject_clients(machines: &Machines, name: &str) -> Result<()> {
-    let servers = machines.servers.iter();
-    let addresses: Result<Vec<String>> = servers.map(|server| machines.address(server)).collect();
-    let addresses = addresses?.join(", ");
-    let script = format!(
-        "table ip {TABLE} {{ chain input {{ type filter hook input priority 0; \
-         iifname != lo ip saddr != {{ {addresses} }} meta l4proto tcp reject with tcp reset; }}\n}}"
-    );
-    network::nft(&machines.namespace(name)?, &script)
 }
 
 /// Starts a server with an empty data directory and its usual flags. A server with a token must join by itself. The first

@@ -170,6 +170,22 @@ impl Server {
         Ok(child.wait_with_output()?)
     }
 
+    /// Runs `trireme` on the server's data directory, and fails unless it succeeds.
+    pub fn run_trireme(&self, machines: &Machines, arguments: &[&str]) -> Result<()> {
+        let output = self.run(machines, &machines.program, arguments)?;
+        let error = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            output.status.success(),
+            "`trireme {}` failed: {error}",
+            arguments.join(" ")
+        );
+        Ok(())
+    }
+
+    pub fn set_aside(&self, machines: &Machines) -> Result<()> {
+        self.run_trireme(machines, &["store", "set-aside"])
+    }
+
     /// Returns an unused address in the cluster's /24 network. Each machine has its own.
     pub fn spare_address(&self, machines: &Machines) -> Result<String> {
         const FIRST_SPARE_HOST: usize = 220;
