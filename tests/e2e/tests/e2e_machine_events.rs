@@ -10,7 +10,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use e2e::cluster::trireme;
 use e2e::isolation::in_private_network;
-use e2e::{Cluster, Kubectl, eventually};
+use e2e::process::ChildGuard;
+use e2e::{Cluster, Kubectl, eventually, release};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -246,7 +247,7 @@ fn a_first_server_from_before_the_others_joined_is_repaired_and_keeps_its_store(
                 format!("--data={}", data.display()),
             ])
             .stderr(std::fs::File::create(data.with_extension("log"))?);
-        others.push(KillOnDrop(command.spawn()?));
+        others.push(ChildGuard(command.spawn()?));
     }
     servers.wait_until_healthy(3)?;
     servers.kubectl.ok(&["create", "configmap", "later"])?;
@@ -274,15 +275,6 @@ fn a_first_server_from_before_the_others_joined_is_repaired_and_keeps_its_store(
     ensure!(servers.wait_until_healthy(3)?[0]["message"] == "");
     drop(others);
     servers.cluster.down()
-}
-
-struct KillOnDrop(std::process::Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 #[test]
@@ -339,6 +331,8 @@ fn a_forced_recovery_needs_a_lost_quorum_and_fences_the_old_servers() -> Result<
             .kubectl
             .ok(&["label", "--overwrite", "secret", "kept", "a=b"])
     })?;
+    // The guard must not depend on the server's own certificate.
+    std::fs::write(survivor.data.join("tls/server.pem"), "")?;
     let mut recover = survivor.command(&["recover", "--force-new-cluster"])?;
     let refusal = String::from_utf8(recover.output()?.stderr)?;
     ensure!(refusal.contains("has a quorum"), "{refusal}");
@@ -353,6 +347,78 @@ fn a_forced_recovery_needs_a_lost_quorum_and_fences_the_old_servers() -> Result<
         let report = succeed(&mut server.command(&["store", "inspect"])?)?;
         ensure!(report.contains(", complete"), "{report}");
     }
+    servers.wait_until_healthy(1)?;
+    servers.cluster.down()
+}
+
+#[test]
+fn status_reports_old_servers_that_are_not_fenced() -> Result<()> {
+    let scratch = tempfile::tempdir_in("/var/tmp")?;
+    let Some(released) = release::program(release::LATEST, scratch.path(), "a split brain")? else {
+        return Ok(());
+    };
+    let servers = Servers::up(3)?;
+    let survivor = servers.kill("server-2")?;
+    let old = [servers.kill("server-1")?, servers.kill("server-3")?];
+    succeed(&mut survivor.command(&["recover", "--force-new-cluster"])?)?;
+    servers.start(&survivor)?;
+    for server in &old {
+        servers
+            .cluster
+            .start_machine(server.name, &released, &server.arguments)?;
+    }
+
+    // Only the old servers know all three, so ask one of them.
+    let mut status = Command::new(trireme()?);
+    status
+        .args(["status", "--kubeconfig"])
+        .arg(old[0].data.join("kubeconfig"));
+    eventually("the status reports two leaders", TIMEOUT, || {
+        let output = status.output()?;
+        let error = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            !output.status.success() && error.contains("split brain"),
+            "{output:?}"
+        );
+        Ok(())
+    })?;
+    servers.cluster.down()
+}
+
+#[test]
+#[ignore = "waits up to three minutes; part of `make test-long`"]
+fn a_server_restarts_itself_after_a_clock_that_was_ahead_is_corrected() -> Result<()> {
+    const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+    const RESTART_TIMEOUT: Duration = Duration::from_secs(200);
+
+    if !Path::new(FAKETIME).exists() {
+        trireme_skip::skip("libfaketime is not installed");
+        return Ok(());
+    }
+    let servers = Servers::up(1)?;
+    let server = servers.kill("server-1")?;
+    let offset = servers.cluster.scratch().join("clock");
+    std::fs::write(&offset, "+2y")?;
+    let environment = [
+        ("LD_PRELOAD", FAKETIME),
+        ("FAKETIME_TIMESTAMP_FILE", offset.to_str().context("path")?),
+        ("FAKETIME_CACHE_DURATION", "1"),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+    ];
+    let cluster = &servers.cluster;
+    cluster.start_machine_with(server.name, &trireme()?, &server.arguments, &environment)?;
+    servers.wait_for_log(&server, "leading")?;
+
+    std::fs::write(&offset, "+0")?;
+    servers.wait_until_healthy(1)?;
+    eventually("the server restarts", RESTART_TIMEOUT, || {
+        let log = std::fs::read_to_string(cluster.log_file(server.name))?;
+        let (_, later) = log
+            .split_once("the system clock was set back")
+            .context("no restart")?;
+        ensure!(later.contains("leading"), "{later}");
+        Ok(())
+    })?;
     servers.wait_until_healthy(1)?;
     servers.cluster.down()
 }
@@ -499,7 +565,7 @@ fn a_running_server_restarts_from_a_disk_that_is_mounted_over_its_data() -> Resu
                 "--address=127.0.0.1",
                 "--data",
             ]);
-            let server = KillOnDrop(
+            let server = ChildGuard(
                 server
                     .arg(data)
                     .stderr(std::fs::File::create(&log)?)
