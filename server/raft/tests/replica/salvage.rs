@@ -164,3 +164,80 @@ async fn a_missing_or_truncated_file_is_reported() {
         }
     }
 }
+
+/// Asserts that a store is salvaged completely when only the file `CURRENT` is damaged.
+fn assert_complete_without_manifest(mut image: Image, expected: &Pairs) {
+    image.insert("db/CURRENT".into(), b"garbage".to_vec());
+    let (pairs, losses) = salvage_image(&image).unwrap();
+    assert!(
+        pairs == *expected,
+        "{} of {} keys",
+        pairs.len(),
+        expected.len()
+    );
+    assert!(matches!(losses[..], [Loss::Unverified(_)]), "{losses:?}");
+}
+
+/// Overwrites 20 keys with `count` values of `value_bytes`, and returns the store and its content.
+async fn busy_store(count: usize, value_bytes: usize) -> (Image, Pairs) {
+    let mut fleet = Fleet::new(Timing::default());
+    fleet.start(1).await;
+    let members = BTreeMap::from([(1, fleet.members[&1].clone())]);
+    fleet.at(1).initialize(members).await.unwrap();
+    for number in 0..count {
+        let write = put(
+            format!("/key/{}", number % 20),
+            vec![number as u8; value_bytes],
+        );
+        fleet.at(1).propose(write).await.unwrap();
+    }
+
+    let mut expected = Pairs::new();
+    fleet
+        .at(1)
+        .with_state(&mut |view| expected = live_pairs(view));
+    fleet.kill(1).await;
+    (image_of(&fleet.path(1)), expected)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_has_only_a_wal_is_salvaged_without_its_manifest() {
+    let (image, expected) = busy_store(5, 100).await;
+    assert_complete_without_manifest(image, &expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_whose_wal_overlaps_its_sst_files_is_salvaged_without_its_manifest() {
+    let (image, expected) = busy_store(60, 300_000).await;
+    assert_complete_without_manifest(image, &expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_was_filled_by_a_snapshot_is_salvaged_without_its_manifest() {
+    let timing = Timing {
+        snapshot_entries: 20,
+        keep_entries: 5,
+        ..Timing::default()
+    };
+    let mut fleet = Fleet::of_three(timing).await;
+    fleet.kill(3).await;
+    for number in 0..60 {
+        let write = put(format!("/key/{number}"), "x");
+        while fleet.at(1).propose(write.clone()).await.is_err() {}
+    }
+    fleet.start(3).await;
+    fleet.converged().await;
+    while fleet.at(1).propose(put("/key/0", "y")).await.is_err() {}
+    fleet.converged().await;
+
+    // The restart flushes the WAL.
+    fleet.kill(3).await;
+    fleet.start(3).await;
+    fleet.converged().await;
+    let mut expected = Pairs::new();
+    fleet
+        .at(3)
+        .with_state(&mut |view| expected = live_pairs(view));
+    fleet.kill_all().await;
+    assert_complete_without_manifest(image_of(&fleet.path(3)), &expected);
+}

@@ -4,7 +4,7 @@
 //!
 //! 1. *As it is.* A read that succeeds returns the current value, because RocksDB fails any read that needs a damaged
 //!    block. A scan resumes after each damaged block, which leaves gaps.
-//! 2. *Without its damaged files,* through a copy whose manifest RocksDB has rebuilt. This fills the gaps, but may return
+//! 2. *Without its damaged files,* through a [rebuilt](super::rebuild) manifest. This fills the gaps, but may return
 //!    values that were overwritten or deleted later. Each key that is found this way is therefore read again from the
 //!    original, and is reported if that read fails.
 
@@ -16,6 +16,7 @@ use rocksdb::DBRawIteratorWithThreadMode;
 
 use super::lock::Lock;
 use super::options::options;
+use super::rebuild::{WRITE_BUFFER_BYTES, rebuild};
 use super::sync_marker::{COUNTER_KEY, MarkerContent};
 use super::{
     Database, Family, LOG, META, RocksEngine, STATE_FAMILY_KEY, STATE_PREFIX, descriptors, missing,
@@ -25,8 +26,6 @@ use crate::storage::engine::{Column, Engine, Write};
 
 /// Size of each write batch.
 const BATCH_BYTES: usize = 4 << 20;
-/// Write buffer size for a database that is opened read-only, and must hold the content of its WAL.
-const WRITE_BUFFER_BYTES: usize = 4 << 20;
 
 type Cursor<'a> = DBRawIteratorWithThreadMode<'a, Database>;
 
@@ -99,7 +98,7 @@ impl DamagedStore {
     /// Returns a record of the Raft metadata.
     pub fn meta_record(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let family = family(&self.database, META)?;
-        self.database.get_cf(&family, key).map_err(to_io_error)
+        read_key(&self.database, &family, key)
     }
 
     /// Copies the consecutive log entries that begin with the index `first`.
@@ -258,26 +257,16 @@ fn open_read_only(path: &Path) -> io::Result<(Database, Vec<String>)> {
     Ok((database, names))
 }
 
-/// Opens a copy of the database that has a new manifest, and only those files that are intact.
-fn rebuild(path: &Path, copy: &Path) -> io::Result<(Database, Vec<String>)> {
-    std::fs::create_dir_all(copy)?;
-    for entry in std::fs::read_dir(path)? {
-        let source = entry?.path();
-        let Some(name) = source.file_name().filter(|name| *name != "LOCK") else {
-            continue;
-        };
-        // RocksDB never modifies an SST file, so the copy can share it.
-        let is_table = source.extension().is_some_and(|suffix| suffix == "sst");
-        if is_table && std::fs::hard_link(&source, copy.join(name)).is_ok() {
-            continue;
-        }
-        if let Err(error) = std::fs::copy(&source, copy.join(name)) {
-            tracing::warn!(%error, file = %source.display(), "failed to copy a file of the damaged store");
-        }
+/// Reads a key with an iterator, because a rebuilt database does not support point lookups. Falls back to one, because
+/// in the original database it needs fewer blocks to be intact.
+fn read_key(database: &Database, family: &Family<'_>, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+    let mut cursor = database.raw_iterator_cf(family);
+    cursor.seek(key);
+    if cursor.status().is_err() {
+        return database.get_cf(family, key).map_err(to_io_error);
     }
-
-    Database::repair(&options(), copy).map_err(to_io_error)?;
-    open_read_only(copy)
+    let found = cursor.item().filter(|(found, _)| *found == key);
+    Ok(found.map(|(_, value)| value.to_vec()))
 }
 
 /// Fails if the WAL or the manifest has lost writes that were synced.
@@ -299,7 +288,7 @@ fn check_recent_writes(directory: &Path, database: &Database) -> io::Result<()> 
 fn state_family(database: &Database, names: &[String]) -> io::Result<String> {
     let recorded = database
         .cf_handle(META)
-        .and_then(|meta| database.get_cf(&meta, STATE_FAMILY_KEY).ok()?)
+        .and_then(|meta| read_key(database, &meta, STATE_FAMILY_KEY).ok()?)
         .and_then(|name| String::from_utf8(name).ok())
         .filter(|name| names.contains(name));
     let oldest = names.iter().find(|name| name.starts_with(STATE_PREFIX));

@@ -109,6 +109,30 @@ fn record_at(wal: &[u8], offset: usize) -> Option<(u8, usize)> {
     is_intact.then_some((kind, offset + length))
 }
 
+/// Appends a record that is smaller than a block to a WAL or a manifest.
+pub(super) fn append_record(log: &mut Vec<u8>, payload: &[u8]) {
+    let block_end = next_block(log.len());
+    if block_end - log.len() < HEADER_BYTES {
+        log.resize(block_end, 0);
+    }
+
+    let room = next_block(log.len()) - log.len() - HEADER_BYTES;
+    match payload.split_at_checked(room) {
+        Some((first, last)) if !last.is_empty() => {
+            append_fragment(log, FIRST, first);
+            append_fragment(log, LAST, last);
+        }
+        _ => append_fragment(log, FULL, payload),
+    }
+}
+
+fn append_fragment(log: &mut Vec<u8>, kind: u8, payload: &[u8]) {
+    let covered = [&[kind], payload].concat();
+    log.extend(checksum(&covered).to_le_bytes());
+    log.extend((payload.len() as u16).to_le_bytes());
+    log.extend(covered);
+}
+
 /// Returns RocksDB's masked CRC-32C of the bytes.
 fn checksum(bytes: &[u8]) -> u32 {
     const MASK_DELTA: u32 = 0xA282_EAD8;
@@ -216,5 +240,16 @@ mod tests {
         let mut wal = wal_of(&[BLOCK_BYTES - overhead, 100]);
         wal[..SECTOR_BYTES].fill(0);
         assert_eq!(corrupt_offset(&wal), Some(0));
+    }
+
+    #[test]
+    fn appended_records_are_valid_at_every_block_boundary() {
+        for payload_bytes in 1..80 {
+            let mut log = Vec::new();
+            while log.len() < 2 * BLOCK_BYTES {
+                append_record(&mut log, &vec![7; payload_bytes]);
+            }
+            assert_eq!(first_invalid(&log), None, "{payload_bytes}");
+        }
     }
 }
