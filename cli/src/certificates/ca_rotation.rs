@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use trireme_client::{Client, ClientConfig};
+use trireme_client::{Client, ClientConfig, ca_bundle, certificate_sha256, tcp_dialer};
 use trireme_daemon::Directory;
-use trireme_identity::{CertificateAuthority, Validity};
+use trireme_identity::{CertificateAuthority, Validity, certificates};
 
 use crate::balance::health;
 
@@ -60,13 +60,10 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
     let identity = directory
         .identity()?
         .context("server.json is missing from the server's data directory")?;
-    let client = |servers: Vec<String>| -> Result<Client> {
-        let credentials = (admin.certificate_pem.as_str(), admin.key_pem.as_str());
-        // During a CA rotation, a server's certificate can come from the old or the new CA, so the client must trust
-        // both.
-        let tls = trireme_client::client_config(&current.certificate_pem, Some(credentials))?;
-        Ok(Client::new(ClientConfig::new(servers, tls, "trireme"))?)
-    };
+    let credentials = (admin.certificate_pem.as_str(), admin.key_pem.as_str());
+    // During a CA rotation, a server's certificate can come from the old or the new CA, so the client must trust both.
+    let tls = trireme_client::client_config(&current.certificate_pem, Some(credentials))?;
+    let client = |servers| Client::new(ClientConfig::new(servers, tls.clone(), "trireme"));
     let status = client(vec![identity.api_address.clone()])?
         .cluster_status()
         .await?;
@@ -91,6 +88,10 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
         );
         addresses.push((server.name.clone(), server.api_address.clone()));
     }
+    if options.finish {
+        check_same_ca(&addresses, &current.certificate_pem, &tls).await?;
+    }
+
     // Update the local server last. This command derives the new CA from the local server's current CA. If the command
     // fails partway, it can therefore be retried, as long as the local server's CA has not been replaced yet.
     addresses.sort_by_key(|(_, address)| *address == identity.api_address);
@@ -107,7 +108,9 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
             if options.finish { "current" } else { "new" }
         );
     }
-    if options.finish {
+    if options.finish && certificates(&current.certificate_pem)?.len() == 1 {
+        println!("no rotation was in progress on this server, so its CA is unchanged");
+    } else if options.finish {
         println!(
             "previous CAs are no longer trusted; kubeconfigs copied before the rotation are invalid"
         );
@@ -115,6 +118,25 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
         println!(
             "the previous CA stays trusted until you run `trireme certificates rotate --finish`; replace all \
              copies of the kubeconfig before you run that command"
+        );
+    }
+    Ok(())
+}
+
+/// Fails unless all `servers`, given by name and address, sign with the first CA of `local_bundle`. A server that has
+/// missed a rotation would otherwise finish it by distributing the old CA.
+async fn check_same_ca(
+    servers: &[(String, String)],
+    local_bundle: &str,
+    tls: &rustls::ClientConfig,
+) -> Result<()> {
+    for (name, address) in servers {
+        let bundle = ca_bundle(vec![address.clone()], tls.clone(), tcp_dialer()).await;
+        let bundle = bundle.with_context(|| format!("failed to fetch the CA of {name}"))?;
+        ensure!(
+            certificate_sha256(&bundle)? == certificate_sha256(local_bundle)?,
+            "server {name} has another CA than this server, because a rotation was interrupted or a server was reverted. \
+             Nothing was changed; run `trireme certificates rotate` again before you finish"
         );
     }
     Ok(())
