@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use crate::directory::{Directory, IDENTITY, IDENTITY_COPY, RESTORE_STAGING, TOKEN_PUBLISHED};
+use crate::directory::{
+    Directory, IDENTITY, IDENTITY_COPY, RESTORE_STAGING, SETTING_ASIDE, TOKEN_PUBLISHED,
+};
 
 /// The directory, in the data directory and in `store/`, for what was [set aside](crate::set_aside).
 pub const SET_ASIDE: &str = "set-aside";
@@ -13,13 +15,14 @@ pub const SET_ASIDE: &str = "set-aside";
 pub const SALVAGE_DIRECTORY: &str = "making-salvage";
 /// The entries of `store/` that are not part of the current store.
 pub const NOT_IN_STORE: [&str; 3] = [SET_ASIDE, SALVAGE_DIRECTORY, "lost+found"];
-/// Files that exist only after a server has run in the directory, or while a restore is incomplete.
-const FILES_OF_A_STARTED_SERVER: [&str; 5] = [
+/// Files that exist only after a server has run in the directory, or while a restore or a move is incomplete.
+const FILES_OF_A_STARTED_SERVER: [&str; 6] = [
     "members.json",
     "repair.json",
     "kubeconfig",
     TOKEN_PUBLISHED,
     RESTORE_STAGING,
+    SETTING_ASIDE,
 ];
 
 /// Returns true if the directory `data` contains a server or its remains. The flags for a new server then do not apply.

@@ -42,6 +42,8 @@ pub const IDENTITY: &str = "server.json";
 pub const IDENTITY_COPY: &str = "server.json.copy";
 /// Marker file that keeps the server from starting. It contains the reason.
 pub const FENCED: &str = "fenced";
+/// Marker file that exists while `trireme store set-aside` moves the server's files. It contains their new number.
+pub const SETTING_ASIDE: &str = "setting-aside";
 /// Marker file that exists while the cluster that this server has created may still turn out to be a duplicate.
 pub const NEW_CLUSTER_MARKER: &str = "new-cluster";
 /// The directory in which a restore prepares its files.

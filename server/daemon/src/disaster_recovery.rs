@@ -1,26 +1,22 @@
 //! Disaster recovery: forces a new single-member cluster from one surviving server after a permanent loss of quorum.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use futures_util::future::join_all;
 use trireme_identity::{CertificateAuthority, Credential};
-use trireme_raft::Member;
 use trireme_raft::damage::damage_of;
 use trireme_raft::force_new_cluster::{Survivor, force_new_cluster, inspect, restore_store};
 use trireme_raft::rocks::Owner;
 
 use crate::contents::{SALVAGE_DIRECTORY, size_of};
 use crate::credentials::{replace_ca, required};
-use crate::directory::{Directory, FENCED, Identity, NEW_CLUSTER_MARKER, port_of};
+use crate::directory::{Directory, FENCED, Identity, NEW_CLUSTER_MARKER};
 use crate::export::ReadableStore;
-use crate::peers::Peers;
+use crate::recovery_guard::{check_other_servers, save_former_servers};
 use crate::repair::{RepairRecord, known_members};
 use crate::replica::cluster;
 use crate::secrets::root;
-use crate::server_certificates::{issue_server_certificates, server_subject};
+use crate::server_certificates::issue_server_certificates;
 use crate::set_aside::{self, SetAsideStore};
 
 const DAMAGE_ADVICE: &str = "recover from another server, or keep the readable part of this store with `trireme recover \
@@ -54,7 +50,8 @@ fn open(data: &Path) -> Result<(Directory, Identity)> {
     };
     if identity.is_witness() {
         bail!(
-            "{} is a witness, which has no keys: recover from another server",
+            "{} is a witness, which has no keys: recover from another server. `trireme store inspect` prints its \
+             revision",
             identity.name
         );
     }
@@ -88,10 +85,9 @@ fn reject_damaged(directory: &Directory, identity: &Identity) -> Result<()> {
 pub fn survivor(data: &Path) -> Result<(Identity, Survivor)> {
     let (directory, identity) = open(data)?;
     reject_damaged(&directory, &identity)?;
-    let ca = required(&directory, "peer-ca")?;
     let owner = Owner {
         member: true,
-        cluster: Some(cluster(&ca.certificate_pem)?),
+        cluster: Some(cluster_of(&directory)?),
         ..Owner::new(identity.id)
     };
     let store = directory.store();
@@ -99,79 +95,10 @@ pub fn survivor(data: &Path) -> Result<(Identity, Survivor)> {
     Ok((identity, found))
 }
 
-/// Fails if the other servers have a quorum, because a recovery would fence them and discard their writes. The check does
-/// not apply to a copy of a server that is still running, because the cluster never contacts that copy.
+/// Fails if a recovery of the server in the directory `data` would discard writes that running servers have.
 pub async fn check_quorum_is_lost(data: &Path) -> Result<()> {
     let (directory, identity) = open(data)?;
-    let own_cluster = cluster_of(&directory)?;
-    let tls = client_tls(&directory, &identity)?;
-
-    let members = known_members(&directory).into_values();
-    let mut addresses: BTreeSet<String> = members
-        .filter_map(|member| api_address_of(member, &identity))
-        .collect();
-    addresses.extend(identity.others.iter().cloned());
-    addresses.insert(identity.api_address.clone());
-    addresses.remove(Member::WITNESS);
-    let peers = Peers::new(tls);
-    let queries = addresses
-        .iter()
-        .map(|address| query_quorum(&peers, address, &own_cluster));
-
-    let mut with_quorum = None;
-    for (name, has_quorum) in join_all(queries).await.into_iter().flatten() {
-        if name == identity.name {
-            return Ok(());
-        }
-        if has_quorum {
-            with_quorum = Some(name);
-        }
-    }
-    match with_quorum {
-        Some(name) => bail!(
-            "server {name} has a quorum, so the cluster needs no recovery, and nothing was changed. To discard that \
-             cluster's state in favour of this server's, stop the other servers first"
-        ),
-        None => Ok(()),
-    }
-}
-
-/// Returns a TLS configuration with a new certificate, because the stored one may be damaged or may have expired.
-fn client_tls(directory: &Directory, identity: &Identity) -> Result<rustls::ClientConfig> {
-    let stored = required(directory, "ca")?;
-    let ca = CertificateAuthority::from_pem(&stored.certificate_pem, &stored.key_pem)?;
-    let issued = ca.issue(&server_subject(identity, &[]))?;
-    let credential = (&*issued.certificate_pem, &*issued.key_pem);
-    Ok(trireme_client::client_config(
-        &stored.certificate_pem,
-        Some(credential),
-    )?)
-}
-
-/// Returns a member's API address. Release 0.2.0 saves only the Raft address, and servers usually share an API port.
-fn api_address_of(member: Member, own: &Identity) -> Option<String> {
-    if !member.api_address.is_empty() {
-        return Some(member.api_address);
-    }
-    let mut address: SocketAddr = member.peer_address.parse().ok()?;
-    address.set_port(port_of(&own.api_address).ok()?);
-    Some(address.to_string())
-}
-
-/// Returns the name of the server at `address`, and whether it has a quorum in `cluster` or in a cluster that has already
-/// been recovered from it.
-async fn query_quorum(peers: &Peers, address: &str, cluster: &String) -> Option<(String, bool)> {
-    match peers.view(address).await {
-        Ok(view) => {
-            let is_related = view.cluster == *cluster || view.replaced_clusters.contains(cluster);
-            Some((view.server?.name, view.has_quorum && is_related))
-        }
-        Err(status) if status.code() == tonic::Code::Unimplemented => {
-            let status = peers.status(address).await.ok()?;
-            Some((status.server?.name, status.healthy))
-        }
-        Err(_) => None,
-    }
+    check_other_servers(&directory, &identity, &cluster_of(&directory)?).await
 }
 
 /// Makes the stopped server in the directory `data` the only member of its cluster. Existing client credentials, node
@@ -188,7 +115,6 @@ pub fn recover(data: &Path, accept_data_loss: bool) -> Result<Recovered> {
 
     identity.member = true;
     identity.is_moving = false;
-    identity.others.clear();
     let recovered = match accept_data_loss {
         true => recover_readable_part(&directory, &identity)?,
         false => recover_intact_store(&directory, &identity)?,
@@ -198,6 +124,9 @@ pub fn recover(data: &Path, accept_data_loss: bool) -> Result<Recovered> {
     // to be replaced.
     directory.write(root::FILE, &root_key)?;
     directory.add_replaced_cluster(old_cluster)?;
+    save_former_servers(&directory, &identity)?;
+    identity.others.clear();
+
     let peer = CertificateAuthority::generate("trireme-peer-ca")?;
     let credential = Credential {
         certificate_pem: peer.certificate_pem().to_owned(),
@@ -213,7 +142,9 @@ pub fn recover(data: &Path, accept_data_loss: bool) -> Result<Recovered> {
 }
 
 fn recover_intact_store(directory: &Directory, identity: &Identity) -> Result<Recovered> {
-    reject_damaged(directory, identity)?;
+    // The recovery clears the store's cluster ID, so check first that the keys are those of this store.
+    survivor(directory.root())?;
+
     let store = directory.store();
     let owner = Owner {
         member: true,
@@ -264,6 +195,7 @@ fn build_new_store(
     losses: &mut Vec<String>,
 ) -> Result<Survivor> {
     let readable = ReadableStore::open(directory.root(), None, scratch)?;
+    readable.root_key()?;
     let report = readable.report()?;
     let new_store = scratch.join(INCOMPLETE_STORE);
     readable.read(|view| {

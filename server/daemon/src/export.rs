@@ -5,10 +5,12 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use trireme_identity::KeyMaterial;
 use trireme_raft::salvage::{Loss, Salvaged, salvage};
 use trireme_state::View;
 
 use crate::directory::{Directory, IDENTITY};
+use crate::secrets::check_root_key;
 use crate::secrets::root::{self, Root};
 use crate::set_aside::{self, SetAsideStore};
 
@@ -81,9 +83,16 @@ impl ReadableStore {
                 path.display()
             )
         })?;
-        let root = Root::of(&root::of(&self.keys)?);
+        let root = Root::of(&self.root_key()?);
         self.read(|view| Ok(crate::backup::write_view(view, &identity, &root, "", out)?))?;
         Ok(())
+    }
+
+    /// Returns the root key of the store's server. Fails if it does not decrypt the store's Secrets.
+    pub(crate) fn root_key(&self) -> Result<KeyMaterial> {
+        let key = root::of(&self.keys)?;
+        self.read(|view| check_root_key(view, &key))?;
+        Ok(key)
     }
 
     /// Records that the backup has been saved, which ends the warning in `trireme status`.

@@ -56,6 +56,7 @@ mod metrics;
 mod node_options;
 mod options;
 mod peers;
+mod recovery_guard;
 mod remount;
 mod renewal;
 mod repair;

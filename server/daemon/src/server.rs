@@ -108,6 +108,8 @@ pub async fn run(
         Some(client_tls.clone()),
         peer_listener.into_std()?,
     )?;
+    let peers = Peers::new(client_tls.clone());
+    crate::recovery_guard::check_first_start(&directory, &transport.cluster, &peers).await?;
     let OpenReplica {
         replica,
         server: peer_server,

@@ -18,12 +18,12 @@ use serde::{Deserialize, Serialize};
 use trireme_raft::rocks::Lock;
 
 use crate::contents::{NOT_IN_STORE, SET_ASIDE, contains_server, entries, has_store, size_of};
-use crate::directory::{Directory, IDENTITY, IDENTITY_COPY};
+use crate::directory::{Directory, IDENTITY, IDENTITY_COPY, SETTING_ASIDE};
 use crate::secrets::root;
 
 const RECORD_FILE: &str = "record.json";
 /// The entries of the data directory that stay when the server is set aside.
-const NOT_IN_SERVER: [&str; 4] = [SET_ASIDE, "store", "backups", "lost+found"];
+const NOT_IN_SERVER: [&str; 5] = [SET_ASIDE, SETTING_ASIDE, "store", "backups", "lost+found"];
 /// Maximum number of stores that automatic repairs leave behind. A failing disk can cause a repair every minute.
 const MAX_DELETABLE_STORES: usize = 5;
 /// Free space that a refill needs in addition to a snapshot and its imported copy.
@@ -129,18 +129,19 @@ pub(crate) fn move_store(directory: &Directory, record: Record) -> Result<Option
     if !has_store(directory)? {
         return Ok(None);
     }
-    let store = create(directory, record)?;
+    let store = create(directory, next_number(directory)?, record)?;
     move_entries(&directory.store(), &NOT_IN_STORE, &store.path)?;
     Ok(Some(store))
 }
 
 /// Moves the store, the identity and the keys of a stopped server aside, so that a new server can use the data directory
-/// `data`. Returns `None` if the directory contains nothing of a server.
+/// `data`. Returns `None` if the directory contains nothing of a server. An interrupted move is completed.
 pub fn move_server(data: &Path) -> Result<Option<SetAsideStore>> {
     let directory = Directory::at(data);
     let files = entries(data, &NOT_IN_SERVER)?;
     let has_files = files.iter().any(|path| size_of(path).unwrap_or(1) > 0);
-    if !has_files && !has_store(&directory)? {
+    let marker = directory.read(SETTING_ASIDE)?;
+    if !has_files && marker.is_none() && !has_store(&directory)? {
         return Ok(None);
     }
     // The files of a node have the same names, and its volumes must stay where they are.
@@ -157,17 +158,23 @@ pub fn move_server(data: &Path) -> Result<Option<SetAsideStore>> {
         cause: "`trireme store set-aside` was run".to_owned(),
         ..Record::default()
     };
-    let store = create(&directory, record)?;
+    let number = match marker.and_then(|text| text.parse().ok()) {
+        Some(number) => number,
+        None => next_number(&directory)?,
+    };
+    let store = create(&directory, number, record)?;
+    directory.write(SETTING_ASIDE, &number.to_string())?;
     move_entries(&directory.store(), &NOT_IN_STORE, &store.path)?;
 
-    // The identity moves last, so that the server never starts without its other files.
     if directory.path("tls").exists() {
         move_entries(&directory.path("tls"), &[], &store.keys.path("tls"))?;
         std::fs::remove_dir(directory.path("tls"))?;
     }
+    // The identity moves last, because earlier releases ignore the marker.
     let identity_last = [&NOT_IN_SERVER[..], &[IDENTITY, IDENTITY_COPY]].concat();
     move_entries(data, &identity_last, store.keys.root())?;
     move_entries(data, &NOT_IN_SERVER, store.keys.root())?;
+    directory.remove(SETTING_ASIDE)?;
     Ok(Some(store))
 }
 
@@ -198,12 +205,14 @@ pub(crate) fn make_room(directory: &Directory, store_bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Creates the directories for the next store, with its record and a copy of what an export needs.
-fn create(directory: &Directory, record: Record) -> Result<SetAsideStore> {
+fn next_number(directory: &Directory) -> Result<u64> {
     let mut numbers = numbers_in(&directory.store().join(SET_ASIDE))?;
     numbers.extend(numbers_in(&directory.path(SET_ASIDE))?);
-    let number = numbers.into_iter().max().unwrap_or(0) + 1;
+    Ok(numbers.into_iter().max().unwrap_or(0) + 1)
+}
 
+/// Creates the directories for a store, with its record and a copy of what an export needs.
+fn create(directory: &Directory, number: u64, record: Record) -> Result<SetAsideStore> {
     let mut store = SetAsideStore::at(directory, number);
     store.record = Record {
         // A witness lacks the key that an export needs.
@@ -285,6 +294,22 @@ mod tests {
         assert_eq!(numbers(&directory), [2, 4, 5, 6, 7, 8]);
         make_room(&directory, u64::MAX / 4).unwrap();
         assert_eq!(numbers(&directory), [2]);
+    }
+
+    #[test]
+    fn an_interrupted_move_is_completed_under_the_same_number() {
+        let data = tempfile::tempdir().unwrap();
+        let directory = Directory::open(data.path()).unwrap();
+        fill_store(&directory, "data");
+        directory.write(IDENTITY, FIRST_RELEASE).unwrap();
+        directory.write("tls/ca-key.pem", "key").unwrap();
+        move_store(&directory, Record::default()).unwrap();
+        directory.write(SETTING_ASIDE, "1").unwrap();
+
+        let store = move_server(data.path()).unwrap().unwrap();
+        assert_eq!(numbers(&directory), [1]);
+        assert!(store.size_bytes() > 0 && store.keys.path("tls/ca-key.pem").exists());
+        assert!(!contains_server(data.path()));
     }
 
     #[test]

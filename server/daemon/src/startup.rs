@@ -15,11 +15,11 @@ use crate::bootstrap::bootstrap;
 use crate::contents::has_data;
 use crate::credentials::{check_keys, key_digest};
 use crate::decision::startup::{
-    Contents, Decision, ExistingCluster, Flags, IdentityFile, JoinList, Refusal, decide,
+    Contents, Decision, ExistingCluster, Flags, IdentityFile, JoinList, Marker, Refusal, decide,
 };
 use crate::directory::{
     Directory, DirectoryError, FENCED, IDENTITY, IDENTITY_COPY, Identity, NEW_CLUSTER_MARKER,
-    RESTORE_STAGING,
+    RESTORE_STAGING, SETTING_ASIDE,
 };
 use crate::dual_stack_cidr::{self, ClusterCidrs};
 use crate::join::join;
@@ -35,7 +35,7 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 /// Keeps the server from starting until an operator has decided what happens to its data. Returns the error to stop with.
 pub fn fence(directory: &Directory, reason: &str) -> anyhow::Error {
     match directory.write(FENCED, reason) {
-        Ok(()) => explain(Refusal::Fenced, directory),
+        Ok(()) => explain(Refusal::Marked(Marker::Fenced), directory),
         Err(error) => anyhow!(error).context(format!("this server must stop, because {reason}")),
     }
 }
@@ -96,8 +96,15 @@ fn inspect(directory: &Directory) -> Result<Contents> {
         identity_copy: state_of(IDENTITY_COPY).unwrap_or(IdentityFile::Unreadable),
         has_unusable_key: find_unusable_key(directory).is_some(),
         has_data: has_data(directory)?,
-        is_fenced: directory.path(FENCED).exists(),
+        marker: find_marker(directory),
     })
+}
+
+fn find_marker(directory: &Directory) -> Option<Marker> {
+    if directory.path(SETTING_ASIDE).exists() {
+        return Some(Marker::InterruptedSetAside);
+    }
+    directory.path(FENCED).exists().then_some(Marker::Fenced)
 }
 
 /// Returns the reason why a key of the directory's server cannot be used. A witness has no keys.
@@ -151,7 +158,10 @@ fn explain(refusal: Refusal, directory: &Directory) -> anyhow::Error {
     let data = directory.root().display();
     let rejoin = set_aside::rejoin_advice(directory);
     match refusal {
-        Refusal::Fenced => {
+        Refusal::Marked(Marker::InterruptedSetAside) => anyhow!(
+            "`trireme store set-aside --data {data}` was interrupted; run it again. No file was lost"
+        ),
+        Refusal::Marked(Marker::Fenced) => {
             let reason = directory.read(FENCED).ok().flatten().unwrap_or_default();
             anyhow!(
                 "this server is fenced, because {reason}. Its data is unchanged; {rejoin}. To continue with this \

@@ -81,7 +81,14 @@ async fn confirm_quorum(
     let dial = transport.dial.clone();
     let timing = transport.timing.clone();
     let confirmed = wait_for_intact_quorum(identity.name.clone(), known, dial, timing).await;
-    confirmed.map_err(|reason| unrepairable(directory, cause, reason))
+    let members = confirmed.map_err(|reason| unrepairable(directory, cause, reason))?;
+
+    let is_other_server = |member: &Member| member.name != identity.name && !member.is_witness();
+    ensure!(
+        members.values().any(is_other_server),
+        "{cause}: the store is damaged, and a repair needs another server that is not a witness; {NO_COPY_ADVICE}"
+    );
+    Ok(members)
 }
 
 /// The disk that is mounted at the store's path, and whether it has a database.

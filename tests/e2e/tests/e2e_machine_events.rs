@@ -352,6 +352,61 @@ fn a_forced_recovery_needs_a_lost_quorum_and_fences_the_old_servers() -> Result<
 }
 
 #[test]
+fn the_second_of_two_recovered_servers_fences_itself() -> Result<()> {
+    let servers = Servers::up(3)?;
+    let stopped = ["server-1", "server-2", "server-3"].map(|name| servers.kill(name));
+    let [first, second, _] = stopped;
+    let recovered = [first?, second?];
+    for server in &recovered {
+        succeed(&mut server.command(&["recover", "--force-new-cluster"])?)?;
+    }
+
+    servers.start(&recovered[0])?;
+    servers.wait_until_healthy(1)?;
+    servers.start(&recovered[1])?;
+    servers.wait_for_log(&recovered[1], "was recovered twice")?;
+    servers.wait_until_healthy(1)?;
+    servers.cluster.down()
+}
+
+#[test]
+fn a_server_that_has_missed_a_ca_rotation_can_neither_undo_it_nor_be_recovered() -> Result<()> {
+    let servers = Servers::up(3)?;
+    let old_keys = servers.cluster.scratch().join("old-keys");
+    let first = servers.kill("server-1")?;
+    let third = servers.kill("server-3")?;
+    copy(&third.data.join("tls"), &old_keys)?;
+    servers.start(&first)?;
+    servers.start(&third)?;
+    servers.wait_until_healthy(3)?;
+    let rotate = ["certificates", "rotate"];
+    let finish = ["certificates", "rotate", "--finish", "--now"];
+    succeed(&mut first.command(&rotate)?)?;
+
+    servers.kill("server-3")?;
+    copy(&old_keys, &third.data.join("tls"))?;
+    servers.start(&third)?;
+    servers.wait_until_healthy(3)?;
+    let refusal = String::from_utf8(third.command(&finish)?.output()?.stderr)?;
+    ensure!(refusal.contains("has another CA"), "{refusal}");
+    succeed(&mut first.command(&rotate)?)?;
+    succeed(&mut first.command(&finish)?)?;
+
+    // The other servers now reject the old CA on their API ports.
+    servers.kill("server-3")?;
+    copy(&old_keys, &third.data.join("tls"))?;
+    eventually("the others have a leader", TIMEOUT, || {
+        let status = succeed(&mut first.command(&["status"])?)?;
+        ensure!(status.contains("leader "), "{status}");
+        Ok(())
+    })?;
+    let mut recover = third.command(&["recover", "--force-new-cluster"])?;
+    let refusal = String::from_utf8(recover.output()?.stderr)?;
+    ensure!(refusal.contains("has a quorum"), "{refusal}");
+    servers.cluster.down()
+}
+
+#[test]
 fn status_reports_old_servers_that_are_not_fenced() -> Result<()> {
     let scratch = tempfile::tempdir_in("/var/tmp")?;
     let Some(released) = release::program(release::LATEST, scratch.path(), "a split brain")? else {
@@ -444,6 +499,18 @@ fn a_single_server_survives_a_lost_identity_and_a_damaged_store() -> Result<()> 
     servers.start(&server)?;
     servers.wait_for_log(&server, "--accept-data-loss")?;
     let recover = ["recover", "--force-new-cluster", "--accept-data-loss"];
+
+    // A key that does not belong to the store must not end up in a backup or in a recovered server.
+    let key_file = server.data.join("tls/secrets-key");
+    std::fs::write(&key_file, STANDARD.encode([7; 32]))?;
+    let backup = servers.cluster.scratch().join("export.backup");
+    let export = ["store", "export", backup.to_str().context("path")?];
+    for arguments in [export, recover] {
+        let refusal = String::from_utf8(server.command(&arguments)?.output()?.stderr)?;
+        ensure!(refusal.contains("cannot be decrypted"), "{refusal}");
+    }
+    std::fs::remove_file(key_file)?;
+
     let report = succeed(&mut server.command(&recover)?)?;
     ensure!(report.contains("had to be rebuilt"), "{report}");
     let original = server.data.join("store/set-aside/1/db/CURRENT");
@@ -522,6 +589,14 @@ fn two_sites_with_a_witness_survive_the_loss_of_any_zone() -> Result<()> {
         servers.start(&server)?;
         servers.wait_until_healthy(3)?;
     }
+
+    // The witness may have writes that a surviving server lacks.
+    let sites = [servers.kill("server-1")?, servers.kill("server-2")?];
+    let mut recover = sites[0].command(&["recover", "--force-new-cluster"])?;
+    let refusal = String::from_utf8(recover.output()?.stderr)?;
+    ensure!(refusal.contains("witness server-3 is running"), "{refusal}");
+    sites.iter().try_for_each(|server| servers.start(server))?;
+    servers.wait_until_healthy(3)?;
 
     let witness = servers.kill("server-3")?;
     let search = |arguments: &[&str]| {

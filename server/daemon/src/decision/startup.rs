@@ -21,7 +21,14 @@ pub struct Contents {
     /// True if the store has data, or if a file shows that a server has run here. Keys alone do not, because an
     /// interrupted bootstrap or join leaves keys that protect nothing.
     pub has_data: bool,
-    pub is_fenced: bool,
+    pub marker: Option<Marker>,
+}
+
+/// A file that keeps the server from starting until an operator has acted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Marker {
+    Fenced,
+    InterruptedSetAside,
 }
 
 /// The flags that say how a new server becomes part of a cluster.
@@ -65,7 +72,7 @@ pub enum Decision {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    Fenced,
+    Marked(Marker),
     /// The directory has data or a damaged identity. A new identity would replace the keys that protect that data.
     IdentityLost,
     UnusableKey,
@@ -76,8 +83,8 @@ pub enum Refusal {
 pub fn decide(contents: Contents, flags: Flags, existing: ExistingCluster) -> Decision {
     use IdentityFile::{Missing, Valid};
 
-    if contents.is_fenced {
-        return Decision::Refuse(Refusal::Fenced);
+    if let Some(marker) = contents.marker {
+        return Decision::Refuse(Refusal::Marked(marker));
     }
     match (contents.identity, contents.identity_copy) {
         (Valid, _) | (_, Valid) if contents.has_unusable_key => {
@@ -124,6 +131,11 @@ mod tests {
         JoinList::BeginsWithThisServer,
         JoinList::BeginsWithAnotherServer,
     ];
+    const MARKERS: [Option<Marker>; 3] = [
+        None,
+        Some(Marker::Fenced),
+        Some(Marker::InterruptedSetAside),
+    ];
     const RESULTS: [ExistingCluster; 3] = [
         ExistingCluster::Unknown,
         ExistingCluster::NotFound,
@@ -136,12 +148,12 @@ mod tests {
             for identity_copy in FILES {
                 for has_data in [false, true] {
                     for has_unusable_key in [false, true] {
-                        all.extend([false, true].map(|is_fenced| Contents {
+                        all.extend(MARKERS.map(|marker| Contents {
                             identity,
                             identity_copy,
                             has_unusable_key,
                             has_data,
-                            is_fenced,
+                            marker,
                         }));
                     }
                 }
@@ -183,7 +195,7 @@ mod tests {
         contents.identity == IdentityFile::Missing
             && contents.identity_copy == IdentityFile::Missing
             && !contents.has_data
-            && !contents.is_fenced
+            && contents.marker.is_none()
     }
 
     #[test]
@@ -211,12 +223,12 @@ mod tests {
     }
 
     #[test]
-    fn a_server_with_its_identity_and_keys_resumes_with_any_flags_unless_it_is_fenced() {
+    fn a_server_with_its_identity_and_keys_resumes_with_any_flags_unless_it_is_marked() {
         assert_always(|contents, _, _, decision| {
             let has_identity =
                 [contents.identity, contents.identity_copy].contains(&IdentityFile::Valid);
             let resumes = matches!(decision, Decision::Resume | Decision::ResumeFromCopy);
-            resumes == (has_identity && !contents.has_unusable_key && !contents.is_fenced)
+            resumes == (has_identity && !contents.has_unusable_key && contents.marker.is_none())
         });
     }
 

@@ -148,7 +148,7 @@ impl MembershipMonitor {
             }
             Verdict::Superseded => {
                 let reason = format!(
-                    "`trireme recover --force-new-cluster` on server {reporter} has replaced its cluster"
+                    "server {reporter} reports that `trireme recover --force-new-cluster` has replaced its cluster"
                 );
                 return crate::startup::fence(&self.directory, &reason);
             }

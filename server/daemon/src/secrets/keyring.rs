@@ -16,7 +16,7 @@ use trireme_model::kinds::SECRET;
 use trireme_proto::v1::SecretsReply;
 use trireme_raft::{Encryption, ProposeError, Replica};
 use trireme_state::{
-    Command, Compare, KeyValue, Operation, RangeError, RangeRequest, Reply, Revision, Txn,
+    Command, Compare, KeyValue, Operation, RangeError, RangeRequest, Reply, Revision, Txn, View,
 };
 
 use super::root::Root;
@@ -40,6 +40,13 @@ struct StoredKey {
 impl StoredKey {
     fn encode(&self) -> Result<Bytes, ProposeError> {
         Ok(serde_json::to_vec(self).map_err(permanent_error)?.into())
+    }
+
+    fn decrypt(&self, root: &EncryptionKey) -> Option<EncryptionKey> {
+        let encrypted = STANDARD.decode(&self.material).ok()?;
+        let material = root.decrypt(associated_data(self.number).as_bytes(), &encrypted)?;
+        let material: KeyMaterial = material.try_into().ok()?;
+        Some(EncryptionKey::new(self.number, &material))
     }
 }
 
@@ -85,6 +92,28 @@ fn stored_keys(
     found.kvs.iter().map(read).collect()
 }
 
+/// Fails unless `root` decrypts all encryption keys in a store.
+pub fn check_root_key(store: &dyn View, root: &KeyMaterial) -> Result<()> {
+    let request = RangeRequest {
+        start: bytes(KEY_RANGE[0]),
+        end: bytes(KEY_RANGE[1]),
+        ..RangeRequest::default()
+    };
+    let root_key = EncryptionKey::new(0, root);
+    for stored in trireme_state::range(store, &request)?.kvs {
+        let stored_key: StoredKey = serde_json::from_slice(&stored.value)?;
+        ensure!(
+            stored_key.decrypt(&root_key).is_some(),
+            "the stored Secrets cannot be decrypted with the key (named {}) in this data directory's tls/: restore the \
+             tls/ files that the server last ran with. The key is {}, or without that file, it derives from \
+             tls/peer-ca-key.pem",
+            super::root::name(root),
+            super::root::FILE
+        );
+    }
+    Ok(())
+}
+
 impl Keyring {
     /// Creates a keyring and installs it in the replica, whose reads and writes then pass through it.
     ///
@@ -98,14 +127,9 @@ impl Keyring {
             secret_prefix: SECRET.prefix(None),
             cached: RwLock::default(),
         });
-        for (stored_key, _) in stored_keys(replica, KEY_RANGE[0], KEY_RANGE[1])? {
-            ensure!(
-                keyring.decrypt_key(&stored_key).is_some(),
-                "the stored Secrets cannot be decrypted with the key (named {}) in this data directory's tls/: \
-                 restore the tls/ files that the server last ran with",
-                keyring.root_info.name
-            );
-        }
+        let mut checked = Ok(());
+        replica.with_state(&mut |view| checked = check_root_key(view, root));
+        checked?;
         replica.set_encryption(keyring.clone());
         Ok(keyring)
     }
@@ -118,15 +142,6 @@ impl Keyring {
             root.key.clear();
         }
         root
-    }
-
-    fn decrypt_key(&self, stored_key: &StoredKey) -> Option<EncryptionKey> {
-        let encrypted = STANDARD.decode(&stored_key.material).ok()?;
-        let material = self
-            .root
-            .decrypt(associated_data(stored_key.number).as_bytes(), &encrypted)?;
-        let material: KeyMaterial = material.try_into().ok()?;
-        Some(EncryptionKey::new(stored_key.number, &material))
     }
 
     fn cached(&self, number: u32) -> Option<Arc<EncryptionKey>> {
@@ -142,7 +157,7 @@ impl Keyring {
         let stored = stored_keys(&replica, KEY_RANGE[0], KEY_RANGE[1]).ok()?;
         let decrypted = stored
             .iter()
-            .filter_map(|(stored_key, _)| self.decrypt_key(stored_key));
+            .filter_map(|(stored_key, _)| stored_key.decrypt(&self.root));
         let decrypted = decrypted.map(|key| (key.number(), Arc::new(key)));
         let mut cached = self.cached.write().unwrap_or_else(PoisonError::into_inner);
         cached.extend(decrypted);
