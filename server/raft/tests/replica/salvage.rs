@@ -165,17 +165,23 @@ async fn a_missing_or_truncated_file_is_reported() {
     }
 }
 
-/// Asserts that a store is salvaged completely when only the file `CURRENT` is damaged.
-fn assert_complete_without_manifest(mut image: Image, expected: &Pairs) {
-    image.insert("db/CURRENT".into(), b"garbage".to_vec());
-    let (pairs, losses) = salvage_image(&image).unwrap();
-    assert!(
-        pairs == *expected,
-        "{} of {} keys",
-        pairs.len(),
-        expected.len()
-    );
-    assert!(matches!(losses[..], [Loss::Unverified(_)]), "{losses:?}");
+/// Asserts that a store is salvaged completely when `CURRENT` is damaged, or when the manifest is truncated.
+fn assert_complete_without_manifest(image: Image, expected: &Pairs) {
+    let is_manifest = |path: &&PathBuf| path.to_str().unwrap().contains("MANIFEST");
+    let manifest = image.keys().rfind(is_manifest).unwrap();
+    let mut damages = vec![(PathBuf::from("db/CURRENT"), b"garbage".to_vec())];
+    for quarters in 0..4 {
+        let length = image[manifest].len() * quarters / 4;
+        damages.push((manifest.clone(), image[manifest][..length].to_vec()));
+    }
+
+    for (path, content) in damages {
+        let case = format!("{} of {} bytes", path.display(), content.len());
+        let mut damaged = image.clone();
+        damaged.insert(path, content);
+        let (pairs, losses) = salvage_image(&damaged).expect(&case);
+        assert!(pairs == *expected, "{case}: {losses:?}");
+    }
 }
 
 /// Overwrites 20 keys with `count` values of `value_bytes`, and returns the store and its content.

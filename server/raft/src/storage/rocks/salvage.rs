@@ -71,7 +71,7 @@ impl DamagedStore {
         };
 
         let mut losses = Vec::new();
-        let (database, names, original) = match open_read_only(&path) {
+        let (database, names, original) = match open_original(directory, &mut losses) {
             Ok((database, names)) => (database, names, Some(path.clone())),
             Err(error) => {
                 losses.push(Loss::Unverified(error.to_string()));
@@ -79,11 +79,6 @@ impl DamagedStore {
                 (database, names, None)
             }
         };
-        if original.is_some()
-            && let Err(error) = check_recent_writes(directory, &database)
-        {
-            losses.push(Loss::RecentWrites(error.to_string()));
-        }
 
         Ok(DamagedStore {
             state_family: state_family(&database, &names)?,
@@ -244,6 +239,34 @@ fn successors(key: &[u8]) -> impl Iterator<Item = Vec<u8>> {
         let greater_bytes = (key[position]..=u8::MAX).skip(1);
         greater_bytes.map(move |byte| [&prefix[..], &[byte]].concat())
     })
+}
+
+/// Opens the store in `directory` with its own manifest, and adds lost recent writes to `losses`. Fails if the manifest
+/// is damaged. A truncated one opens without an error, but omits files or column families.
+fn open_original(directory: &Path, losses: &mut Vec<Loss>) -> io::Result<(Database, Vec<String>)> {
+    let path = directory.join("db");
+    let (database, names) = open_read_only(&path)?;
+    if !names.iter().any(|name| name.starts_with(STATE_PREFIX)) {
+        return Err(missing("state"));
+    }
+
+    if let Err(error) = check_recent_writes(directory, &database) {
+        if has_unlisted_table(&path, &database)? {
+            return Err(error);
+        }
+        losses.push(Loss::RecentWrites(error.to_string()));
+    }
+    Ok((database, names))
+}
+
+/// Returns true if the directory has an SST file that the manifest does not list. A crash can leave one too.
+fn has_unlisted_table(path: &Path, database: &Database) -> io::Result<bool> {
+    let listed = database.live_files().map_err(to_io_error)?.len();
+    let mut present = 0;
+    for entry in std::fs::read_dir(path)? {
+        present += usize::from(entry?.file_name().as_encoded_bytes().ends_with(b".sst"));
+    }
+    Ok(present > listed)
 }
 
 fn open_read_only(path: &Path) -> io::Result<(Database, Vec<String>)> {
