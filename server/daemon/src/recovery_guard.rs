@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
+use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use trireme_identity::{CertificateAuthority, Subject};
 use trireme_raft::{Dial, Member, RemoteMembership, Timing, TlsDial};
 
@@ -156,27 +158,29 @@ pub fn save_former_servers(directory: &Directory, identity: &Identity) -> Result
 }
 
 /// At the first start after a recovery, fences this server if another one has been recovered from the same cluster. That
-/// server may have been stopped when this one was recovered.
+/// server may have been stopped when this one was recovered. This server's API must be serving, so that two servers that
+/// start together cannot miss each other.
 pub async fn check_first_start(directory: &Directory, cluster: &str, peers: &Peers) -> Result<()> {
     let Ok(Some(addresses)) = directory.read(FORMER_SERVERS) else {
         return Ok(());
     };
     let replaced = directory.replaced_clusters()?;
-    let views = join_all(addresses.lines().map(|address| peers.view(address))).await;
-    let rival = views.into_iter().flatten().find(|view| {
+    let mut responses: FuturesUnordered<_> = addresses
+        .lines()
+        .map(|address| peers.view(address))
+        .collect();
+    while let Some(response) = responses.next().await {
+        let Ok(view) = response else { continue };
         let has_same_origin = view
             .replaced_clusters
             .iter()
             .any(|id| replaced.contains(id));
-        has_same_origin && view.cluster != cluster && !replaced.contains(&view.cluster)
-    });
-
-    if let Some(rival) = rival {
-        let name = rival.server.unwrap_or_default().name;
-        let reason = format!(
-            "its cluster was recovered twice, and server {name} already runs the other copy"
-        );
-        return Err(fence(directory, &reason));
+        if has_same_origin && view.cluster != cluster && !replaced.contains(&view.cluster) {
+            let name = view.server.unwrap_or_default().name;
+            let reason =
+                format!("its cluster was recovered twice, and server {name} runs the other copy");
+            return Err(fence(directory, &reason));
+        }
     }
     Ok(directory.remove(FORMER_SERVERS)?)
 }

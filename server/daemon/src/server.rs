@@ -108,8 +108,6 @@ pub async fn run(
         Some(client_tls.clone()),
         peer_listener.into_std()?,
     )?;
-    let peers = Peers::new(client_tls.clone());
-    crate::recovery_guard::check_first_start(&directory, &transport.cluster, &peers).await?;
     let OpenReplica {
         replica,
         server: peer_server,
@@ -258,6 +256,8 @@ pub async fn run(
         "serving"
     );
 
+    let peers = Peers::new(client_tls.clone());
+    crate::recovery_guard::check_first_start(&directory, &transport.cluster, &peers).await?;
     become_member(&directory, &mut identity, &replica, &client_tls, &shutdown).await?;
     let etcd_threads = match options.etcd.as_ref().zip(etcd_socket) {
         Some((etcd, socket)) => start_etcd(etcd, socket, &credentials, &replica, &stop)?,
