@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use trireme_identity::{ReloadableCertificate, TrustStore, certificates};
-use trireme_raft::repair::rejection_service;
+use trireme_raft::repair::{LeaderAddress, rejection_service};
 use trireme_raft::{
     Dial, PeerService, Replica, ReplicaConfig, Storage, Timing, TlsDial, serve_listener,
 };
@@ -34,6 +34,8 @@ pub struct PeerTransport {
     pub cluster: String,
     /// Notified when a server of another cluster connects to the Raft port.
     pub other_cluster_detected: Arc<Notify>,
+    /// The leader that has contacted this server while its store was damaged.
+    pub leader_address: LeaderAddress,
     listener: std::net::TcpListener,
     tls: Arc<rustls::ServerConfig>,
     runtime: Handle,
@@ -81,6 +83,7 @@ impl PeerTransport {
             api_tls,
             cluster,
             other_cluster_detected: detector.detected.clone(),
+            leader_address: LeaderAddress::default(),
             listener,
             tls: Arc::new(peer_tls(Arc::new(detector), ca_pem)?),
             runtime: runtime.handle().clone(),
@@ -104,7 +107,8 @@ impl PeerTransport {
 
     /// Responds to all peers that this server's store is damaged.
     pub async fn reject_peers(&self) -> Result<PeerServer> {
-        self.serve(rejection_service()).await
+        self.serve(rejection_service(self.leader_address.clone()))
+            .await
     }
 }
 

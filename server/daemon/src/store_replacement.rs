@@ -80,7 +80,9 @@ async fn confirm_quorum(
     }
     let dial = transport.dial.clone();
     let timing = transport.timing.clone();
-    let confirmed = wait_for_intact_quorum(identity.name.clone(), known, dial, timing).await;
+    let leader = transport.leader_address.clone();
+    let confirmed =
+        wait_for_intact_quorum(identity.name.clone(), known, leader, dial, timing).await;
     let members = confirmed.map_err(|reason| unrepairable(directory, cause, reason))?;
 
     let is_other_server = |member: &Member| member.name != identity.name && !member.is_witness();

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trireme_daemon::decision::repair::{Decision, Peers, Problem, Store, decide};
 use trireme_raft::repair::{
-    Unrepairable, new_server_id, rejection_service, wait_for_intact_quorum,
+    LeaderAddress, Unrepairable, new_server_id, rejection_service, wait_for_intact_quorum,
 };
 use trireme_raft::{Member, PeerService, serve_connection};
 
@@ -46,10 +46,15 @@ pub async fn replace_store(
     let listener = TcpListener::bind(cluster.peer_port(machine))?;
     let stop = CancellationToken::new();
     let _close_connections = stop.clone().drop_guard();
-    let mut rejecting = pin!(serve_peers(rejection_service(), listener, stop));
+    let leader = LeaderAddress::default();
+    let mut rejecting = pin!(serve_peers(
+        rejection_service(leader.clone()),
+        listener,
+        stop
+    ));
     let own_name = cluster.member(machine).name;
     let timing = cluster.plan.timing.clone();
-    let mut confirming = wait_for_intact_quorum(own_name, known, cluster.dial(), timing);
+    let mut confirming = wait_for_intact_quorum(own_name, known, leader, cluster.dial(), timing);
 
     let found_at = Instant::now();
     let mut response = None;

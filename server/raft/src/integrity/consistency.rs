@@ -27,6 +27,7 @@ use crate::consensus::status::StatusReporter;
 use crate::fault_point::FaultPoint;
 use crate::integrity::divergence::UndecidedDivergence;
 use crate::integrity::quarantine::{Quarantine, UNIQUE_WRITES_HEADER};
+use crate::integrity::repair::LEADER_ADDRESS_HEADER;
 use crate::integrity::slice_hash::{END_OF_KEYS, SliceHasher};
 use crate::storage::etcd_feed::EtcdFeed;
 use crate::storage::key_space::KeySpace;
@@ -269,12 +270,20 @@ impl ConsistencyCheck {
         status: &ReplicaStatus,
         slice: Option<Slice>,
     ) -> BTreeMap<u64, CompareReply> {
+        let own = status.members.get(&self.node.id);
+        let own_address = own.and_then(|own| MetadataValue::try_from(&own.peer_address).ok());
         let others = status.members.iter().filter(|(id, _)| **id != self.node.id);
         let queries = others.map(|(id, member)| {
             let mut client = self.links.get(*id, member, Purpose::Log).client();
             let slice = slice.clone();
+            let mut request = self.divergence.annotate(CompareRequest { slice });
+            if let Some(address) = own_address.clone() {
+                request
+                    .metadata_mut()
+                    .insert(LEADER_ADDRESS_HEADER, address);
+            }
             async move {
-                let query = client.compare(self.divergence.annotate(CompareRequest { slice }));
+                let query = client.compare(request);
                 let reply = tokio::time::timeout(2 * self.node.timing.election(), query).await;
                 Some((*id, reply.ok()?.ok()?.into_inner()))
             }

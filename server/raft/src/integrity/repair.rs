@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::{Ready, ready};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use tonic::{Code, Status};
 use trireme_proto::raft::Payload;
 
 use crate::fault_point::FaultPoint;
+use crate::locking::locked;
 use crate::protocol::message::parse;
 use crate::transport::dial::Dial;
 use crate::transport::link::{Links, Purpose};
@@ -35,6 +36,8 @@ use crate::types::timing::Timing;
 
 /// The status code with which a damaged server rejects every request.
 const DAMAGED_CODE: Code = Code::DataLoss;
+/// The header in which the leader's consistency check names the leader's Raft address.
+pub(crate) const LEADER_ADDRESS_HEADER: &str = "trireme-leader-address";
 /// Interval between queries to the other servers.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a server keeps running after it has found all other servers damaged. It is several times the maximum dial
@@ -54,6 +57,22 @@ pub enum Unrepairable {
     Removed,
 }
 
+/// The address of the last leader that has contacted a damaged server. All servers that the damaged one knows of may have
+/// moved or been replaced, for example if it was reverted to an old copy.
+#[derive(Clone, Default)]
+pub struct LeaderAddress(Arc<Mutex<Option<String>>>);
+
+impl LeaderAddress {
+    /// Returns a member record that is sufficient to connect to the leader.
+    fn as_member(&self) -> Option<Member> {
+        Some(Member {
+            name: "leader".to_owned(),
+            peer_address: locked(&self.0).clone()?,
+            api_address: String::new(),
+        })
+    }
+}
+
 /// Returns a server ID that has never been used. The ID has 48 random bits, which keeps it short enough for people to
 /// read while making collisions unlikely.
 pub fn new_server_id() -> u64 {
@@ -65,6 +84,7 @@ pub fn new_server_id() -> u64 {
 pub fn wait_for_intact_quorum(
     name: String,
     known: BTreeMap<u64, Member>,
+    leader: LeaderAddress,
     dial: Arc<dyn Dial>,
     timing: Timing,
 ) -> BoxFuture<'static, Result<BTreeMap<u64, Member>, Unrepairable>> {
@@ -74,8 +94,8 @@ pub fn wait_for_intact_quorum(
         // Query each address once. During a repair, a server is listed under both its old and its new ID.
         let mut addresses = BTreeSet::new();
         let peers = known.iter().filter(|(_, member)| member.name != name);
-        let peers = peers.filter(|(_, member)| addresses.insert(&member.peer_address));
-        let peers: Vec<_> = peers
+        let peers = peers.filter(|(_, member)| addresses.insert(member.peer_address.clone()));
+        let mut peers: Vec<_> = peers
             .map(|(id, member)| links.get(*id, member, Purpose::Log))
             .collect();
         if peers.is_empty() {
@@ -84,6 +104,14 @@ pub fn wait_for_intact_quorum(
         let mut damage_reports: Vec<Option<Instant>> = vec![None; peers.len()];
         let mut all_damaged_since: Option<Instant> = None;
         while all_damaged_since.is_none_or(|since| since.elapsed() < EXIT_DELAY) {
+            if let Some(leader) = leader.as_member()
+                && addresses.insert(leader.peer_address.clone())
+            {
+                // The query does not depend on the recipient's ID.
+                peers.push(links.get(new_server_id(), &leader, Purpose::Log));
+                damage_reports.push(None);
+            }
+
             let queries = peers.iter().map(|link| async move {
                 let mut client = link.client();
                 match tokio::time::timeout(timeout, client.members(Payload::default())).await {
@@ -118,14 +146,16 @@ pub fn wait_for_intact_quorum(
     })
 }
 
-/// Returns the service that a damaged server provides on its Raft port.
-pub fn rejection_service() -> RejectionService {
-    RejectionService
+/// Returns the service that a damaged server provides on its Raft port. It keeps `leader` up to date.
+pub fn rejection_service(leader: LeaderAddress) -> RejectionService {
+    RejectionService { leader }
 }
 
 /// A gRPC service that rejects every request because the server's store is damaged.
 #[derive(Clone)]
-pub struct RejectionService;
+pub struct RejectionService {
+    leader: LeaderAddress,
+}
 
 impl PeerService for RejectionService {}
 
@@ -138,7 +168,12 @@ impl<B> tower_service::Service<http::Request<B>> for RejectionService {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, _request: http::Request<B>) -> Self::Future {
+    fn call(&mut self, request: http::Request<B>) -> Self::Future {
+        let address = request.headers().get(LEADER_ADDRESS_HEADER);
+        if let Some(address) = address.and_then(|address| address.to_str().ok()) {
+            *locked(&self.leader.0) = Some(address.to_owned());
+        }
+
         let status = Status::new(DAMAGED_CODE, "the server's store is damaged");
         ready(Ok(status.into_http()))
     }

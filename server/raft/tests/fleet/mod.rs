@@ -177,7 +177,7 @@ impl Fleet {
     /// Responds at the address of a stopped server that its store is damaged, until `stop` is cancelled.
     pub async fn reject_peers(&self, id: u64, stop: CancellationToken) {
         let listener = tokio::net::TcpListener::bind(&self.members[&id].peer_address).await;
-        let service = trireme_raft::repair::rejection_service();
+        let service = trireme_raft::repair::rejection_service(Default::default());
         let tls = Some(self.server.clone());
         tokio::spawn(serve_listener(service, listener.unwrap(), tls, stop));
     }

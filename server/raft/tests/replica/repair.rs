@@ -262,7 +262,14 @@ async fn follower_that_lost_acknowledged_entries_is_quarantined() {
 
 async fn intact_quorum(fleet: &Fleet, id: u64) -> Result<BTreeMap<u64, Member>, Unrepairable> {
     let name = fleet.members[&id].name.clone();
-    wait_for_intact_quorum(name, fleet.members.clone(), fleet.dial(), timing()).await
+    wait_for_intact_quorum(
+        name,
+        fleet.members.clone(),
+        Default::default(),
+        fleet.dial(),
+        timing(),
+    )
+    .await
 }
 
 #[tokio::test]
@@ -292,7 +299,13 @@ async fn damaged_server_waits_until_the_others_have_a_quorum() {
     fleet.kill(2).await;
     fleet.kill(3).await;
     let name = fleet.members[&3].name.clone();
-    let mut waiting = wait_for_intact_quorum(name, fleet.members.clone(), fleet.dial(), timing());
+    let mut waiting = wait_for_intact_quorum(
+        name,
+        fleet.members.clone(),
+        Default::default(),
+        fleet.dial(),
+        timing(),
+    );
     // Server 1 is reachable and may still consider itself the leader, but it cannot confirm that.
     let read_timeout = Duration::from_millis(timing().read_ms + 1000);
     let early = tokio::time::timeout(read_timeout, &mut waiting).await;
