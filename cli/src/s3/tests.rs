@@ -1,6 +1,7 @@
 //! Tests of the S3 flags, and of the client against MinIO.
 
 use std::net::TcpListener;
+use std::os::unix::fs::FileExt;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -87,7 +88,7 @@ impl Minio {
     }
 
     /// Returns a client, once the server is ready.
-    async fn bucket(&self) -> Bucket {
+    async fn bucket(&self, transfer: TransferOptions) -> Bucket {
         let options = BucketOptions {
             endpoint: format!("http://{}", self.address),
             addressing: Addressing::Path,
@@ -98,11 +99,7 @@ impl Minio {
             secret_key: PASSWORD.to_owned(),
             session_token: None,
             ca: None,
-            transfer: TransferOptions {
-                multipart_threshold_bytes: PART_BYTES,
-                part_bytes: PART_BYTES,
-                initial_backoff: Duration::from_millis(20),
-            },
+            transfer,
         };
         let bucket = Bucket::new(options).unwrap();
 
@@ -129,7 +126,12 @@ async fn single_and_multipart_uploads_round_trip_through_minio() {
         return trireme_skip::skip("requires MinIO (run scripts/peers.sh)");
     }
     let minio = Minio::start(&program);
-    let bucket = minio.bucket().await;
+    let transfer = TransferOptions {
+        multipart_threshold_bytes: PART_BYTES,
+        part_bytes: PART_BYTES,
+        initial_backoff: Duration::from_millis(20),
+    };
+    let bucket = minio.bucket(transfer).await;
     let file = minio.directory.path().join("file");
     let copy = minio.directory.path().join("copy");
 
@@ -142,4 +144,33 @@ async fn single_and_multipart_uploads_round_trip_through_minio() {
         bucket.download(name, &copy).await.unwrap();
         assert!(std::fs::read(&copy).unwrap() == content, "{name} differs");
     }
+}
+
+#[tokio::test]
+#[ignore = "needs 6 GB of disk space; part of `make test-long`"]
+async fn a_file_above_the_limit_of_a_single_upload_reaches_minio() {
+    const SIZE_BYTES: u64 = (5 << 30) + 1000;
+    const MARK_INTERVAL_BYTES: usize = 100 << 20;
+
+    let program = trireme_skip::peers().join("minio/minio");
+    if !program.exists() {
+        return trireme_skip::skip("requires MinIO (run scripts/peers.sh)");
+    }
+    let minio = Minio::start(&program);
+    let bucket = minio.bucket(TransferOptions::default()).await;
+
+    // The file is sparse, but each part differs from the others.
+    let path = minio.directory.path().join("file");
+    let file = std::fs::File::create(&path).unwrap();
+    file.set_len(SIZE_BYTES).unwrap();
+    for offset in (0..SIZE_BYTES).step_by(MARK_INTERVAL_BYTES) {
+        file.write_all_at(&offset.to_be_bytes(), offset).unwrap();
+    }
+
+    // An upload reads the object back, and compares it with the file.
+    bucket.upload(&path, "large").await.unwrap();
+    assert_eq!(
+        bucket.list("large").await.unwrap()[0].size_bytes,
+        SIZE_BYTES
+    );
 }
