@@ -65,6 +65,11 @@ struct Fixture {
     token: String,
 }
 
+/// Returns true if a server may exit because of damage to this file or directory.
+fn is_irreplaceable(file: &str) -> bool {
+    KEYS.contains(&file) || ["server.json", "store/store.json", "store", "tls"].contains(&file)
+}
+
 fn succeed(command: &mut Command) -> Result<()> {
     let output = command.output()?;
     ensure!(output.status.success(), "{command:?}: {output:?}");
@@ -216,6 +221,8 @@ impl Fixture {
             return Ok(outcome);
         };
         ensure!(message.starts_with("trireme: "), "no error: {message}");
+        let is_justified = changes.iter().any(|(file, _)| is_irreplaceable(file));
+        ensure!(is_justified, "the server should have recovered: {message}");
 
         for (file, _) in changes {
             replace(&self.path("intact").join(file), &data.join(file))?;
