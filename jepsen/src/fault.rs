@@ -443,6 +443,12 @@ pub const ALL: &[Fault] = &[
         },
     ),
     fault(
+        "restore-copy",
+        "replace the only server by a copy of its data directory, and recover it",
+        false,
+        |machines, random| disaster::forced_recovery(machines, random, Recovery::FromCopy),
+    ),
+    fault(
         "misplaced-restore",
         "restore a backup on one server while the others keep running",
         true,

@@ -30,7 +30,7 @@ const EVENTS: [&str; 16] = [
     "lost-identity",
 ];
 /// The faults that need all servers to be healthy.
-const EXCLUSIVE: [&str; 14] = [
+const EXCLUSIVE: [&str; 15] = [
     "upgrade",
     "replace",
     "late-servers",
@@ -41,6 +41,7 @@ const EXCLUSIVE: [&str; 14] = [
     "forced-recovery",
     "interrupted-recovery",
     "interrupted-salvage",
+    "restore-copy",
     "misplaced-restore",
     "lose-leader-site",
     "lose-follower-site",

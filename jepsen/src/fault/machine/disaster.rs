@@ -28,6 +28,8 @@ pub enum Recovery {
     Interrupted,
     /// The same with `--accept-data-loss`, which copies the store. The store is intact, so nothing may be lost.
     InterruptedSalvage,
+    /// The only server is first set aside, and replaced by a copy of its data directory.
+    FromCopy,
 }
 
 /// Kills all servers and recovers the cluster from the leader, which has every acknowledged write. The other servers
@@ -37,9 +39,18 @@ pub fn forced_recovery(
     random: &mut ChaCha8Rng,
     recovery: Recovery,
 ) -> Result<Option<ActiveFault>> {
-    if recovery != Recovery::Plain && !interrupt::is_available("an interrupted recovery") {
+    let is_interrupted = matches!(
+        recovery,
+        Recovery::Interrupted | Recovery::InterruptedSalvage
+    );
+    if is_interrupted && !interrupt::is_available("an interrupted recovery") {
         return Ok(None);
     }
+    if recovery == Recovery::FromCopy && machines.servers.len() > 1 {
+        println!("restore-copy: skipped: the cluster has more than one server");
+        return Ok(None);
+    }
+
     let names = machines.members.leader_first()?;
     let servers = names.iter().map(|name| Server::running(machines, name));
     let mut old_servers = servers.collect::<Result<Vec<_>>>()?;
@@ -53,12 +64,16 @@ pub fn forced_recovery(
     disk_copy::delete_all(machines)?;
 
     let baseline = Baseline::of(machines, &survivor.machine)?.without_peer_ca();
+    if recovery == Recovery::FromCopy {
+        replace_with_copy(machines, &survivor)?;
+    }
+
     let mut arguments = vec!["recover", "--force-new-cluster"];
     if recovery == Recovery::InterruptedSalvage {
         arguments.push("--accept-data-loss");
     }
     let mut what = survivor.machine.clone();
-    if recovery != Recovery::Plain {
+    if is_interrupted {
         let outcome = interrupt::at_rename(machines, random, &survivor, &arguments, RENAMES)?;
         what = format!("{what}, {outcome}");
     }
@@ -82,6 +97,18 @@ pub fn forced_recovery(
     };
     let impact = Impact::keeping_stores(&names).with_baseline(baseline);
     Ok(Some(impact.until(what, heal)))
+}
+
+/// Exports the store of a stopped server, sets the server aside, and puts a copy in its place.
+fn replace_with_copy(machines: &Machines, server: &Server) -> Result<()> {
+    let scratch = tempfile::tempdir_in(machines.cluster.scratch())?;
+    let copy = scratch.path().join("copy");
+    disk_copy::take(machines, server, &copy)?;
+
+    let export = scratch.path().join("export.backup");
+    server.run_trireme(machines, &["store", "export", &export.to_string_lossy()])?;
+    server.set_aside(machines)?;
+    disk_copy::copy(&copy, &server.data)
 }
 
 fn wait_until_fenced(machines: &Machines, server: &Server) -> Result<()> {

@@ -85,6 +85,7 @@ pub fn restore(machines: &Machines, server: &Server, path: Option<&Path>) -> Res
     Ok(nix::unistd::syncfs(File::open(&server.data)?)?)
 }
 
-fn copy(from: &Path, to: &Path) -> Result<()> {
+/// Copies the contents of one directory into another.
+pub fn copy(from: &Path, to: &Path) -> Result<()> {
     run(Command::new("cp").arg("-aT").args([from, to]))
 }
