@@ -459,14 +459,20 @@ fn check_ipv4_is_rejected(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     ])?;
     ensure!(error.contains("IPv4 is not configured"), "{error}");
 
-    // Start a server with a conflicting configuration on a new data directory that contains only a copy of
-    // `server.json`. No other files are needed, because the server exits before it would read them.
+    // Start a server with a conflicting configuration on a new data directory that contains only copies of
+    // `server.json` and the keys. No other files are needed, because the server exits before it would read them.
     let data = cluster.scratch().join("changed");
     std::fs::create_dir(&data)?;
-    std::fs::copy(
-        cluster.data().join("server-2/server.json"),
-        data.join("server.json"),
-    )?;
+    let original = cluster.data().join("server-2");
+    let mut copy = Command::new("cp");
+    copy.arg("-a")
+        .args([original.join("server.json"), original.join("tls")])
+        .arg(&data);
+    ensure!(
+        copy.status()?.success(),
+        "failed to copy the server's files"
+    );
+
     for (args, expected) in [
         (
             "--cluster-cidr 10.42.0.0/16 --service-cidr 10.43.0.0/16",

@@ -361,8 +361,9 @@ fn the_second_of_two_recovered_servers_fences_itself() -> Result<()> {
         succeed(&mut server.command(&["recover", "--force-new-cluster"])?)?;
     }
 
+    // The first server is healthy before it has finished looking for another one, and leads only afterwards.
     servers.start(&recovered[0])?;
-    servers.wait_until_healthy(1)?;
+    servers.wait_for_log(&recovered[0], "leading")?;
     servers.start(&recovered[1])?;
     servers.wait_for_log(&recovered[1], "was recovered twice")?;
     servers.wait_until_healthy(1)?;
