@@ -10,7 +10,7 @@ use rand_chacha::ChaCha8Rng;
 use super::server::Server;
 use crate::cluster::Machines;
 
-/// How a command has ended that was to be killed at a rename.
+/// The outcome of an attempt to kill a command during a rename.
 pub struct Outcome {
     rename: u32,
     /// The exit code, if the command ended before that rename.

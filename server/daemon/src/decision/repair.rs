@@ -22,7 +22,7 @@ pub enum Problem {
     UnreadableRecord,
 }
 
-/// What a server knows about its unusable store.
+/// The state of a store that cannot be used.
 #[derive(Clone, Copy, Debug)]
 pub struct Store {
     pub problem: Problem,

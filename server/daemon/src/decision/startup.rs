@@ -1,7 +1,7 @@
 //! The startup decision: whether a server resumes, joins, bootstraps, waits or refuses to start.
 //!
 //! It is a pure function of the data directory, the flags and the other servers' responses. The server writes nothing
-//! before it has decided. The files that do not appear in [`Contents`] are created again if they are damaged.
+//! before it has decided. The store and its encryption key are checked later, when the store is opened.
 
 /// The state of `server.json`, or of its copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

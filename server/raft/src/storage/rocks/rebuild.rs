@@ -1,6 +1,6 @@
-//! Opens the intact files of a database whose manifest is damaged, or lists a damaged file.
+//! Opens the intact files of a database whose manifest is damaged or refers to a damaged file.
 //!
-//! RocksDB's own `RepairDB` cannot do this. Before release 7.10, it fails if the sequence numbers of two files overlap,
+//! RocksDB's own `RepairDB` cannot do this. In release 7.8, it fails if the sequence numbers of two files overlap,
 //! which is usual in a busy store. It also drops the files that were imported from a snapshot. This module therefore
 //! writes a manifest that puts all files in level 0. Iterators merge such files by the sequence numbers of their keys.
 //! Point lookups trust the order of the files instead, and must not be used.
