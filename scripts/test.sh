@@ -74,7 +74,8 @@ step 'simulation' wait_for simulation
 step 'end-to-end tests' scripts/programs.sh 3 'e2e_resource_budgets|e2e_upgrade' --test 'e2e_*' -- --test-threads=1 --nocapture
 if [ "$mode" = long ]; then
   step 'end-to-end tests (long)' cargo test --locked --workspace --test 'e2e_*' --no-fail-fast -- --test-threads=1 --nocapture --ignored
-  step 'store tests (long)' cargo test --locked --release --workspace --test replica --test snapshots --no-fail-fast -- --test-threads=1 --nocapture --ignored
+  step 'store tests (long)' cargo test --locked --release --workspace --test replica -- --nocapture --ignored disk_full::
+  step 'large snapshot' cargo test --locked --release --workspace --test replica -- --nocapture --ignored snapshots::
   step 'large S3 upload' cargo test --locked --workspace --bin trireme -- --nocapture --ignored a_file_above_the_limit
   step 'planted bugs' scripts/planted-bugs.sh
   step 'Jepsen tests' cargo run --locked --release --quiet --package jepsen -- all --output "$CARGO_TARGET_DIR/jepsen-results"

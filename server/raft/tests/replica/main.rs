@@ -1,9 +1,6 @@
 //! Integration tests of replicas and their stores. They share one binary, because each binary links RocksDB and
 //! openraft again.
-//!
-//! The snapshot tests are a separate binary, because one of them measures the memory of its process.
 
-#[path = "../fleet/mod.rs"]
 mod fleet;
 
 mod availability;
@@ -18,5 +15,6 @@ mod reverted;
 mod salvage;
 mod single;
 mod slow_disk;
+mod snapshots;
 mod store_size;
 mod three;

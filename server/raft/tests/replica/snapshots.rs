@@ -1,8 +1,6 @@
 //! Snapshot transfers from a leader to a new learner: slow disks, broken connections, damage, full disks and continuous
 //! writes.
 
-#[path = "../fleet/mod.rs"]
-mod fleet;
 mod gate;
 
 use std::collections::BTreeMap;
@@ -16,7 +14,7 @@ use std::time::Duration;
 use trireme_raft::disk_space::{FreeSpace, RESERVE_BYTES};
 use trireme_raft::{Failure, Member, Release, Replica, ReplicaConfig, Storage, Timing};
 
-use fleet::{ANY_PORT, Fleet, TIMEOUT, put, wait_until};
+use crate::fleet::{ANY_PORT, Fleet, TIMEOUT, put, wait_until};
 use gate::Gate;
 
 const LEADER: u64 = 1;
@@ -480,7 +478,7 @@ fn resident_bytes() -> u64 {
 
 /// `TRIREME_SNAPSHOT_MIB` sets the size of the store. The test needs about four times as much disk space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "writes a 4 GiB store"]
+#[ignore = "writes a 4 GiB store, and must run alone because it measures the process's memory"]
 async fn a_large_store_is_transferred_during_writes_and_connection_failures() {
     /// Allows for the write buffers and caches of both servers.
     const MAX_MEMORY_GROWTH_BYTES: u64 = 256 * MIB;

@@ -1,7 +1,5 @@
 //! Test cluster: several replicas in one process, connected over loopback TLS, each with its own directory.
 
-#![allow(dead_code)]
-
 pub mod recorded;
 pub mod slow_link;
 pub mod space;

@@ -1,7 +1,5 @@
 //! Test fixtures: loads the Raft stores that past Trireme releases wrote, which are archived in `tests/data/releases`.
 
-#![allow(dead_code)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
