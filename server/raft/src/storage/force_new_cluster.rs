@@ -56,6 +56,20 @@ pub fn restore_store(
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
     }
 
+    wait_and_close(&engine, |done| {
+        start_restore(&engine, owner.server, member, state, done)
+    })
+}
+
+/// The part of [`restore_store`] that works on any engine, which must be empty. The store is durable once `done` has been
+/// called.
+pub fn start_restore(
+    engine: &dyn Engine,
+    id: u64,
+    member: Member,
+    state: &mut dyn Iterator<Item = io::Result<Pair>>,
+    done: Done,
+) -> io::Result<()> {
     let mut batch = Vec::new();
     let mut bytes = 0;
     for pair in state {
@@ -74,18 +88,14 @@ pub fn restore_store(
 
     engine.write(batch)?;
     let first = LogId::new(CommittedLeaderId::new(1), 1);
-    reset_to_single_member(
-        &engine,
-        owner.server,
-        member,
-        first,
-        Vote::new(1, owner.server),
-    )
+    let batch = reset_to_single_member(engine, id, member, first, Vote::new(1, id))?;
+    engine.persist(batch, done);
+    Ok(())
 }
 
 /// Returns a summary of what can be recovered from the store, without changing its contents.
 pub fn inspect(directory: &Path, owner: &Owner) -> io::Result<Survivor> {
-    let engine = Arc::new(RocksEngine::open(directory, owner)?);
+    let engine: Arc<dyn Engine> = Arc::new(RocksEngine::open(directory, owner)?);
     let (log, machine) = open(&engine)?;
     let (applied, membership) = machine.last_applied().clone();
     let next = applied.map_or(0, |id| id.index + 1);
@@ -101,19 +111,32 @@ pub fn inspect(directory: &Path, owner: &Owner) -> io::Result<Survivor> {
     )?;
     let survivor = survivor(&*engine, &membership, unapplied)?;
     drop((log, machine));
-    wait(|done| engine.close(done))?;
+    close(&*engine)?;
     Ok(survivor)
 }
 
 /// Applies the whole log, and then makes `member` the only member of the cluster. `member` must be the server that owns
 /// the store.
 pub fn force_new_cluster(directory: &Path, owner: &Owner, member: Member) -> io::Result<Survivor> {
-    let engine = Arc::new(RocksEngine::open(directory, owner)?);
-    let (log, mut machine) = open(&engine)?;
+    let engine: Arc<dyn Engine> = Arc::new(RocksEngine::open(directory, owner)?);
+    wait_and_close(&*engine, |done| {
+        start_recovery(&engine, owner.server, member, done)
+    })
+}
+
+/// The part of [`force_new_cluster`] that works on any engine. The recovery is durable once `done` has been called.
+pub fn start_recovery(
+    engine: &Arc<dyn Engine>,
+    id: u64,
+    member: Member,
+    done: Done,
+) -> io::Result<Survivor> {
+    let (log, mut machine) = open(engine)?;
     let unapplied = machine.catch_up()?;
     let (applied, membership) = machine.last_applied().clone();
-    let survivor = survivor(&*engine, &membership, unapplied)?;
+    let survivor = survivor(&**engine, &membership, unapplied)?;
     drop((log, machine));
+
     let last = applied.ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::InvalidData,
@@ -125,17 +148,13 @@ pub fn force_new_cluster(directory: &Path, owner: &Owner, member: Member) -> io:
     let term = vote
         .map_or(0, |vote| vote.leader_id.term)
         .max(last.leader_id.term);
-    reset_to_single_member(
-        &engine,
-        owner.server,
-        member,
-        last,
-        Vote::new(term, owner.server),
-    )?;
+
+    let batch = reset_to_single_member(&**engine, id, member, last, Vote::new(term, id))?;
+    engine.persist(batch, done);
     Ok(survivor)
 }
 
-fn open(engine: &Arc<RocksEngine>) -> io::Result<(LogStore, StateMachine)> {
+fn open(engine: &Arc<dyn Engine>) -> io::Result<(LogStore, StateMachine)> {
     let log = LogStore::open(engine.clone(), u64::MAX)?;
     let machine = StateMachine::open(engine.clone(), log.clone(), MAX_CLUSTER_VERSION)?;
     Ok((log, machine))
@@ -155,15 +174,15 @@ fn survivor(
 }
 
 /// Turns the Raft store into that of a single-member cluster. The revision is increased so that clients must relist,
-/// and the history before the new revision is discarded. The membership is replaced with `member`, and the log is
-/// emptied. New log entries are appended after the log ID `last`.
+/// and the history before the new revision is discarded. Returns the batch that completes the change: it replaces the
+/// membership with `member`, and empties the log. New log entries are appended after the log ID `last`.
 fn reset_to_single_member(
-    engine: &RocksEngine,
+    engine: &dyn Engine,
     id: u64,
     member: Member,
     last: LogId,
     vote: Vote,
-) -> io::Result<()> {
+) -> io::Result<Vec<Write>> {
     loop {
         let mut step = None;
         engine.with_state(&mut |view| step = Some(trireme_state::bump_revision(view)));
@@ -187,7 +206,7 @@ fn reset_to_single_member(
         key: Bytes::from_static(key),
         value,
     };
-    let batch = vec![
+    Ok(vec![
         put(VOTE, encode(&vote)),
         put(APPLIED, encode(&state)),
         put(PURGED, encode(&last)),
@@ -196,18 +215,36 @@ fn reset_to_single_member(
             start: crate::storage::log::key(0),
             end: Bytes::from_static(&END),
         },
-    ];
-    wait(|done| engine.persist(batch, done))?;
-    wait(|done| engine.close(done))
+    ])
 }
 
-/// Blocks until the engine calls the completion callback, and returns its result.
-fn wait(start: impl FnOnce(Done)) -> io::Result<()> {
+/// Starts an operation, blocks until it is durable, and closes the engine.
+fn wait_and_close<T>(
+    engine: &dyn Engine,
+    start: impl FnOnce(Done) -> io::Result<T>,
+) -> io::Result<T> {
+    let (done, completion) = callback();
+    let started = start(done)?;
+    completion()?;
+    close(engine)?;
+    Ok(started)
+}
+
+fn close(engine: &dyn Engine) -> io::Result<()> {
+    let (done, completion) = callback();
+    engine.close(done);
+    completion()
+}
+
+/// Returns a completion callback, and a function that blocks until the engine calls it.
+fn callback() -> (Done, impl FnOnce() -> io::Result<()>) {
     let (sender, receiver) = mpsc::channel();
-    start(Box::new(move |result| {
+    let done: Done = Box::new(move |result| {
         sender.send(result).ok();
-    }));
-    receiver
-        .recv()
-        .unwrap_or_else(|_| Err(io::Error::other("the storage engine was closed")))
+    });
+    let completion = move || {
+        let result = receiver.recv();
+        result.unwrap_or_else(|_| Err(io::Error::other("the storage engine was closed")))
+    };
+    (done, completion)
 }
