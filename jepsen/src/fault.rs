@@ -321,6 +321,12 @@ pub const ALL: &[Fault] = &[
     // The clone has already exited when the injection ends.
     .with_duration(2),
     fault(
+        "clone-stopped",
+        "kill a server, and start a copy of it at another address",
+        true,
+        clone::of_stopped_server,
+    ),
+    fault(
         "reinstall",
         "restart a joined server with an empty data directory",
         true,

@@ -11,9 +11,10 @@ use super::{ActiveFault, Fault, leader};
 use crate::cluster::Machines;
 
 /// The machine events that other faults can follow.
-const EVENTS: [&str; 16] = [
+const EVENTS: [&str; 17] = [
     "revert",
     "clone",
+    "clone-stopped",
     "reinstall",
     "reinstall-first",
     "late-store",

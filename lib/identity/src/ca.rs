@@ -11,7 +11,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
 };
-use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::certificate::X509Certificate;
 
@@ -210,8 +210,19 @@ pub fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, Authority
         .collect::<Result<Vec<_>, _>>()
         .map_err(|cause| AuthorityError::Pem {
             what: "the certificate",
-            cause: cause.to_string(),
+            cause: describe_pem_error(&cause),
         })
+}
+
+/// Describes a PEM error without the bytes that its own message lists, which may be part of a private key.
+fn describe_pem_error(error: &pem::Error) -> String {
+    match error {
+        pem::Error::MissingSectionEnd { .. } => {
+            "it is truncated: an END line is missing".to_owned()
+        }
+        pem::Error::IllegalSectionStart { .. } => "a BEGIN line is malformed".to_owned(),
+        other => other.to_string(),
+    }
 }
 
 /// Parses the first certificate in `pem` and passes it to `read`.
@@ -244,7 +255,7 @@ pub fn subject_common_name(pem: &str) -> Result<String, AuthorityError> {
 pub fn private_key(pem: &str) -> Result<PrivateKeyDer<'static>, AuthorityError> {
     PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|cause| AuthorityError::Pem {
         what: "the private key",
-        cause: cause.to_string(),
+        cause: describe_pem_error(&cause),
     })
 }
 

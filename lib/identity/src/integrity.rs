@@ -49,14 +49,23 @@ pub fn fingerprint(secret: &[u8]) -> String {
     digits.collect()
 }
 
+/// Returns the public key of the first certificate in `pem`.
+pub fn certificate_public_key(pem: &str) -> Result<Vec<u8>, IntegrityError> {
+    Ok(with_first_certificate(pem, |certificate| {
+        certificate.public_key().subject_public_key.data.to_vec()
+    })?)
+}
+
+/// Returns the public key that belongs to the private key in `pem`.
+pub fn public_key(pem: &str) -> Result<Vec<u8>, IntegrityError> {
+    let key = KeyPair::from_pem(pem).map_err(AuthorityError::from)?;
+    Ok(key.public_key_raw().to_vec())
+}
+
 impl Credential {
     /// Checks that the private key belongs to the first certificate.
     pub fn check_key(&self) -> Result<(), IntegrityError> {
-        let key = KeyPair::from_pem(&self.key_pem).map_err(AuthorityError::from)?;
-        let matches = with_first_certificate(&self.certificate_pem, |certificate| {
-            *certificate.public_key().subject_public_key.data == *key.public_key_raw()
-        })?;
-        match matches {
+        match public_key(&self.key_pem)? == certificate_public_key(&self.certificate_pem)? {
             true => Ok(()),
             false => Err(IntegrityError::KeyMismatch),
         }

@@ -33,7 +33,10 @@ pub use encryption_at_rest::{
     EncryptionError, EncryptionKey, KeyMaterial, derived_material, encryption_key_number,
     new_material,
 };
-pub use integrity::{IntegrityError, check_ca_bundle, check_private_key, fingerprint};
+pub use integrity::{
+    IntegrityError, certificate_public_key, check_ca_bundle, check_private_key, fingerprint,
+    public_key,
+};
 #[allow(deprecated)]
 pub use reloadable::Live;
 pub use reloadable::ReloadableCertificate;

@@ -25,7 +25,7 @@ use crate::directory::{Directory, Identity};
 use crate::endpoint::{NAMES_FILE, StableEndpoint};
 use crate::kubeconfig::with_endpoint;
 use crate::server_certificates::{peer_subject, server_subject};
-pub use files::{check_keys, key_digest, replace_ca, required};
+pub use files::{SERVICE_ACCOUNT_KEY, digest_of, key_digest, next_key_file, replace_ca, required};
 use files::{load_ca, load_leaf};
 
 /// Interval between comparisons of the certificates' dates with the clock, which read no file. It bounds the delay
@@ -67,7 +67,6 @@ impl Credentials {
         address_changed: bool,
         endpoint: &StableEndpoint,
     ) -> Result<Credentials> {
-        check_keys(directory, identity)?;
         let ca = Arc::new(load_ca(directory, "ca")?.with_lifetime(lifetime));
         let peer_ca = Arc::new(load_ca(directory, "peer-ca")?.with_lifetime(lifetime));
 

@@ -2,8 +2,10 @@
 //!
 //! A starting server first decides from its files and flags which server it is ([`startup`]). If its store then does not
 //! open, it decides whether to wait, repair or stop ([`repair`]). A running server decides from the views of the other
-//! servers whether it is still a member ([`membership`]). The simulator also runs the last two.
+//! servers whether it is still a member ([`membership`]). `trireme recover` decides from such views whether the cluster has
+//! lost its quorum ([`recovery`]). The simulator runs the same functions.
 
 pub mod membership;
+pub mod recovery;
 pub mod repair;
 pub mod startup;

@@ -7,6 +7,7 @@
 //!                      and the Secret encryption key of the backup that the cluster was restored from
 //! DIR/token            the join token, readable by root only
 //! DIR/members.json     the last known Raft members, which a server with a damaged store asks for an intact copy
+//! DIR/machine-id       identifies the machine and the directory in which the server last had a quorum
 //! DIR/repair.json      the last damage to the store, if there has been any
 //! DIR/store/           RocksDB
 //! DIR/set-aside/       earlier identities and keys; see [`crate::set_aside`]

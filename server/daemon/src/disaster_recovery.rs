@@ -18,6 +18,7 @@ use crate::replica::cluster;
 use crate::secrets::root;
 use crate::server_certificates::issue_server_certificates;
 use crate::set_aside::{self, SetAsideStore};
+use crate::startup::reject_interrupted_set_aside;
 
 const DAMAGE_ADVICE: &str = "recover from another server, or keep the readable part of this store with `trireme recover \
     --force-new-cluster --accept-data-loss`";
@@ -42,6 +43,7 @@ pub struct Recovered {
 
 fn open(data: &Path) -> Result<(Directory, Identity)> {
     let directory = Directory::at(data);
+    reject_interrupted_set_aside(&directory)?;
     let Some(identity) = directory.identity_or_copy()? else {
         bail!(
             "{} contains no server: set --data to a server's data directory",

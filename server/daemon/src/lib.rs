@@ -21,6 +21,7 @@ mod backoff;
 pub mod backup;
 mod bootstrap;
 mod chaos;
+mod clone_check;
 mod cluster;
 pub mod compaction;
 mod conditions;

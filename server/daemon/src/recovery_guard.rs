@@ -10,9 +10,11 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use trireme_identity::{CertificateAuthority, Subject};
+use trireme_proto::raft::MembershipView;
 use trireme_raft::{Dial, Member, RemoteMembership, Timing, TlsDial};
 
 use crate::credentials::required;
+use crate::decision::recovery::{Decision, decide};
 use crate::directory::{Directory, Identity, port_of};
 use crate::peers::Peers;
 use crate::repair::known_members;
@@ -29,7 +31,7 @@ const RAFT_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn check_other_servers(
     directory: &Directory,
     identity: &Identity,
-    cluster: &String,
+    cluster: &str,
 ) -> Result<()> {
     let tls = client_tls(directory, "ca", &server_subject(identity, &[]))?;
     let peers = Peers::new(tls);
@@ -37,15 +39,13 @@ pub async fn check_other_servers(
     addresses.insert(identity.api_address.clone());
     let queries = addresses
         .iter()
-        .map(|address| query_quorum(&peers, address, cluster));
-    let responses: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
+        .map(|address| query_view(&peers, address, cluster));
+    let views: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
 
-    if responses.iter().any(|(name, _)| *name == identity.name) {
-        return Ok(());
-    }
-    match responses.iter().find(|(_, has_quorum)| *has_quorum) {
-        Some((name, _)) => Err(quorum_exists(name)),
-        None => check_raft_ports(directory, identity).await,
+    match decide(&identity.name, cluster, &views) {
+        Decision::CopyOfRunningServer => Ok(()),
+        Decision::QuorumExists { server } => Err(quorum_exists(&server)),
+        Decision::NoQuorum => check_raft_ports(directory, identity).await,
     }
 }
 
@@ -132,17 +132,19 @@ fn api_address_of(member: Member, own: &Identity) -> Option<String> {
     Some(address.to_string())
 }
 
-/// Returns the name of the server at `address`, and whether it has a quorum in `cluster` or in a cluster that has already
-/// been recovered from it.
-async fn query_quorum(peers: &Peers, address: &str, cluster: &String) -> Option<(String, bool)> {
+/// Returns the view of the server at `address`. A server of release 0.2.0 reports only its status, and is taken for a
+/// member of `cluster`.
+async fn query_view(peers: &Peers, address: &str, cluster: &str) -> Option<MembershipView> {
     match peers.view(address).await {
-        Ok(view) => {
-            let is_related = view.cluster == *cluster || view.replaced_clusters.contains(cluster);
-            Some((view.server?.name, view.has_quorum && is_related))
-        }
+        Ok(view) => Some(view),
         Err(status) if status.code() == tonic::Code::Unimplemented => {
             let status = peers.status(address).await.ok()?;
-            Some((status.server?.name, status.healthy))
+            Some(MembershipView {
+                server: status.server,
+                cluster: cluster.to_owned(),
+                has_quorum: status.healthy,
+                ..MembershipView::default()
+            })
         }
         Err(_) => None,
     }

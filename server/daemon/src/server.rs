@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use tokio::net::TcpSocket;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -43,7 +43,7 @@ use crate::replica::{OpenReplica, PeerTransport, stop_after_remount};
 use crate::secrets::{Keyring, root};
 use crate::startup::{fence, load_or_create_identity};
 use crate::status::LocalStatus;
-use crate::{authentication, dual_stack_cidr, set_aside, token};
+use crate::{authentication, clone_check, dual_stack_cidr, token};
 
 /// NodePort range, the same as Kubernetes' default.
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
@@ -259,6 +259,8 @@ pub async fn run(
     let peers = Peers::new(client_tls.clone());
     crate::recovery_guard::check_first_start(&directory, &transport.cluster, &peers).await?;
     become_member(&directory, &mut identity, &replica, &client_tls, &shutdown).await?;
+    let recording = clone_check::record_machine(directory.clone(), replica.clone());
+    let _machine_recording = AbortOnDropHandle::new(tokio::spawn(recording));
     let etcd_threads = match options.etcd.as_ref().zip(etcd_socket) {
         Some((etcd, socket)) => start_etcd(etcd, socket, &credentials, &replica, &stop)?,
         None => Vec::new(),
@@ -378,7 +380,7 @@ async fn open_credentials(
     let stored = identity.clone();
     let address_changed = relocate(identity, options)?;
     if address_changed {
-        check_not_a_clone(directory, &stored, options).await?;
+        clone_check::check_move(directory, &stored, options).await?;
     }
     let credentials = Credentials::open(
         directory,
@@ -399,26 +401,6 @@ async fn open_credentials(
         directory.write_identity(identity)?;
     }
     Ok(credentials)
-}
-
-/// Fails if the server still runs at its stored address. Two servers must never use Raft under one ID.
-async fn check_not_a_clone(
-    directory: &Directory,
-    stored: &Identity,
-    options: &ServerOptions,
-) -> Result<()> {
-    let lifetime = options.certificate_lifetime;
-    let credentials = Credentials::open(directory, stored, lifetime, false, &options.endpoint)?;
-    let tls = trireme_client::live_config(credentials.trust, credentials.server)?;
-    ensure!(
-        !Peers::new(tls).is_running(&stored.as_member()).await,
-        "server {} is running at {}, so this data directory is a copy of it. To use this machine as another server, \
-         choose another --name; then, {}",
-        stored.name,
-        stored.api_address,
-        set_aside::rejoin_advice(directory)
-    );
-    Ok(())
 }
 
 /// Waits until a server whose store is being refilled is a voter again.

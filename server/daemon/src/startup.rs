@@ -1,5 +1,9 @@
 //! The first step of startup: loads the server's identity, or creates one by joining or bootstrapping a cluster.
 
+mod inspect;
+#[cfg(test)]
+mod tests;
+
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -12,20 +16,20 @@ use trireme_raft::fault_point::FaultPoint;
 
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::bootstrap::bootstrap;
-use crate::contents::has_data;
-use crate::credentials::{check_keys, key_digest};
+use crate::credentials::{SERVICE_ACCOUNT_KEY, key_digest, required};
 use crate::decision::startup::{
-    Contents, Decision, ExistingCluster, Flags, IdentityFile, JoinList, Marker, Refusal, decide,
+    Decision, ExistingCluster, Flags, JoinList, Marker, Refusal, decide,
 };
 use crate::directory::{
     Directory, DirectoryError, FENCED, IDENTITY, IDENTITY_COPY, Identity, NEW_CLUSTER_MARKER,
-    RESTORE_STAGING, SETTING_ASIDE,
+    RESTORE_STAGING,
 };
 use crate::dual_stack_cidr::{self, ClusterCidrs};
 use crate::join::join;
 use crate::listener::listen;
 use crate::options::{API_PORT, PEER_PORT, ServerOptions};
 use crate::{existing_cluster, set_aside};
+use inspect::inspect;
 
 /// Interval at which a waiting server checks whether its data directory has been mounted.
 const MOUNT_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,6 +41,16 @@ pub fn fence(directory: &Directory, reason: &str) -> anyhow::Error {
     match directory.write(FENCED, reason) {
         Ok(()) => explain(Refusal::Marked(Marker::Fenced), directory),
         Err(error) => anyhow!(error).context(format!("this server must stop, because {reason}")),
+    }
+}
+
+/// Fails if `trireme store set-aside` has moved only a part of the server's files.
+pub fn reject_interrupted_set_aside(directory: &Directory) -> Result<()> {
+    match inspect::find_marker(directory) {
+        Some(marker @ Marker::InterruptedSetAside) => {
+            Err(explain(Refusal::Marked(marker), directory))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -84,36 +98,6 @@ pub async fn load_or_create_identity(
     }
 }
 
-fn inspect(directory: &Directory) -> Result<Contents> {
-    let state_of = |name| match directory.identity_in(name) {
-        Ok(Some(_)) => Ok(IdentityFile::Valid),
-        Ok(None) => Ok(IdentityFile::Missing),
-        Err(error) if error.is_invalid_content() => Ok(IdentityFile::Unreadable),
-        Err(error) => Err(error),
-    };
-    Ok(Contents {
-        identity: state_of(IDENTITY)?,
-        identity_copy: state_of(IDENTITY_COPY).unwrap_or(IdentityFile::Unreadable),
-        has_unusable_key: find_unusable_key(directory).is_some(),
-        has_data: has_data(directory)?,
-        marker: find_marker(directory),
-    })
-}
-
-fn find_marker(directory: &Directory) -> Option<Marker> {
-    if directory.path(SETTING_ASIDE).exists() {
-        return Some(Marker::InterruptedSetAside);
-    }
-    directory.path(FENCED).exists().then_some(Marker::Fenced)
-}
-
-/// Returns the reason why a key of the directory's server cannot be used. A witness has no keys.
-fn find_unusable_key(directory: &Directory) -> Option<anyhow::Error> {
-    let identity = directory.identity_or_copy().ok().flatten();
-    let identity = identity.filter(|identity| !identity.is_witness())?;
-    check_keys(directory, &identity).err()
-}
-
 async fn read_flags(options: &ServerOptions) -> Flags {
     let start = &options.start;
     let join = match start.servers.first() {
@@ -157,6 +141,9 @@ async fn look_for_cluster(options: &ServerOptions, flags: Flags) -> Result<Optio
 fn explain(refusal: Refusal, directory: &Directory) -> anyhow::Error {
     let data = directory.root().display();
     let rejoin = set_aside::rejoin_advice(directory);
+    let cause_of = |error: Option<anyhow::Error>| {
+        error.unwrap_or_else(|| anyhow!("the keys in {data} changed during startup"))
+    };
     match refusal {
         Refusal::Marked(Marker::InterruptedSetAside) => anyhow!(
             "`trireme store set-aside --data {data}` was interrupted; run it again. No file was lost"
@@ -181,8 +168,15 @@ fn explain(refusal: Refusal, directory: &Directory) -> anyhow::Error {
                  replace this one: {rejoin}"
             )
         }
-        Refusal::UnusableKey => find_unusable_key(directory)
-            .unwrap_or_else(|| anyhow!("the keys in {data} changed during startup")),
+        Refusal::UnusableCa => cause_of(required(directory, "ca").err()),
+        Refusal::UnusablePeerCa => cause_of(required(directory, "peer-ca").err()),
+        Refusal::UnusableServiceAccountKey => cause_of(key_digest(directory).err()),
+        Refusal::MixedClusters => anyhow!(
+            "{} and {IDENTITY} belong to different clusters. Restore the one that was replaced; the key can be copied \
+             from another server of this cluster. If you have changed the key on purpose, remove `key_digest` from \
+             {IDENTITY}",
+            directory.path(SERVICE_ACCOUNT_KEY).display()
+        ),
         Refusal::TokenRequired => anyhow!(
             "joining requires --token or --token-file; `trireme token` on a server prints the token. With --bootstrap, \
              only the first server in --join creates the cluster"

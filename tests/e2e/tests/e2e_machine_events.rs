@@ -300,6 +300,11 @@ fn a_clone_and_a_removed_server_stay_out_but_a_damaged_server_can_move() -> Resu
     servers.start(&clone)?;
     servers.wait_for_log(&third, "is a copy of it")?;
 
+    servers.kill("server-2")?;
+    servers.start(&clone)?;
+    servers.wait_for_log(&third, "is a copy of server server-2")?;
+    servers.start(&original)?;
+
     std::fs::write(third.data.join("repair.json"), "{\"damaged_")?;
     servers.start(&moved)?;
     servers.wait_for_log(&third, "repaired the store")?;

@@ -1,7 +1,7 @@
-//! The clone of a running server: a copy of its disk boots on another machine, at another address.
+//! The clone of a server: a copy of its disk boots on another machine, at another address.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -14,7 +14,7 @@ use super::server::Server;
 use super::{Impact, STEP_TIMEOUT, Target, disk_copy, ip_in};
 use crate::cluster::Machines;
 use crate::fault::disk::run;
-use crate::fault::{ActiveFault, has_other_servers};
+use crate::fault::{ActiveFault, has_other_servers, has_three_servers};
 
 /// A network namespace on the cluster's bridge. Dropping this value removes it.
 struct SpareMachine {
@@ -61,8 +61,7 @@ impl Drop for SpareMachine {
     }
 }
 
-/// Runs a clone until it exits. The event ends before a combined fault begins, because a clone may take the place of an
-/// original that is down.
+/// Runs a clone until it exits.
 pub fn of_running_server(
     machines: &Machines,
     random: &mut ChaCha8Rng,
@@ -75,12 +74,48 @@ pub fn of_running_server(
     let original = Server::running(machines, &name)?;
     let data = tempfile::tempdir_in(machines.cluster.scratch())?;
     disk_copy::take(machines, &original, data.path())?;
+    let rejected = run_clone(machines, &original, data.path());
 
+    // The original is intact, so the event has no victim.
+    Ok(Some(Impact::default().until(name, move |machines| {
+        rejected?;
+        original.wait_until_healthy(machines).map(drop)
+    })))
+}
+
+/// Kills a server, and runs a clone of it until that exits. Healing starts the original, which must still be the member.
+pub fn of_stopped_server(
+    machines: &Machines,
+    random: &mut ChaCha8Rng,
+) -> Result<Option<ActiveFault>> {
+    if !has_three_servers(machines, "clone-stopped") {
+        return Ok(None);
+    }
+    let names = [Target::Any.choose(machines, random)?];
+    let original = Server::running(machines, &names[0])?;
+    let data = tempfile::tempdir_in(machines.cluster.scratch())?;
+    disk_copy::take(machines, &original, data.path())?;
+    original.stop(machines)?;
+    let rejected = run_clone(machines, &original, data.path());
+
+    let what = original.machine.clone();
+    Ok(Some(Impact::keeping_stores(&names).until(
+        what,
+        move |machines| {
+            original.start(machines)?;
+            rejected?;
+            original.wait_until_healthy(machines).map(drop)
+        },
+    )))
+}
+
+/// Starts a server with the data directory `data` on a spare machine. Fails unless it exits because it is a copy.
+fn run_clone(machines: &Machines, original: &Server, data: &Path) -> Result<()> {
     let address = original.spare_address(machines)?;
     let machine = SpareMachine::new(machines, &address)?;
     let clone = original
         .with_flag("--address", &address)
-        .with_flag("--data", &data.path().to_string_lossy());
+        .with_flag("--data", &data.to_string_lossy());
     let log_file = machines.cluster.scratch().join("clone.log");
     let log = File::create(&log_file)?;
     let mut command = Command::new(&machines.program);
@@ -90,20 +125,16 @@ pub fn of_running_server(
         .stderr(log);
     let child = trireme_network::spawn_in_netns(&mut command, &machine.namespace)?;
     let mut process = ChildGuard(child);
-    let exited = eventually("the clone exits", STEP_TIMEOUT, || {
+    eventually("the clone exits", STEP_TIMEOUT, || {
         ensure!(process.0.try_wait()?.is_some(), "it is still running");
         Ok(())
-    });
+    })?;
 
-    // The original is intact, so the event has no victim.
-    Ok(Some(Impact::default().until(name, move |machines| {
-        exited?;
-        let log = std::fs::read_to_string(log_file)?;
-        let reason = log.lines().last().unwrap_or_default();
-        ensure!(
-            reason.contains("a copy of"),
-            "the clone exited for another reason: {reason}"
-        );
-        original.wait_until_healthy(machines).map(drop)
-    })))
+    let log = std::fs::read_to_string(log_file)?;
+    let reason = log.lines().last().unwrap_or_default();
+    ensure!(
+        reason.contains("a copy of"),
+        "the clone exited for another reason: {reason}"
+    );
+    Ok(())
 }

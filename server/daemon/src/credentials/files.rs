@@ -8,9 +8,9 @@ use trireme_identity::{
     check_private_key,
 };
 
-use crate::directory::{Directory, IDENTITY, Identity};
+use crate::directory::Directory;
 
-const SERVICE_ACCOUNT_KEY: &str = "tls/service-account-key.pem";
+pub const SERVICE_ACCOUNT_KEY: &str = "tls/service-account-key.pem";
 const ADVICE: &str =
     "from another server of this cluster, or restore a backup if there is no other server";
 
@@ -49,7 +49,7 @@ pub fn required(directory: &Directory, name: &str) -> Result<Credential> {
 }
 
 /// Returns the file that holds a CA's new key while [`replace_ca`] is in progress.
-fn next_key_file(name: &str) -> String {
+pub fn next_key_file(name: &str) -> String {
     format!("tls/{name}-next-key.pem")
 }
 
@@ -76,24 +76,15 @@ pub(super) fn load_ca(directory: &Directory, name: &str) -> Result<CertificateAu
     ca.map_err(|error| damaged(directory, &format!("tls/{name}.pem"), &error))
 }
 
-/// Returns the value for [`Identity::key_digest`].
+/// Returns the value for [`Identity::key_digest`](crate::Identity::key_digest).
 pub fn key_digest(directory: &Directory) -> Result<String> {
     let key_pem = read_irreplaceable(directory, SERVICE_ACCOUNT_KEY, check_private_key)?;
-    Ok(crate::backup::cluster_id(&key_pem.replace("\r\n", "\n")))
+    Ok(digest_of(&key_pem))
 }
 
-/// Checks the keys that no server can create again, and changes nothing.
-pub fn check_keys(directory: &Directory, identity: &Identity) -> Result<()> {
-    required(directory, "ca")?;
-    required(directory, "peer-ca")?;
-    let digest = key_digest(directory)?;
-    ensure!(
-        identity.key_digest.is_empty() || identity.key_digest == digest,
-        "{} and {IDENTITY} belong to different clusters. Restore the one that was replaced; the key can be copied from \
-         another server of this cluster. If you have changed the key on purpose, remove `key_digest` from {IDENTITY}",
-        directory.path(SERVICE_ACCOUNT_KEY).display()
-    );
-    Ok(())
+/// Returns the digest of a service account key, which does not depend on its line endings.
+pub fn digest_of(key_pem: &str) -> String {
+    crate::backup::cluster_id(&key_pem.replace("\r\n", "\n"))
 }
 
 /// Reads a file that all servers share and that none of them can create again.

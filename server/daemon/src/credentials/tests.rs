@@ -37,6 +37,7 @@ impl Server {
     }
 
     fn start_with_lifetime(&self, lifetime: Duration) -> Result<Credentials> {
+        key_digest(&self.directory)?;
         let endpoint = StableEndpoint::default();
         let credentials =
             Credentials::open(&self.directory, &self.identity, lifetime, false, &endpoint)?;
@@ -231,21 +232,6 @@ fn a_ca_rotation_that_is_interrupted_at_any_step_leaves_a_usable_ca() {
         assert_eq!(server.read("tls/ca-next-key.pem"), None);
         server.assert_valid(&server.start().unwrap(), SystemTime::now());
     }
-}
-
-#[test]
-fn the_service_account_key_of_another_cluster_is_rejected() {
-    const FILE: &str = "tls/service-account-key.pem";
-
-    let mut server = Server::bootstrap();
-    server.identity.key_digest = key_digest(&server.directory).unwrap();
-    let own = String::from_utf8(server.read(FILE).unwrap()).unwrap();
-    server.replace(FILE, Some(own.replace('\n', "\r\n").as_bytes()));
-    server.start().unwrap();
-
-    server.replace(FILE, Server::bootstrap().read(FILE).as_deref());
-    let error = server.start().err().unwrap().to_string();
-    assert!(error.contains("different clusters"), "{error}");
 }
 
 #[test]

@@ -2,22 +2,54 @@
 //!
 //! It is a pure function of the data directory, the flags and the other servers' responses. The server writes nothing
 //! before it has decided. The store and its encryption key are checked later, when the store is opened.
+//! `startup/tests.rs` tests the decision for every combination of its inputs, which it reads from real files.
 
-/// The state of `server.json`, or of its copy.
+/// What a server finds in a file. A stale file, or one from another cluster, is valid, but has other contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IdentityFile {
+pub enum File<T> {
     Missing,
+    /// The file is empty, truncated or corrupt.
     Unreadable,
-    Valid,
+    Valid(T),
 }
 
-/// The state of the files in the data directory.
-#[derive(Clone, Copy, Debug)]
+/// Identifies a key pair. A certificate and its private key have the same ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyId(pub u64);
+
+/// What `server.json`, or its copy, says about the keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// A witness has no keys.
+    Witness,
+    /// Release 0.2.0 and earlier do not record the service account key.
+    Server { service_account_key: Option<KeyId> },
+}
+
+/// The files of one CA.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CaFiles {
+    pub certificate: File<KeyId>,
+    pub key: File<KeyId>,
+    /// The new key, while the CA is being replaced.
+    pub next_key: File<KeyId>,
+}
+
+impl CaFiles {
+    fn is_usable(self) -> bool {
+        matches!(self.certificate, File::Valid(_))
+            && (self.key == self.certificate || self.next_key == self.certificate)
+    }
+}
+
+/// The files in the data directory that the server cannot create again. It replaces any other file that is damaged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contents {
-    pub identity: IdentityFile,
-    pub identity_copy: IdentityFile,
-    /// True if a CA or the service account key is missing or damaged, or does not match the other files.
-    pub has_unusable_key: bool,
+    pub identity: File<Role>,
+    pub identity_copy: File<Role>,
+    pub ca: CaFiles,
+    pub peer_ca: CaFiles,
+    pub service_account_key: File<KeyId>,
     /// True if the store has data, or if a file shows that a server has run here. Keys alone do not, because an
     /// interrupted bootstrap or join leaves keys that protect nothing.
     pub has_data: bool,
@@ -75,25 +107,48 @@ pub enum Refusal {
     Marked(Marker),
     /// The directory has data or a damaged identity. A new identity would replace the keys that protect that data.
     IdentityLost,
-    UnusableKey,
+    UnusableCa,
+    UnusablePeerCa,
+    UnusableServiceAccountKey,
+    /// The identity and the service account key belong to different clusters.
+    MixedClusters,
     TokenRequired,
     NoServer,
 }
 
 pub fn decide(contents: Contents, flags: Flags, existing: ExistingCluster) -> Decision {
-    use IdentityFile::{Missing, Valid};
-
     if let Some(marker) = contents.marker {
         return Decision::Refuse(Refusal::Marked(marker));
     }
-    match (contents.identity, contents.identity_copy) {
-        (Valid, _) | (_, Valid) if contents.has_unusable_key => {
-            Decision::Refuse(Refusal::UnusableKey)
+    let (role, decision) = match (contents.identity, contents.identity_copy) {
+        (File::Valid(role), _) => (role, Decision::Resume),
+        (_, File::Valid(role)) => (role, Decision::ResumeFromCopy),
+        (File::Missing, File::Missing) if !contents.has_data => {
+            return decide_for_new_server(flags, existing);
         }
-        (Valid, _) => Decision::Resume,
-        (_, Valid) => Decision::ResumeFromCopy,
-        (Missing, Missing) if !contents.has_data => decide_for_new_server(flags, existing),
-        _ => Decision::Refuse(Refusal::IdentityLost),
+        _ => return Decision::Refuse(Refusal::IdentityLost),
+    };
+    check_keys(&contents, role).map_or_else(Decision::Refuse, |()| decision)
+}
+
+fn check_keys(contents: &Contents, role: Role) -> Result<(), Refusal> {
+    let Role::Server {
+        service_account_key: expected,
+    } = role
+    else {
+        return Ok(());
+    };
+    if !contents.ca.is_usable() {
+        return Err(Refusal::UnusableCa);
+    }
+    if !contents.peer_ca.is_usable() {
+        return Err(Refusal::UnusablePeerCa);
+    }
+
+    match (contents.service_account_key, expected) {
+        (File::Missing | File::Unreadable, _) => Err(Refusal::UnusableServiceAccountKey),
+        (File::Valid(found), Some(expected)) if found != expected => Err(Refusal::MixedClusters),
+        (File::Valid(_), _) => Ok(()),
     }
 }
 
@@ -114,135 +169,5 @@ fn decide_for_new_server(flags: Flags, existing: ExistingCluster) -> Decision {
         ExistingCluster::Unknown => Decision::LookForCluster,
         ExistingCluster::NotFound => Decision::Bootstrap,
         ExistingCluster::Found => Decision::Wait,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const FILES: [IdentityFile; 3] = [
-        IdentityFile::Missing,
-        IdentityFile::Unreadable,
-        IdentityFile::Valid,
-    ];
-    const LISTS: [JoinList; 3] = [
-        JoinList::Empty,
-        JoinList::BeginsWithThisServer,
-        JoinList::BeginsWithAnotherServer,
-    ];
-    const MARKERS: [Option<Marker>; 3] = [
-        None,
-        Some(Marker::Fenced),
-        Some(Marker::InterruptedSetAside),
-    ];
-    const RESULTS: [ExistingCluster; 3] = [
-        ExistingCluster::Unknown,
-        ExistingCluster::NotFound,
-        ExistingCluster::Found,
-    ];
-
-    fn all_contents() -> Vec<Contents> {
-        let mut all = Vec::new();
-        for identity in FILES {
-            for identity_copy in FILES {
-                for has_data in [false, true] {
-                    for has_unusable_key in [false, true] {
-                        all.extend(MARKERS.map(|marker| Contents {
-                            identity,
-                            identity_copy,
-                            has_unusable_key,
-                            has_data,
-                            marker,
-                        }));
-                    }
-                }
-            }
-        }
-        all
-    }
-
-    fn all_flags() -> Vec<Flags> {
-        let mut all = Vec::new();
-        for join in LISTS {
-            for bootstrap in [false, true] {
-                all.extend([false, true].map(|has_token| Flags {
-                    bootstrap,
-                    join,
-                    has_token,
-                }));
-            }
-        }
-        all
-    }
-
-    /// Asserts that `holds` is true for every input and its decision.
-    fn assert_always(holds: impl Fn(Contents, Flags, ExistingCluster, Decision) -> bool) {
-        for contents in all_contents() {
-            for flags in all_flags() {
-                for existing in RESULTS {
-                    let decision = decide(contents, flags, existing);
-                    assert!(
-                        holds(contents, flags, existing, decision),
-                        "{contents:?}, {flags:?}, {existing:?}: {decision:?}"
-                    );
-                }
-            }
-        }
-    }
-
-    fn is_empty(contents: Contents) -> bool {
-        contents.identity == IdentityFile::Missing
-            && contents.identity_copy == IdentityFile::Missing
-            && !contents.has_data
-            && contents.marker.is_none()
-    }
-
-    #[test]
-    fn keys_are_written_only_into_an_empty_directory() {
-        assert_always(|contents, _, _, decision| {
-            is_empty(contents) || !matches!(decision, Decision::Bootstrap | Decision::Join)
-        });
-    }
-
-    #[test]
-    fn a_cluster_is_created_only_on_request_and_after_a_search() {
-        assert_always(|_, flags, existing, decision| {
-            decision != Decision::Bootstrap
-                || (flags.bootstrap && existing == ExistingCluster::NotFound)
-        });
-    }
-
-    #[test]
-    fn with_a_shared_configuration_only_the_first_server_bootstraps_and_only_without_a_token() {
-        assert_always(|_, flags, _, decision| {
-            let is_shared = flags.join != JoinList::Empty;
-            let is_founder = flags.join == JoinList::BeginsWithThisServer && !flags.has_token;
-            decision != Decision::Bootstrap || !is_shared || is_founder
-        });
-    }
-
-    #[test]
-    fn a_server_with_its_identity_and_keys_resumes_with_any_flags_unless_it_is_marked() {
-        assert_always(|contents, _, _, decision| {
-            let has_identity =
-                [contents.identity, contents.identity_copy].contains(&IdentityFile::Valid);
-            let resumes = matches!(decision, Decision::Resume | Decision::ResumeFromCopy);
-            resumes == (has_identity && !contents.has_unusable_key && contents.marker.is_none())
-        });
-    }
-
-    #[test]
-    fn a_new_server_joins_or_bootstraps_when_it_can() {
-        assert_always(|contents, flags, existing, decision| {
-            let is_alone = flags.join == JoinList::Empty && existing == ExistingCluster::NotFound;
-            if is_empty(contents) && flags.join != JoinList::Empty && flags.has_token {
-                decision == Decision::Join
-            } else if is_empty(contents) && flags.bootstrap && is_alone {
-                decision == Decision::Bootstrap
-            } else {
-                true
-            }
-        });
     }
 }
