@@ -6,7 +6,7 @@
 //! those calls.
 
 use std::ffi::{c_int, c_long, c_uint, c_void};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use crate::sim;
 
@@ -20,6 +20,7 @@ static SIMULATED: AtomicBool = AtomicBool::new(false);
 static ENTROPY: AtomicU64 = AtomicU64::new(0);
 static ELAPSED_NS: AtomicU64 = AtomicU64::new(0);
 static CLOCK_RATE_PPM: AtomicU64 = AtomicU64::new(TRUE_RATE_PPM);
+static WALL_CLOCK_ERROR_S: AtomicI64 = AtomicI64::new(0);
 
 /// Switches this process to simulated time and to entropy derived from the seed.
 pub fn begin(seed: u64) {
@@ -44,6 +45,14 @@ pub fn with_clock_rate<R>(rate_ppm: u64, act: impl FnOnce() -> R) -> R {
     let previous = CLOCK_RATE_PPM.swap(rate_ppm, Ordering::Relaxed);
     let result = act();
     CLOCK_RATE_PPM.store(previous, Ordering::Relaxed);
+    result
+}
+
+/// Calls `act` while the C library's wall clock is ahead by `error_s` seconds. The monotonic clocks are not affected.
+pub fn with_wall_clock_error<R>(error_s: i64, act: impl FnOnce() -> R) -> R {
+    let previous = WALL_CLOCK_ERROR_S.swap(error_s, Ordering::Relaxed);
+    let result = act();
+    WALL_CLOCK_ERROR_S.store(previous, Ordering::Relaxed);
     result
 }
 
@@ -145,9 +154,13 @@ pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut libc::timespec) 
     if simulated() {
         let now_ns =
             (u128::from(elapsed_ns()) * clock_rate_ppm() / u128::from(TRUE_RATE_PPM)) as u64;
+        let error_s = match clock {
+            libc::CLOCK_REALTIME => WALL_CLOCK_ERROR_S.load(Ordering::Relaxed),
+            _ => 0,
+        };
         // SAFETY: the caller guarantees that `time` is writable.
         unsafe {
-            (*time).tv_sec = (EPOCH_SECONDS + now_ns / 1_000_000_000) as libc::time_t;
+            (*time).tv_sec = (EPOCH_SECONDS + now_ns / 1_000_000_000) as libc::time_t + error_s;
             (*time).tv_nsec = (now_ns % 1_000_000_000) as c_long;
         }
         return 0;

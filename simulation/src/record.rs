@@ -22,6 +22,8 @@ pub struct Recorded {
     /// The trace, with one line per event: milliseconds, host and description.
     pub trace: String,
     pub history: History,
+    /// The values that the keys had before `history` began.
+    pub initial: BTreeMap<String, u64>,
     pub acknowledged: Vec<Write>,
     pub leaders: Vec<Leadership>,
     pub applied: Vec<Applied>,

@@ -17,6 +17,8 @@
 mod capacity;
 mod client;
 mod cluster;
+mod commands;
+mod disaster;
 mod etcd;
 mod etcd_server;
 mod fault;
@@ -28,6 +30,7 @@ mod operator_events;
 mod plan;
 mod repair;
 mod server;
+mod transport;
 mod witness;
 mod world;
 
@@ -47,6 +50,7 @@ use crate::{determinism, verdict};
 use cluster::Cluster;
 use plan::Plan;
 pub use plan::Suite;
+use transport::ClusterKeys;
 use world::{Checked, World};
 
 /// The key whose value the simulator changes on one server. No client reads it, because a server returns a changed
@@ -78,7 +82,11 @@ pub fn run(seed: u64, suite: Suite, bug: Option<&str>) -> anyhow::Result<Outcome
         latency: JITTER,
     });
     sim.set_round_trip_time(plan.rtt);
-    let cluster = Rc::new(Cluster::new(plan));
+    let keys = match suite {
+        Suite::Machines => ClusterKeys::generate()?,
+        _ => ClusterKeys::default(),
+    };
+    let cluster = Rc::new(Cluster::new(plan, keys));
     let plan = &cluster.plan;
     let record = &cluster.record;
     record.note("world", format_args!("seed {seed}: {plan:?}"));

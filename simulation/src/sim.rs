@@ -85,6 +85,8 @@ pub struct Sim<'a> {
     now_ns: u64,
     /// The clock speed of each host that has a skewed clock, by host name.
     clock_rates_ppm: BTreeMap<String, u64>,
+    /// The number of seconds by which a host's wall clock is ahead, by host name.
+    wall_clock_errors_s: BTreeMap<String, i64>,
 }
 
 fn clock_rate(rates_ppm: &BTreeMap<String, u64>, host: &str) -> u64 {
@@ -102,6 +104,7 @@ impl<'a> Sim<'a> {
             hosts: BTreeMap::new(),
             now_ns: 0,
             clock_rates_ppm: BTreeMap::new(),
+            wall_clock_errors_s: BTreeMap::new(),
         }
     }
 
@@ -109,6 +112,12 @@ impl<'a> Sim<'a> {
     pub fn set_clock_rate(&mut self, name: impl AsRef<str>, rate_ppm: u64) {
         self.clock_rates_ppm
             .insert(name.as_ref().to_owned(), rate_ppm);
+    }
+
+    /// Steps a host's wall clock, so that it is `error_s` seconds ahead.
+    pub fn set_wall_clock_error(&mut self, name: impl AsRef<str>, error_s: i64) {
+        self.wall_clock_errors_s
+            .insert(name.as_ref().to_owned(), error_s);
     }
 
     fn install(&mut self, name: &str, host: Host<'a>) {
@@ -193,8 +202,10 @@ impl<'a> Sim<'a> {
         };
         with(|network| network.current = machine);
         let rate_ppm = clock_rate(&self.clock_rates_ppm, &host.name);
-        let due_ns =
-            determinism::with_clock_rate(rate_ppm, || idle::run(&process.runtime, &process.tasks));
+        let error_s = self.wall_clock_errors_s.get(&host.name).copied();
+        let due_ns = determinism::with_wall_clock_error(error_s.unwrap_or(0), || {
+            determinism::with_clock_rate(rate_ppm, || idle::run(&process.runtime, &process.tasks))
+        });
         with(|network| network.schedule_host(machine, due_ns.min(self.now_ns + IDLE_POLL_NS)));
         if !process.main.is_finished() {
             host.process = Some(process);

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context;
+use trireme_check::history::History;
 use trireme_check::watch::Write;
 use trireme_check::{consensus, durability, linearizability, listing, watch};
+use trireme_state::layout::Meta;
 use trireme_state::{EventKind, KeyValue, RangeRequest};
 
 use crate::collection;
@@ -102,15 +104,15 @@ pub fn record_writes(record: &Record, disk: &Disk) {
     }
 }
 
-/// Reads the final state directly from a disk, bypassing the server.
-pub fn stored(disk: &Disk) -> anyhow::Result<Stored> {
+fn meta(disk: &Disk) -> anyhow::Result<Meta> {
     let mut meta = None;
     disk.with_state(&mut |view| meta = Some(trireme_state::meta(view)));
-    let compacted = meta
-        .context("the disk did not provide a view of the state")??
-        .compacted;
-    let (writes, _) = writes_after(disk, compacted)?;
-    let mut state = BTreeMap::new();
+    Ok(meta.context("the disk did not provide a view of the state")??)
+}
+
+/// Returns the write that each of the clients' keys has on a disk.
+pub fn latest_writes(disk: &Disk) -> anyhow::Result<BTreeMap<String, Write>> {
+    let mut writes = BTreeMap::new();
     for prefix in PREFIXES {
         let request = RangeRequest {
             start: prefix.as_bytes().to_vec().into(),
@@ -119,22 +121,50 @@ pub fn stored(disk: &Disk) -> anyhow::Result<Stored> {
         };
         let mut reply = None;
         disk.with_state(&mut |view| reply = Some(trireme_state::range(view, &request)));
-        for kv in reply
-            .context("the disk did not provide a view of the state")??
-            .kvs
-        {
+        let reply = reply.context("the disk did not provide a view of the state")??;
+
+        for kv in reply.kvs {
             let key = String::from_utf8_lossy(&kv.key).into_owned();
             let value =
                 value(&key, &kv).with_context(|| format!("failed to parse the value of {key}"))?;
-            state.insert(key, value);
+            let write = Write {
+                revision: kv.mod_revision,
+                key: key.clone(),
+                value: Some(value),
+            };
+            writes.insert(key, write);
         }
     }
+    Ok(writes)
+}
 
+/// Reads the final state directly from a disk, bypassing the server.
+pub fn stored(disk: &Disk) -> anyhow::Result<Stored> {
+    let compacted = meta(disk)?.compacted;
+    let (writes, _) = writes_after(disk, compacted)?;
+    let latest = latest_writes(disk)?.into_iter();
+    let state = latest.filter_map(|(key, write)| Some((key, write.value?)));
     Ok(Stored {
-        state,
+        state: state.collect(),
         writes,
         compacted,
     })
+}
+
+/// Discards the recorded histories, and begins new ones from the state on a disk. No server may be running.
+pub fn restart_history(record: &Record, disk: &Disk) -> anyhow::Result<()> {
+    let mut recorded = record.lock();
+    recorded.history = History::default();
+    recorded.acknowledged.clear();
+    recorded.leaders.clear();
+    recorded.applied.clear();
+    recorded.cluster_versions.clear();
+
+    recorded.initial = stored(disk)?.state;
+    recorded.written = latest_writes(disk)?.into_values().collect();
+    recorded.written.sort_by_key(|write| write.revision);
+    recorded.written_through = meta(disk)?.revision;
+    Ok(())
 }
 
 /// Returns the revision of the latest write to a ConfigMap.
@@ -222,7 +252,7 @@ fn find_violations(recorded: &Recorded, stored: &Stored) -> Vec<String> {
     if let Err(error) = same_history(written, stored) {
         violations.push(format!("uncompacted history is retained: {error}"));
     }
-    if let Err(error) = linearizability::check(&recorded.history, &BTreeMap::new()) {
+    if let Err(error) = linearizability::check(&recorded.history, &recorded.initial) {
         violations.push(format!("linearizability: {error}"));
     }
 

@@ -126,7 +126,7 @@ fn a_witness_that_remains_the_leader_is_found_in_a_few_seeds() {
 
 #[test]
 fn every_planted_bug_of_machine_events_is_found_in_a_few_seeds() {
-    for bug in ["mount-ignored", "views-ignored"] {
+    for bug in ["mount-ignored", "views-ignored", "clock-correction-ignored"] {
         find_planted("machines", bug, REPLICA_BUGS_WITHIN);
     }
 }

@@ -10,10 +10,10 @@ use trireme_daemon::MembershipView;
 use trireme_raft::{Member, Replica};
 
 use super::plan::{Bug, Plan};
+use super::transport::ClusterKeys;
 use crate::disk::Disk;
 use crate::machine::{self, Machines, PEER_PORT};
 use crate::record::Record;
-use crate::server::SimulatedDial;
 
 /// The files that a server keeps outside its store.
 #[derive(Default)]
@@ -28,6 +28,10 @@ pub struct Directory {
     pub is_moving: bool,
     /// True while the store looks empty, because its disk is not mounted.
     pub is_store_unmounted: bool,
+    /// True while `server.json` and its copy are missing.
+    pub has_lost_identity: bool,
+    /// True once the server has learned that a forced recovery has replaced its cluster.
+    pub is_fenced: bool,
 }
 
 /// A server's latest report on its own health and on its peers.
@@ -44,6 +48,10 @@ pub struct Cluster {
     pub machines: Machines,
     pub record: Record,
     directories: RefCell<BTreeMap<u64, Directory>>,
+    first_keys: ClusterKeys,
+    /// The keys of the machines that have received other keys than `first_keys`.
+    keys: RefCell<BTreeMap<u64, ClusterKeys>>,
+    expected_keys: RefCell<ClusterKeys>,
     runtimes: RefCell<BTreeMap<u64, Handle>>,
     reports: RefCell<BTreeMap<u64, Report>>,
     /// The Raft ports of the machines that have moved. A simulated host keeps its IP address, so a new port stands for a
@@ -69,12 +77,15 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn new(plan: Plan) -> Cluster {
+    pub fn new(plan: Plan, keys: ClusterKeys) -> Cluster {
         Cluster {
             plan,
             machines: Machines::default(),
             record: Record::default(),
             directories: RefCell::default(),
+            first_keys: keys.clone(),
+            keys: RefCell::default(),
+            expected_keys: RefCell::new(keys),
             runtimes: RefCell::default(),
             reports: RefCell::default(),
             moved_ports: RefCell::default(),
@@ -144,10 +155,24 @@ impl Cluster {
         member
     }
 
-    /// Returns a dialer that takes one more round trip than TCP, as TLS 1.3 does.
-    pub fn dial(&self) -> Arc<SimulatedDial> {
-        let handshake = self.plan.rtt;
-        Arc::new(SimulatedDial { handshake })
+    /// Returns the keys in a machine's data directory.
+    pub fn keys(&self, machine: u64) -> ClusterKeys {
+        let keys = self.keys.borrow().get(&machine).cloned();
+        keys.unwrap_or_else(|| self.first_keys.clone())
+    }
+
+    pub fn set_keys(&self, machine: u64, keys: ClusterKeys) {
+        self.keys.borrow_mut().insert(machine, keys);
+    }
+
+    /// Returns the keys of the cluster that the clients use.
+    pub fn expected_keys(&self) -> ClusterKeys {
+        self.expected_keys.borrow().clone()
+    }
+
+    /// Moves the clients and the checkers to another cluster. Servers that start with other keys are then ignored.
+    pub fn expect_cluster(&self, keys: ClusterKeys) {
+        self.expected_keys.replace(keys);
     }
 
     pub fn report(&self, machine: u64) -> Option<Report> {

@@ -54,6 +54,8 @@ impl World {
         let message = format_args!("{fault:?} of {host}, {duration_ms} ms");
         self.cluster.record.fault("random", message);
         match fault {
+            Fault::Damage | Fault::DamageAndPowerLoss | Fault::DamageInBareQuorum
+                if self.spares_stores => {}
             Fault::Crash | Fault::PowerLoss => {
                 self.stop(machine, fault == Fault::PowerLoss);
                 self.schedule(duration_ms, Remedy::Start(machine));

@@ -1,8 +1,11 @@
-//! `simulation machines`: machines that are reverted, reinstalled, moved, mounted late or blocked by a firewall.
+//! `simulation machines`: machines that are reverted, reinstalled, moved, mounted late, booted with a wrong clock or blocked by
+//! a firewall.
 //!
 //! In each round, events hit a minority of the machines, and random faults overlap with the recovery. One of the
 //! [operator events](super::operator_events) follows. No acknowledged write may be lost, and every server must become an
 //! intact voter again.
+//!
+//! Half of the runs continue with a [disaster](super::disaster).
 //!
 //! In the last phase, a reverted server forms a quorum with lagging servers. Raft then loses acknowledged writes, but
 //! the loss must not be silent.
@@ -31,6 +34,8 @@ const FORGOTTEN_KEY: &str = "/forgotten";
 /// Time within which a connected quorum must acknowledge the write of `FORGOTTEN_KEY`.
 const WRITE_MS: u64 = 20_000;
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// The numbers of days by which a wrong clock is ahead. Certificates last for one year.
+const CLOCK_ERRORS_DAYS: [i64; 4] = [-3650, -3, 3, 3650];
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
@@ -39,14 +44,18 @@ enum Event {
     NewAddress,
     BlockedLeader,
     LateMount,
+    WrongClock,
+    LostIdentity,
 }
 
-const EVENTS: [Event; 5] = [
+const EVENTS: [Event; 7] = [
     Event::Revert,
     Event::Reinstall,
     Event::NewAddress,
     Event::BlockedLeader,
     Event::LateMount,
+    Event::WrongClock,
+    Event::LostIdentity,
 ];
 
 /// A VM snapshot.
@@ -66,6 +75,13 @@ impl World {
             self.run_operator_event()?;
         }
         self.check_history()?;
+
+        if let Some(copy) = copies.choose(&mut self.random)
+            && self.random.random()
+        {
+            self.run_disaster(copy.server.clone())?;
+            copies.clear();
+        }
 
         // Only in these clusters are a reverted server and a minority a quorum.
         if ![3, 5].contains(&self.cluster.plan.servers) {
@@ -91,6 +107,11 @@ impl World {
                     self.make_victim(machine);
                     self.boot_without_store(machine)?;
                 }
+                Event::WrongClock => {
+                    self.make_victim(machine);
+                    self.boot_with_wrong_clock(machine);
+                }
+                Event::LostIdentity => self.boot_without_identity(machine),
             }
         }
         if !self.unmounted.is_empty() && self.random.random() {
@@ -179,6 +200,27 @@ impl World {
         self.cluster.directory(machine).is_store_unmounted = true;
         self.unmounted.insert(machine, self.installed(machine)?);
         Ok(())
+    }
+
+    /// Reboots a machine with a wall clock that is wrong until the faults are healed.
+    pub(super) fn boot_with_wrong_clock(&mut self, machine: u64) {
+        let days = *CLOCK_ERRORS_DAYS.choose(&mut self.random).unwrap_or(&0);
+        let message = format_args!("{} boots {days} days ahead", name(machine));
+        self.cluster.record.fault("machine", message);
+        self.power_cycle(machine, 0);
+        self.sim
+            .set_wall_clock_error(name(machine), days * 24 * 3600);
+        self.schedule(u64::MAX, Remedy::CorrectClock(machine));
+    }
+
+    /// Reboots a machine without `server.json`, which is put back when the faults are healed.
+    fn boot_without_identity(&mut self, machine: u64) {
+        let message = format_args!("{} boots without its identity", name(machine));
+        self.cluster.record.fault("machine", message);
+        self.make_victim(machine);
+        self.power_cycle(machine, 0);
+        self.cluster.directory(machine).has_lost_identity = true;
+        self.schedule(u64::MAX, Remedy::RestoreIdentity(machine));
     }
 
     /// Mounts the missing disks. A server that has refilled its store restarts, and finds the store of an earlier ID.

@@ -10,6 +10,7 @@ use trireme_daemon::{MembershipView, membership_view};
 use trireme_raft::{Member, Replica};
 
 use super::cluster::Cluster;
+use super::transport::ClusterKeys;
 use crate::machine::{API_PORT, name};
 use crate::sim::{TcpListener, TcpStream};
 
@@ -25,14 +26,34 @@ pub async fn serve_views(
     listener: TcpListener,
 ) {
     while let Ok(_connection) = listener.accept().await {
-        cluster.set_view(machine, membership_view(&replica, &cluster.member(machine)));
+        let own = cluster.member(machine);
+        cluster.set_view(machine, view(&replica, &own, &cluster.keys(machine)));
     }
 }
 
-async fn fetch_view(cluster: &Cluster, machine: u64) -> Option<MembershipView> {
-    let mut stream = TcpStream::connect((name(machine), API_PORT)).await.ok()?;
-    stream.read_to_end(&mut Vec::new()).await.ok()?;
-    cluster.view(machine)
+fn view(replica: &Replica, own: &Member, keys: &ClusterKeys) -> MembershipView {
+    MembershipView {
+        cluster: keys.id.clone(),
+        replaced_clusters: keys.replaced_clusters.clone(),
+        ..membership_view(replica, own)
+    }
+}
+
+/// Returns the view of a machine's server, if that server accepts a client with `keys` and responds in time.
+pub async fn fetch_view(
+    cluster: &Cluster,
+    keys: &ClusterKeys,
+    machine: u64,
+) -> Option<MembershipView> {
+    let fetching = async {
+        let mut stream = TcpStream::connect((name(machine), API_PORT)).await.ok()?;
+        stream.read_to_end(&mut Vec::new()).await.ok()?;
+        let is_authenticated = cluster.keys(machine).api_ca == keys.api_ca;
+        cluster.view(machine).filter(|_| is_authenticated)
+    };
+    tokio::time::timeout(EXCHANGE_TIMEOUT, fetching)
+        .await
+        .ok()?
 }
 
 /// Waits until another server's view shows that the server `own` must stop. Returns the verdict and that view.
@@ -40,17 +61,17 @@ pub async fn wait_until_invalid(
     cluster: &Cluster,
     replica: &Replica,
     own: &Member,
+    keys: &ClusterKeys,
 ) -> (Verdict, MembershipView) {
     loop {
         tokio::time::sleep(EXCHANGE_INTERVAL).await;
-        if !replica.has_lost_quorum() {
+        if !replica.has_lost_quorum() && replica.status().unresponsive.is_empty() {
             continue;
         }
 
         for machine in 1..=cluster.plan.servers {
-            let fetching = tokio::time::timeout(EXCHANGE_TIMEOUT, fetch_view(cluster, machine));
-            if let Ok(Some(other)) = fetching.await
-                && let Some(verdict) = judge(&membership_view(replica, own), &other)
+            if let Some(other) = fetch_view(cluster, keys, machine).await
+                && let Some(verdict) = judge(&view(replica, own, keys), &other)
             {
                 return (verdict, other);
             }

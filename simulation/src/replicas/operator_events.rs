@@ -3,12 +3,16 @@
 use std::time::Duration;
 
 use rand::seq::{IndexedRandom, SliceRandom};
+use trireme_daemon::decision::recovery;
 use trireme_daemon::decision::repair::MOUNT_GRACE_PERIOD;
 use trireme_raft::Member;
 use trireme_raft::repair::new_server_id;
 
 use super::cluster::Directory;
+use super::commands::back_up;
+use super::disaster::RESTORED_ID;
 use super::server;
+use super::transport::ClusterKeys;
 use super::world::{Checked, Remedy, World};
 use crate::machine::{InstalledServer, PEER_PORT, name};
 
@@ -24,18 +28,25 @@ enum Event {
     Rename,
     CloneOfRunningServer,
     CloneOfStoppedServer,
+    AllClocksWrong,
+    NeedlessRecovery,
+    MisplacedRestore,
 }
 
 impl World {
     /// Runs one random event that suits the size of the cluster.
     pub(super) fn run_operator_event(&mut self) -> Checked {
-        let mut events = vec![Event::MajorityMountedLate];
+        let mut events = vec![Event::MajorityMountedLate, Event::AllClocksWrong];
         match self.cluster.plan.servers {
             1 => events.push(Event::OnlyServerMoves),
             _ => events.extend([Event::Rename, Event::CloneOfRunningServer]),
         }
         if self.cluster.plan.minority() > 0 {
-            events.push(Event::CloneOfStoppedServer);
+            events.extend([
+                Event::CloneOfStoppedServer,
+                Event::NeedlessRecovery,
+                Event::MisplacedRestore,
+            ]);
         }
 
         let event = events.choose(&mut self.random).copied();
@@ -50,6 +61,9 @@ impl World {
             Event::Rename => self.rename(machine)?,
             Event::CloneOfRunningServer => self.clone_running_server(machine)?,
             Event::CloneOfStoppedServer => self.clone_stopped_server(machine)?,
+            Event::AllClocksWrong => self.boot_all_with_wrong_clocks()?,
+            Event::NeedlessRecovery => self.attempt_needless_recovery(machine)?,
+            Event::MisplacedRestore => self.restore_beside_quorum(machine)?,
         }
         self.recover()
     }
@@ -91,14 +105,56 @@ impl World {
             world.cluster.take_exclusion(id)
         })?;
 
-        self.stop(machine, false);
         self.cluster.rename(machine);
+        self.set_aside_and_join(machine);
+        Ok(())
+    }
+
+    /// Runs the procedure "Rejoin a server".
+    pub(super) fn set_aside_and_join(&mut self, machine: u64) {
+        self.stop(machine, false);
+        self.cluster.set_keys(machine, self.cluster.expected_keys());
         self.cluster.install(machine, new_server_id());
         *self.cluster.directory(machine) = Directory {
             is_refilling: true,
             ..Directory::default()
         };
         self.schedule(0, Remedy::Start(machine));
+    }
+
+    fn boot_all_with_wrong_clocks(&mut self) -> Checked {
+        for machine in self.servers() {
+            self.boot_with_wrong_clock(machine);
+        }
+        self.run_overlapping_faults()
+    }
+
+    /// Tries a forced recovery while the other servers have a quorum. It must be refused.
+    fn attempt_needless_recovery(&mut self, machine: u64) -> Checked {
+        self.stop(machine, false);
+        self.wait_for_progress("while a machine was down")?;
+        let decision = self.check_recovery(machine)?;
+        if !matches!(decision, recovery::Decision::QuorumExists { .. }) {
+            return Err(self.violation("a recovery was allowed although a quorum was running"));
+        }
+        self.schedule(0, Remedy::Start(machine));
+        self.run_overlapping_faults()
+    }
+
+    /// Restores a backup on one server while the others keep running. They must not be harmed, and it can be rejoined.
+    fn restore_beside_quorum(&mut self, machine: u64) -> Checked {
+        let backup = back_up(&*self.disk(machine)?);
+        self.stop(machine, false);
+        self.wait_for_progress("while a machine was down")?;
+        self.make_victim(machine);
+        self.restore(machine, RESTORED_ID, backup)?;
+        let keys = ClusterKeys::generate().map_err(|error| self.violation(error))?;
+        self.cluster.set_keys(machine, keys);
+
+        self.schedule(0, Remedy::Start(machine));
+        self.run_overlapping_faults()?;
+        self.wait_for_progress("beside a restored server")?;
+        self.set_aside_and_join(machine);
         Ok(())
     }
 
@@ -110,7 +166,7 @@ impl World {
 
         let mut member = self.cluster.member(machine);
         member.peer_address = format!("clone:{PEER_PORT}");
-        let host = self.start_duplicate(copy, member);
+        let host = self.start_duplicate(machine, copy, member);
         self.run_overlapping_faults()?;
         self.wait_until_healthy()?;
         self.wait_for_progress("beside a clone")?;
@@ -118,7 +174,7 @@ impl World {
         Ok(())
     }
 
-    /// Lets a clone at a new address take the place of its original. The original then returns, and must exit.
+    /// Lets a clone that is not recognizable as one take the place of its original. The original then returns, and must exit.
     fn clone_stopped_server(&mut self, machine: u64) -> Checked {
         let clone = self.copy_of(machine)?;
         self.wait_for_progress("after a disk was copied")?;
@@ -134,7 +190,7 @@ impl World {
         self.wait_until_healthy()?;
 
         let id = original.id;
-        let host = self.start_duplicate(original, original_member);
+        let host = self.start_duplicate(machine, original, original_member);
         self.run_overlapping_faults()?;
         self.wait_until_healthy()?;
         self.wait(EXIT_MS, "a displaced server did not exit", |world| {
@@ -145,12 +201,17 @@ impl World {
     }
 
     /// Starts a second server with the ID of a member on a new host, and returns the name of that host.
-    fn start_duplicate(&mut self, installed: InstalledServer, member: Member) -> String {
+    fn start_duplicate(
+        &mut self,
+        machine: u64,
+        installed: InstalledServer,
+        member: Member,
+    ) -> String {
         let host = format!("duplicate-{}", self.now_ms());
         let cluster = self.cluster.clone();
         cluster.take_exclusion(installed.id);
         self.sim.host(&host, move || {
-            server::run_duplicate(cluster.clone(), installed.clone(), member.clone())
+            server::run_duplicate(cluster.clone(), machine, installed.clone(), member.clone())
         });
         host
     }

@@ -58,6 +58,7 @@ impl Suite {
             Suite::Machines => &[
                 ("mount-ignored", Bug::MountIgnored),
                 ("views-ignored", Bug::ViewsIgnored),
+                ("clock-correction-ignored", Bug::ClockCorrectionIgnored),
             ],
         }
     }
@@ -126,6 +127,8 @@ pub enum Bug {
     MountIgnored,
     /// A server does not compare its membership with that of the others.
     ViewsIgnored,
+    /// A server keeps the certificate that it has issued under a wrong clock.
+    ClockCorrectionIgnored,
 }
 
 const BUGS: [(&str, Bug); 20] = [
@@ -181,7 +184,8 @@ impl Bug {
             | Bug::ComparisonSkipped
             | Bug::WitnessLeads
             | Bug::MountIgnored
-            | Bug::ViewsIgnored => return None,
+            | Bug::ViewsIgnored
+            | Bug::ClockCorrectionIgnored => return None,
         })
     }
 }

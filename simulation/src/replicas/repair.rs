@@ -8,33 +8,25 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trireme_daemon::decision::repair::{Decision, Peers, Problem, Store, decide};
+use trireme_raft::Member;
 use trireme_raft::repair::{
     LeaderAddress, Unrepairable, new_server_id, rejection_service, wait_for_intact_quorum,
 };
-use trireme_raft::{Member, PeerService, serve_connection};
 
 use super::cluster::{Cluster, Directory};
 use super::plan::Bug;
+use super::transport::Transport;
 use crate::machine::name;
 use crate::sim::TcpListener;
 
 const DECISION_INTERVAL: Duration = Duration::from_millis(500);
-
-pub async fn serve_peers(
-    service: impl PeerService,
-    listener: TcpListener,
-    stop: CancellationToken,
-) {
-    while let Ok((stream, _)) = listener.accept().await {
-        tokio::task::spawn_local(serve_connection(service.clone(), stream, stop.clone()));
-    }
-}
 
 /// Rejects all peers until they confirm that they have a quorum, and then gives the server an empty store and a new ID.
 /// Returns without doing so if the store's disk has been mounted.
 pub async fn replace_store(
     cluster: &Cluster,
     machine: u64,
+    transport: &Transport,
     problem: Problem,
 ) -> anyhow::Result<Result<(), Unrepairable>> {
     let known = cluster.directory(machine).members.clone();
@@ -47,14 +39,12 @@ pub async fn replace_store(
     let stop = CancellationToken::new();
     let _close_connections = stop.clone().drop_guard();
     let leader = LeaderAddress::default();
-    let mut rejecting = pin!(serve_peers(
-        rejection_service(leader.clone()),
-        listener,
-        stop
-    ));
+    let service = rejection_service(leader.clone());
+    let mut rejecting = pin!(transport.clone().serve(service, listener, stop));
     let own_name = cluster.member(machine).name;
     let timing = cluster.plan.timing.clone();
-    let mut confirming = wait_for_intact_quorum(own_name, known, leader, cluster.dial(), timing);
+    let dial = transport.dial.clone();
+    let mut confirming = wait_for_intact_quorum(own_name, known, leader, dial, timing);
 
     let found_at = Instant::now();
     let mut response = None;

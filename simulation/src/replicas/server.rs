@@ -9,13 +9,17 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use trireme_daemon::decision::membership::Verdict;
 use trireme_daemon::decision::repair::Problem;
+use trireme_daemon::decision::startup::{
+    self, CaFiles, Contents, ExistingCluster, File, Flags, JoinList, KeyId, Marker, Role,
+};
 use trireme_daemon::{MembershipView, member_from_proto};
 use trireme_raft::repair::Unrepairable;
 use trireme_raft::{Failure, Member, MembershipError, OpenError, Replica, ReplicaConfig, Storage};
 
 use super::cluster::{Cluster, Report};
 use super::plan::{Bug, Suite};
-use super::repair::{replace_store, serve_peers};
+use super::repair::replace_store;
+use super::transport::Transport;
 use super::{client, etcd_server, monitor};
 use crate::disk::{Disk, EngineOpenError, SimulatedEngine};
 use crate::machine::{API_PORT, InstalledServer, name};
@@ -40,22 +44,63 @@ pub async fn run(cluster: Rc<Cluster>, machine: u64) -> Exit {
     std::future::pending().await
 }
 
-/// Runs a second server under the ID of a member, at an address that the membership does not list.
-pub async fn run_duplicate(cluster: Rc<Cluster>, server: InstalledServer, member: Member) -> Exit {
-    let replica = open(&cluster, server).await.map_err(anyhow::Error::from)?;
+/// Runs a second server under the ID of the member on `machine`, at an address that the membership does not list.
+pub async fn run_duplicate(
+    cluster: Rc<Cluster>,
+    machine: u64,
+    server: InstalledServer,
+    member: Member,
+) -> Exit {
+    let keys = cluster.keys(machine);
+    let transport = Transport::start(&cluster.plan, &keys, machine)?;
+    let replica = open(&cluster, server, &transport).await?;
     let mut leadership = replica.leadership();
     tokio::select! {
         biased;
         _ = leadership.wait_for(|now| now.is_leader) => cluster.record.violation("a duplicate was elected"),
-        _ = monitor::wait_until_invalid(&cluster, &replica, &member) => cluster.record_exclusion(replica.id()),
+        _ = monitor::wait_until_invalid(&cluster, &replica, &member, &keys) => cluster.record_exclusion(replica.id()),
     }
     std::future::pending().await
+}
+
+/// Runs the real startup decision for a server that has its keys and data.
+fn decide_startup(cluster: &Cluster, machine: u64) -> startup::Decision {
+    let directory = cluster.directory(machine);
+    let key = File::Valid(KeyId(0));
+    let ca = CaFiles {
+        certificate: key,
+        key,
+        next_key: File::Missing,
+    };
+    let identity = match directory.has_lost_identity {
+        true => File::Missing,
+        false => File::Valid(Role::Server {
+            service_account_key: Some(KeyId(0)),
+        }),
+    };
+    let contents = Contents {
+        identity,
+        identity_copy: identity,
+        ca,
+        peer_ca: ca,
+        service_account_key: key,
+        has_data: true,
+        marker: directory.is_fenced.then_some(Marker::Fenced),
+    };
+
+    let flags = Flags {
+        bootstrap: machine == 1,
+        join: JoinList::Empty,
+        has_token: false,
+    };
+    startup::decide(contents, flags, ExistingCluster::Unknown)
 }
 
 /// Opens the replica. A store that cannot be used is repaired first, if that is possible.
 async fn open_or_repair(
     cluster: &Cluster,
     machine: u64,
+    transport: &Transport,
 ) -> anyhow::Result<Result<Arc<Replica>, Unrepairable>> {
     loop {
         let problem = if cluster.directory(machine).is_damaged {
@@ -66,13 +111,13 @@ async fn open_or_repair(
             let server = installed(cluster, machine)?;
             let message = format_args!("starts as {}", server.id);
             cluster.record.note(&name(machine), message);
-            match open(cluster, server).await {
+            match open(cluster, server, transport).await {
                 Ok(replica) => return Ok(Ok(replica)),
                 Err(error) => check_damage(cluster, machine, &error.damage().ok_or(error)?)?,
             }
             Problem::Damaged
         };
-        if let Err(reason) = replace_store(cluster, machine, problem).await? {
+        if let Err(reason) = replace_store(cluster, machine, transport, problem).await? {
             return Ok(Err(reason));
         }
     }
@@ -80,7 +125,15 @@ async fn open_or_repair(
 
 /// Runs the server, and returns the reason why it exits. An error is an exit that no injected fault explains.
 async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
-    let replica = match open_or_repair(cluster, machine).await? {
+    match decide_startup(cluster, machine) {
+        startup::Decision::Resume => {}
+        startup::Decision::Refuse(refusal) => return Ok(format!("{refusal:?}")),
+        other => anyhow::bail!("a server with data decided to {other:?}"),
+    }
+
+    let keys = cluster.keys(machine);
+    let transport = Transport::start(&cluster.plan, &keys, machine)?;
+    let replica = match open_or_repair(cluster, machine, &transport).await? {
         Ok(replica) => replica,
         Err(reason @ Unrepairable::NoIntactCopy) => {
             cluster.unrepairable_exits.update(|count| count + 1);
@@ -97,14 +150,17 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
     };
 
     let disk = installed(cluster, machine)?.disk;
-    cluster.machines.started(machine, replica.clone());
     replica.require_recipient(cluster.directory(machine).is_refilling);
     let listener = TcpListener::bind(cluster.peer_port(machine))?;
     let stop = CancellationToken::new();
-    let record = cluster.record.clone();
-    tokio::task::spawn_local(serve_peers(replica.service(), listener, stop));
-    tokio::task::spawn_local(watch_leadership(replica.clone(), machine, record.clone()));
-    tokio::task::spawn_local(sample(replica.clone(), disk.clone(), record));
+    tokio::task::spawn_local(transport.serve(replica.service(), listener, stop));
+    let is_in_use = keys.id == cluster.expected_keys().id;
+    if is_in_use {
+        let record = cluster.record.clone();
+        cluster.machines.started(machine, replica.clone());
+        tokio::task::spawn_local(watch_leadership(replica.clone(), machine, record.clone()));
+        tokio::task::spawn_local(sample(replica.clone(), disk, record));
+    }
     tokio::task::spawn_local(save_members(cluster.clone(), machine, replica.clone()));
     tokio::task::spawn_local(report_health(cluster.clone(), machine, replica.clone()));
     if replica.id() == 1 && !replica.is_initialized().await? {
@@ -114,7 +170,7 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
 
     let serving = async {
         rejoin(cluster, machine, &replica).await;
-        if cluster.plan.is_witness(machine) {
+        if cluster.plan.is_witness(machine) || !is_in_use {
             return std::future::pending().await;
         }
         if cluster.plan.suite == Suite::Etcd {
@@ -191,7 +247,8 @@ async fn watch_membership(
     if cluster.plan.bug == Some(Bug::ViewsIgnored) {
         return std::future::pending().await;
     }
-    Ok(monitor::wait_until_invalid(cluster, replica, &member).await)
+    let keys = cluster.keys(machine);
+    Ok(monitor::wait_until_invalid(cluster, replica, &member, &keys).await)
 }
 
 /// Acts on the verdict that the view `other` has led to. Fails if no machine event has hit the server.
@@ -205,12 +262,14 @@ fn stop_as_invalid(
         cluster.victims.borrow().contains(&machine),
         "an intact server took itself for invalid: {verdict:?}"
     );
-    if verdict == Verdict::Replaced {
-        let mut directory = cluster.directory(machine);
-        directory.is_damaged = true;
-        directory.members = other.members.into_iter().map(member_from_proto).collect();
-    } else {
-        cluster.record_exclusion(installed(cluster, machine)?.id);
+    match verdict {
+        Verdict::Replaced => {
+            let mut directory = cluster.directory(machine);
+            directory.is_damaged = true;
+            directory.members = other.members.into_iter().map(member_from_proto).collect();
+        }
+        Verdict::Superseded => cluster.directory(machine).is_fenced = true,
+        _ => cluster.record_exclusion(installed(cluster, machine)?.id),
     }
     Ok(format!("{verdict:?}"))
 }
@@ -232,7 +291,11 @@ fn check_damage(cluster: &Cluster, machine: u64, cause: &str) -> anyhow::Result<
     Ok(())
 }
 
-async fn open(cluster: &Cluster, server: InstalledServer) -> Result<Arc<Replica>, OpenError> {
+async fn open(
+    cluster: &Cluster,
+    server: InstalledServer,
+    transport: &Transport,
+) -> Result<Arc<Replica>, OpenError> {
     let InstalledServer { id, disk } = server;
     let timing = cluster.plan.timing.clone();
     let engine = match SimulatedEngine::open(disk, timing.release.max_cluster_version()) {
@@ -243,7 +306,7 @@ async fn open(cluster: &Cluster, server: InstalledServer) -> Result<Arc<Replica>
     Replica::open(ReplicaConfig {
         id,
         storage: Storage::Engine(Arc::new(engine)),
-        dial: cluster.dial(),
+        dial: transport.dial.clone(),
         timing,
         free_space: None,
         cluster: None,

@@ -37,6 +37,8 @@ pub enum Remedy {
     /// Removes the partitions, packet loss and bandwidth limits of all links of a machine.
     RestoreLinks(u64),
     UnblockInbound(u64),
+    CorrectClock(u64),
+    RestoreIdentity(u64),
 }
 
 pub struct World {
@@ -49,6 +51,8 @@ pub struct World {
     pub damaged: BTreeSet<u64>,
     /// True while a reverted server may still be quarantined, although it looks intact. `damaged` is not emptied then.
     pub expects_quarantine: bool,
+    /// True while the random faults must not damage any store.
+    pub spares_stores: bool,
     /// The disks that are not mounted, by machine.
     pub unmounted: BTreeMap<u64, InstalledServer>,
     /// The machines of the zone that is lost. No remedy starts them or connects them to the other machines.
@@ -66,6 +70,7 @@ impl World {
             remedies: Vec::new(),
             damaged: BTreeSet::new(),
             expects_quarantine: false,
+            spares_stores: false,
             unmounted: BTreeMap::new(),
             lost_zone: Vec::new(),
             repaired_at: None,
@@ -142,6 +147,10 @@ impl World {
             Remedy::Start(machine) => self.sim.bounce(name(machine)),
             Remedy::Resume(machine) => self.sim.set_paused(name(machine), false),
             Remedy::UnblockInbound(machine) => self.sim.set_inbound_blocked(name(machine), false),
+            Remedy::CorrectClock(machine) => self.sim.set_wall_clock_error(name(machine), 0),
+            Remedy::RestoreIdentity(machine) => {
+                self.cluster.directory(machine).has_lost_identity = false;
+            }
             Remedy::RestoreLinks(machine) => {
                 for other in self.others(machine) {
                     if self.lost_zone.contains(&machine) != self.lost_zone.contains(&other) {
