@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use trireme_daemon::backup::{Addressing, Bucket, BucketOptions, TransferOptions};
+use trireme_secret::Secret;
 
 const DEFAULT_REGION: &str = "us-east-1";
 
@@ -57,7 +58,7 @@ pub struct S3Flags {
         env = "AWS_SECRET_ACCESS_KEY",
         hide_env_values = true
     )]
-    s3_secret_key: Option<String>,
+    s3_secret_key: Option<Secret>,
     /// Session token of temporary credentials
     #[arg(
         long,
@@ -65,7 +66,7 @@ pub struct S3Flags {
         env = "AWS_SESSION_TOKEN",
         hide_env_values = true
     )]
-    s3_session_token: Option<String>,
+    s3_session_token: Option<Secret>,
 }
 
 impl S3Flags {
@@ -126,25 +127,31 @@ impl S3Flags {
             ("--s3-folder", self.s3_folder.is_some()),
             (
                 "--s3-endpoint",
-                is_explicit(&self.s3_endpoint, "AWS_ENDPOINT_URL"),
+                is_explicit(self.s3_endpoint.as_deref(), "AWS_ENDPOINT_URL"),
             ),
             (
                 "--s3-addressing",
                 self.s3_addressing != AddressingFlag::Path,
             ),
-            ("--s3-region", is_explicit(&region, "AWS_REGION")),
+            ("--s3-region", is_explicit(region.as_deref(), "AWS_REGION")),
             ("--s3-ca-file", self.s3_ca_file.is_some()),
             (
                 "--s3-access-key",
-                is_explicit(&self.s3_access_key, "AWS_ACCESS_KEY_ID"),
+                is_explicit(self.s3_access_key.as_deref(), "AWS_ACCESS_KEY_ID"),
             ),
             (
                 "--s3-secret-key",
-                is_explicit(&self.s3_secret_key, "AWS_SECRET_ACCESS_KEY"),
+                is_explicit(
+                    self.s3_secret_key.as_ref().map(Secret::expose),
+                    "AWS_SECRET_ACCESS_KEY",
+                ),
             ),
             (
                 "--s3-session-token",
-                is_explicit(&self.s3_session_token, "AWS_SESSION_TOKEN"),
+                is_explicit(
+                    self.s3_session_token.as_ref().map(Secret::expose),
+                    "AWS_SESSION_TOKEN",
+                ),
             ),
         ];
         settings
@@ -155,9 +162,9 @@ impl S3Flags {
 }
 
 /// Returns true if a flag has a value that does not come from its environment variable.
-fn is_explicit(value: &Option<String>, variable: &str) -> bool {
-    let has_value = value.as_ref().is_some_and(|value| !value.is_empty());
-    has_value && *value != std::env::var(variable).ok()
+fn is_explicit(value: Option<&str>, variable: &str) -> bool {
+    let has_value = value.is_some_and(|value| !value.is_empty());
+    has_value && value != std::env::var(variable).ok().as_deref()
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>> {

@@ -96,7 +96,7 @@ impl Minio {
             name: "backups".to_owned(),
             folder: "a b&c".to_owned(),
             access_key: USER.to_owned(),
-            secret_key: PASSWORD.to_owned(),
+            secret_key: PASSWORD.into(),
             session_token: None,
             ca: None,
             transfer,

@@ -101,6 +101,19 @@ pub struct Cidr<A = IpAddr> {
     prefix: u8,
 }
 
+impl<A: CidrAddress> serde::Serialize for Cidr<A> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de, A: CidrAddress> serde::Deserialize<'de> for Cidr<A> {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        text.parse().map_err(serde::de::Error::custom)
+    }
+}
+
 /// The error for a string that is not a CIDR of the expected IP family.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not an {family} CIDR: expected address/prefix, for example {example}")]

@@ -34,6 +34,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
+use crate::access::Access;
 use crate::blobs::Blobs;
 use crate::credentials::PullSecrets;
 use crate::dockerfile::error::ExpansionError;
@@ -204,6 +205,7 @@ impl ImageStore {
             layers: config.rootfs.diff_ids,
             kept: true,
             manifest: Some(manifest),
+            access: Access::Open,
         };
         Ok(self.record(&id, record, tags, &id)?)
     }

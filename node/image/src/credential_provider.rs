@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use trireme_secret::{Secret, redact_parse_error};
 
 use crate::credentials::{PullSecrets, key_matches};
+use crate::layer::lock;
 use crate::{ImageError, Reference};
 
 /// The kubelet's timeout for a plugin.
@@ -38,13 +40,17 @@ struct Provider {
     env: Option<Vec<Variable>>,
     /// Responses and their expiry, by image, by registry, or under the empty key for all images.
     #[serde(skip)]
-    cache: tokio::sync::Mutex<BTreeMap<String, (Instant, PullSecrets)>>,
+    cache: Mutex<BTreeMap<String, (Instant, PullSecrets)>>,
+    /// A lock for each image that the plugin is being asked about. Concurrent pulls of one image share a run, and a run
+    /// that hangs delays no other image.
+    #[serde(skip)]
+    runs: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
 
 #[derive(Debug, Deserialize)]
 struct Variable {
     name: String,
-    value: String,
+    value: Secret,
 }
 
 fn duration(text: &str) -> io::Result<Duration> {
@@ -60,7 +66,7 @@ impl CredentialProviders {
         let read = || {
             let mut file: ConfigFile =
                 trireme_yaml::from_str_with_string_scalars(&std::fs::read_to_string(path)?)
-                    .map_err(io::Error::other)?;
+                    .map_err(|error| io::Error::other(redact_parse_error(&error)))?;
             for provider in &mut file.providers {
                 duration(&provider.default_cache_duration)?;
                 provider.program = directory.join(&provider.program);
@@ -79,12 +85,11 @@ impl CredentialProviders {
         })
     }
 
-    /// Appends the credentials of the plugins that match an image. Returns a message for each plugin that failed.
-    pub(crate) async fn add_credentials(
-        &self,
-        image: &Reference,
-        secrets: &mut PullSecrets,
-    ) -> Vec<String> {
+    /// Appends the credentials of the plugins that match an image, unless `secrets` already has them.
+    pub(crate) async fn add_credentials(&self, image: &Reference, secrets: &mut PullSecrets) {
+        if secrets.provider_failures.is_some() {
+            return;
+        }
         let mut problems = Vec::new();
         for provider in self.0.iter() {
             if !provider
@@ -109,7 +114,7 @@ impl CredentialProviders {
                 }
             }
         }
-        problems
+        secrets.provider_failures = Some(problems);
     }
 }
 
@@ -130,10 +135,18 @@ impl Provider {
             ("Registry", &image.registry),
             ("Global", ""),
         ];
-        let mut cache = self.cache.lock().await;
-        cache.retain(|_, (expiry, _)| *expiry > Instant::now());
-        if let Some((_, cached)) = keys.iter().find_map(|(_, key)| cache.get(*key)) {
-            return Ok(cached.clone());
+        let cached = || {
+            let mut cache = lock(&self.cache);
+            cache.retain(|_, (expiry, _)| *expiry > Instant::now());
+            let (_, secrets) = keys.iter().find_map(|(_, key)| cache.get(*key))?;
+            Some(secrets.clone())
+        };
+        if let Some(secrets) = cached() {
+            return Ok(secrets);
+        }
+        let _running = self.run_lock(&name).lock_owned().await;
+        if let Some(secrets) = cached() {
+            return Ok(secrets);
         }
 
         let response = self.run(&name).await?;
@@ -154,12 +167,21 @@ impl Provider {
                 .as_str()
                 .unwrap_or(&self.default_cache_duration),
         )?;
+        let mut cache = lock(&self.cache);
         if let Some(expiry) = Instant::now().checked_add(lifetime)
             && cache.len() < MAX_CACHED_RESPONSES
         {
             cache.insert((*key).to_owned(), (expiry, secrets.clone()));
         }
         Ok(secrets)
+    }
+
+    fn run_lock(&self, image: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut runs = lock(&self.runs);
+        runs.retain(|_, run| run.strong_count() > 0);
+        let run = runs.get(image).and_then(Weak::upgrade).unwrap_or_default();
+        runs.insert(image.to_owned(), Arc::downgrade(&run));
+        run
     }
 
     async fn run(&self, image: &str) -> io::Result<serde_json::Value> {
@@ -169,7 +191,7 @@ impl Provider {
                 self.env
                     .iter()
                     .flatten()
-                    .map(|variable| (&variable.name, &variable.value)),
+                    .map(|variable| (&variable.name, variable.value.expose())),
             )
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -189,6 +211,39 @@ impl Provider {
                 "{status}: {:.500}",
                 String::from_utf8_lossy(&errors).trim()
             ))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Hangs for the repository `slow`, and otherwise returns a credential for the image.
+    const PLUGIN: &str = r#"grep -q slow && exec sleep 60
+        echo '{"cacheKeyType": "Image", "auth": {"registry.example": {"username": "u", "password": "p"}}}'"#;
+
+    #[tokio::test]
+    async fn a_hung_run_delays_no_other_image() {
+        let provider = serde_json::json!({
+            "name": "/bin/sh", "args": ["-c", PLUGIN], "matchImages": ["registry.example"],
+            "defaultCacheDuration": "1h", "apiVersion": "credentialprovider.kubelet.k8s.io/v1",
+        });
+        let provider: Provider = serde_json::from_value(provider).unwrap();
+        let image = |name| Reference::parse(&format!("registry.example/{name}")).unwrap();
+        provider.credentials(&image("cached")).await.unwrap();
+
+        let others = async {
+            for name in ["cached", "uncached"] {
+                let secrets = provider.credentials(&image(name)).await.unwrap();
+                assert_eq!(secrets.matching(&image(name)).len(), 1);
+            }
+        };
+        let slow = image("slow");
+        tokio::select! {
+            biased;
+            _ = provider.credentials(&slow) => panic!("the other images waited for the hung run"),
+            () = others => {}
         }
     }
 }

@@ -4,39 +4,39 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use serde::Deserialize;
+use trireme_secret::{Secret, redact_parse_error};
 
 use crate::error::ImageError;
 use crate::reference::{DEFAULT_REGISTRY, Reference};
 
 /// A registry credential: a username and password, or a token.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Credential {
     Basic {
         username: String,
-        password: String,
+        password: Secret,
     },
     /// The `identitytoken` of a Docker config entry. It is a refresh token that is exchanged for an access token.
-    Identity(String),
+    Identity(Secret),
     /// The `registrytoken` of a Docker config entry. It is sent to the registry unchanged, as a bearer token.
-    Bearer(String),
+    Bearer(Secret),
 }
 
-impl std::fmt::Debug for Credential {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Redact secrets, because credentials can end up in error messages.
-        match self {
-            Credential::Basic { username, .. } => write!(out, "Basic({username})"),
-            Credential::Identity(_) => write!(out, "Identity"),
-            Credential::Bearer(_) => write!(out, "Bearer"),
-        }
-    }
-}
-
-/// The registry credentials from a pod's image pull secrets, in the order in which they are tried.
+/// The registry credentials for a pull, in the order in which they are tried.
 #[derive(Debug, Clone, Default)]
 pub struct PullSecrets {
-    /// Credentials, each with the registry and optional path that it applies to.
-    pub(crate) entries: Vec<(String, Credential)>,
+    pub(crate) entries: Vec<Entry>,
+    /// A message for each credential provider that failed. `None` until the providers have been asked.
+    pub(crate) provider_failures: Option<Vec<String>>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Entry {
+    /// The registry and optional path that the credential applies to.
+    key: String,
+    credential: Credential,
+    /// The UID of the pod's Secret that contains the credential. `None` if it belongs to the node or its operator.
+    secret_uid: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -49,10 +49,10 @@ struct DockerConfig {
 #[serde(default)]
 struct DockerAuth {
     username: Option<String>,
-    password: Option<String>,
-    auth: Option<String>,
-    identitytoken: Option<String>,
-    registrytoken: Option<String>,
+    password: Option<Secret>,
+    auth: Option<Secret>,
+    identitytoken: Option<Secret>,
+    registrytoken: Option<Secret>,
 }
 
 impl PullSecrets {
@@ -63,15 +63,22 @@ impl PullSecrets {
 
     /// Adds the registry credentials from the `.dockerconfigjson` key of an image pull Secret.
     pub fn add_docker_config_json(&mut self, json: &[u8]) -> Result<(), ImageError> {
-        let config: DockerConfig = serde_json::from_slice(json).map_err(invalid_secret)?;
+        let config: DockerConfig = parse(json)?;
         self.add_auths(config.auths)
     }
 
     /// Adds the registry credentials from the legacy `.dockercfg` key of an image pull Secret.
     pub fn add_docker_cfg(&mut self, json: &[u8]) -> Result<(), ImageError> {
-        let auths: BTreeMap<String, DockerAuth> =
-            serde_json::from_slice(json).map_err(invalid_secret)?;
-        self.add_auths(auths)
+        self.add_auths(parse(json)?)
+    }
+
+    /// Adds the content of a pod's image pull Secret. An image that is pulled with it is not available to other pods.
+    pub fn add_pod_secret(&mut self, uid: &str, content: PullSecrets) {
+        let entries = content.entries.into_iter().map(|entry| Entry {
+            secret_uid: Some(uid.to_owned()),
+            ..entry
+        });
+        self.entries.extend(entries);
     }
 
     fn add_auths(&mut self, auths: BTreeMap<String, DockerAuth>) -> Result<(), ImageError> {
@@ -80,7 +87,11 @@ impl PullSecrets {
         list.sort_by_key(|(key, _)| std::cmp::Reverse(key.len()));
         for (key, auth) in list {
             if let Some(credential) = credential(&key, auth)? {
-                self.entries.push((key, credential));
+                self.entries.push(Entry {
+                    key,
+                    credential,
+                    secret_uid: None,
+                });
             }
         }
         Ok(())
@@ -90,27 +101,38 @@ impl PullSecrets {
     pub fn matching(&self, reference: &Reference) -> Vec<Credential> {
         self.entries
             .iter()
-            .filter(|(key, _)| key_matches(key, reference))
-            .map(|(_, credential)| credential.clone())
+            .filter(|entry| key_matches(&entry.key, reference))
+            .map(|entry| entry.credential.clone())
             .collect()
+    }
+
+    /// Returns the matching credentials that come from a pod's Secrets, each with the UID of its Secret.
+    pub(crate) fn matching_from_pod(
+        &self,
+        reference: &Reference,
+    ) -> impl Iterator<Item = (&str, &Credential)> {
+        self.entries
+            .iter()
+            .filter(|entry| key_matches(&entry.key, reference))
+            .filter_map(|entry| Some((entry.secret_uid.as_deref()?, &entry.credential)))
     }
 }
 
-fn invalid_secret(cause: impl std::fmt::Display) -> ImageError {
-    ImageError::PullSecret {
-        cause: cause.to_string(),
-    }
+fn parse<T: serde::de::DeserializeOwned>(json: &[u8]) -> Result<T, ImageError> {
+    serde_json::from_slice(json).map_err(|error| ImageError::PullSecret {
+        cause: redact_parse_error(&error),
+    })
 }
 
 fn credential(key: &str, auth: DockerAuth) -> Result<Option<Credential>, ImageError> {
-    let filled = |text: Option<String>| text.filter(|t| !t.is_empty());
+    let filled = |secret: Option<Secret>| secret.filter(|secret| !secret.is_empty());
     if let Some(token) = filled(auth.registrytoken) {
         return Ok(Some(Credential::Bearer(token)));
     }
     if let Some(token) = filled(auth.identitytoken) {
         return Ok(Some(Credential::Identity(token)));
     }
-    if let Some(username) = filled(auth.username)
+    if let Some(username) = auth.username.filter(|name| !name.is_empty())
         && let Some(password) = auth.password
     {
         return Ok(Some(Credential::Basic { username, password }));
@@ -118,23 +140,25 @@ fn credential(key: &str, auth: DockerAuth) -> Result<Option<Credential>, ImageEr
     let Some(encoded) = filled(auth.auth) else {
         return Ok(None);
     };
-    decode_basic(&encoded).map(Some).ok_or_else(|| {
-        invalid_secret(format!(
-            "auths[{key:?}].auth is not a base64-encoded user:password pair"
-        ))
-    })
+    // The key is a URL, which can contain a password itself.
+    let registry = key.rsplit('@').next().unwrap_or_default();
+    decode_basic(&encoded)
+        .map(Some)
+        .ok_or_else(|| ImageError::PullSecret {
+            cause: format!("auths[{registry:?}].auth is not a base64-encoded user:password pair"),
+        })
 }
 
 /// Decodes `base64(user:password)`.
-pub(crate) fn decode_basic(encoded: &str) -> Option<Credential> {
+pub(crate) fn decode_basic(encoded: &Secret) -> Option<Credential> {
     let bytes = base64::engine::general_purpose::STANDARD
-        .decode(encoded.trim())
+        .decode(encoded.expose().trim())
         .ok()?;
     let text = String::from_utf8(bytes).ok()?;
     let (username, password) = text.split_once(':')?;
     Some(Credential::Basic {
         username: username.to_string(),
-        password: password.trim_end_matches('\0').to_string(),
+        password: password.trim_end_matches('\0').into(),
     })
 }
 
@@ -187,7 +211,9 @@ mod tests {
                 .matching(&Reference::parse(image).expect("reference"))
                 .into_iter()
                 .map(|c| match c {
-                    Credential::Basic { username, password } => format!("{username}/{password}"),
+                    Credential::Basic { username, password } => {
+                        format!("{username}/{}", password.expose())
+                    }
                     other => format!("{other:?}"),
                 })
                 .collect()
@@ -196,6 +222,21 @@ mod tests {
         assert_eq!(names("reg.io/teamster/app"), ["all/a"]);
         assert_eq!(names("nginx"), ["hub/h"]);
         assert!(names("other.io/a").is_empty());
+    }
+
+    #[test]
+    fn no_error_quotes_the_secret() {
+        for json in [
+            r#"{"auths":"{\"reg.io\":{\"password\":\"4711\"}}"}"#,
+            r#""{\"auths\":{\"reg.io\":{\"password\":\"4711\"}}}""#,
+            r#"{"auths":{"reg.io":"user:4711"}}"#,
+            r#"{"auths":{"reg.io":{"username":"u","password":4711}}}"#,
+            r#"{"auths":{"https://u:4711@reg.io":{"auth":"4711%"}}}"#,
+        ] {
+            let added = PullSecrets::none().add_docker_config_json(json.as_bytes());
+            let message = added.unwrap_err().to_string();
+            assert!(!message.contains("4711"), "{message}");
+        }
     }
 
     #[test]

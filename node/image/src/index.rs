@@ -9,6 +9,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use serde::{Deserialize, Serialize};
 
+use crate::access::Access;
 use crate::config::ImageConfig;
 use crate::error::ImageError;
 use crate::layer::{Layers, lock};
@@ -33,6 +34,8 @@ pub(crate) struct Record {
     /// layers (blobs).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifest: Option<String>,
+    #[serde(default, skip_serializing_if = "Access::is_open")]
+    pub access: Access,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

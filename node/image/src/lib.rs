@@ -9,6 +9,7 @@
 //! - A layer directory appears atomically: it is unpacked in a staging directory, synced, and renamed.
 //! - The digest of every blob and layer is verified against the manifest.
 //! - Unpacking never writes outside the target directory, whatever the archive contains.
+//! - An image that was pulled with a pod's Secret is reported as usable only to pods with the same Secret or credential.
 //! - Concurrent pulls of a layer download it once.
 //! - Several processes can share an image store. An image is complete before any process records a name for it.
 //!
@@ -17,6 +18,7 @@
 // Unsafe code is allowed in tests, because one test reads the CPU time of its thread through libc.
 #![cfg_attr(not(test), forbid(unsafe_code))]
 
+mod access;
 mod archive;
 mod blobs;
 mod build;

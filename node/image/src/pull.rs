@@ -55,7 +55,11 @@ impl PullProgress {
 pub(crate) enum Resolution {
     /// The registry resolves the image reference to the image that is already in the local store, so there is nothing
     /// to download.
-    UpToDate(Image),
+    UpToDate {
+        image: Box<Image>,
+        /// The credential that the registry accepted.
+        credential: Option<Credential>,
+    },
     Remote(Box<RemoteImage>),
 }
 
@@ -101,12 +105,13 @@ pub(crate) async fn resolve(
 
         for credential in candidates(&endpoint, registries, reference, secrets) {
             let attempt = async {
-                let session = Session::new(endpoint.clone(), registries, credential)?;
+                let session = Session::new(endpoint.clone(), registries, credential.clone())?;
                 if let Some(image) = local
                     && let Some((_, local_digest)) = image.digest_reference.split_once('@')
                     && session.digest(reference.version()).await?.as_deref() == Some(local_digest)
                 {
-                    return Ok(Ok(Resolution::UpToDate(image.clone())));
+                    let image = Box::new(image.clone());
+                    return Ok(Ok(Resolution::UpToDate { image, credential }));
                 }
                 let (bytes, _) = session.manifest(reference.version()).await?;
                 Ok::<_, RegistryError>(
@@ -301,6 +306,11 @@ impl RemoteImage {
             };
         }
         Ok(())
+    }
+
+    /// Returns the credential that the registry accepted.
+    pub fn credential(&self) -> Option<&Credential> {
+        self.session.credential.as_ref()
     }
 
     /// Returns the image ID, which is the digest of the image config.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use regex::Regex;
 use serde::Deserialize;
 use trireme_http::TlsOptions;
+use trireme_secret::{Secret, redact_parse_error};
 
 use crate::credentials::{Credential, decode_basic};
 use crate::error::ImageError;
@@ -85,16 +86,16 @@ struct FileConfig {
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct FileAuth {
-    #[serde(flatten, deserialize_with = "warn_about_keys")]
+    #[serde(flatten, deserialize_with = "warn_about_auth_keys")]
     _unknown: (),
     #[serde(deserialize_with = "nullable")]
     username: String,
     #[serde(deserialize_with = "nullable")]
-    password: String,
+    password: Secret,
     #[serde(deserialize_with = "nullable")]
-    auth: String,
+    auth: Secret,
     #[serde(deserialize_with = "nullable")]
-    identity_token: String,
+    identity_token: Secret,
 }
 
 #[derive(Deserialize, Default)]
@@ -125,23 +126,26 @@ impl Registries {
             path: path.to_path_buf(),
             cause,
         };
-        let file: Option<File> =
-            trireme_yaml::from_str_with_string_scalars(text).map_err(|e| invalid(e.to_string()))?;
+        let file: Option<File> = trireme_yaml::from_str_with_string_scalars(text)
+            .map_err(|error| invalid(redact_parse_error(&error)))?;
         let file = file.unwrap_or_default();
         let mut registries = Registries::default();
+        let mut url_credentials = Vec::new();
         for (name, mirror) in file.mirrors.unwrap_or_default() {
             let mirror = mirror.unwrap_or_default();
             let mut endpoints = Vec::new();
             for endpoint in &mirror.endpoint {
-                let endpoint = &with_scheme(endpoint);
-                if split_endpoint(endpoint).is_none() {
+                let (endpoint, credential) = split_userinfo(endpoint);
+                let endpoint = &with_scheme(&endpoint);
+                let Some((_, host)) = split_endpoint(endpoint) else {
                     tracing::warn!(
                         registry = name,
                         endpoint,
                         "ignoring a mirror endpoint that is not http://HOST or https://HOST"
                     );
                     continue;
-                }
+                };
+                url_credentials.extend(credential.map(|credential| (host.to_owned(), credential)));
                 endpoints.push(endpoint.trim_end_matches('/').to_string());
             }
 
@@ -166,6 +170,11 @@ impl Registries {
             let parsed = host_config(&config)
                 .map_err(|cause| invalid(format!("configs.{host:?}.{cause}")))?;
             registries.configs.insert(host, parsed);
+        }
+        for (host, credential) in url_credentials {
+            let mut config = registries.host(&host);
+            config.credential = Some(credential);
+            registries.configs.insert(host, config);
         }
         Ok(registries)
     }
@@ -288,6 +297,25 @@ fn is_loopback(registry: &str) -> bool {
             .is_ok_and(|a| a.is_loopback())
 }
 
+/// Removes `user:password@` from an endpoint, because errors and events quote the endpoint.
+fn split_userinfo(endpoint: &str) -> (String, Option<Credential>) {
+    let (scheme, rest) = endpoint.split_at(endpoint.find("://").map_or(0, |at| at + "://".len()));
+    let Some((userinfo, location)) = rest.rsplit_once('@') else {
+        return (endpoint.to_owned(), None);
+    };
+    let (username, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
+    let decode = |text| {
+        percent_encoding::percent_decode_str(text)
+            .decode_utf8_lossy()
+            .into_owned()
+    };
+    let credential = Credential::Basic {
+        username: decode(username),
+        password: decode(password).into(),
+    };
+    (format!("{scheme}{location}"), Some(credential))
+}
+
 /// Splits an endpoint into its scheme and its host with port.
 fn split_endpoint(endpoint: &str) -> Option<(&str, &str)> {
     let (scheme, rest) = endpoint.split_once("://")?;
@@ -395,6 +423,17 @@ fn warn_about_keys<'de, D: serde::Deserializer<'de>>(input: D) -> Result<(), D::
     Ok(())
 }
 
+/// The keys are not logged, because a typing mistake can turn a password into a key.
+fn warn_about_auth_keys<'de, D: serde::Deserializer<'de>>(input: D) -> Result<(), D::Error> {
+    if !BTreeMap::<String, serde::de::IgnoredAny>::deserialize(input)?.is_empty() {
+        tracing::warn!(
+            "ignoring an unknown key under `auth` in the registries file; the known keys are username, password, auth and \
+             identity_token"
+        );
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -491,6 +530,31 @@ configs:
     }
 
     #[test]
+    fn no_error_or_endpoint_contains_a_password() {
+        for text in [
+            "configs: {a: {auth: 'user:4711'}}",
+            "configs: {a: 'user:4711'}",
+            "configs:\n  a:\n    auth:\n      password:4711",
+            "mirrors: {a: {endpoint: 'https://user:4711@m.example'}}",
+        ] {
+            let message = parse(text).unwrap_err().to_string();
+            assert!(!message.contains("4711"), "{message}");
+        }
+
+        let registries = parse("mirrors: {a: {endpoint: ['https://user:47%2F11@m.example']}}");
+        let registries = registries.unwrap();
+        assert_eq!(
+            registries.endpoints("a", "b")[0].url,
+            "https://m.example/v2"
+        );
+        let expected = Credential::Basic {
+            username: "user".to_owned(),
+            password: "47/11".into(),
+        };
+        assert_eq!(registries.credential_of("m.example"), Some(&expected));
+    }
+
+    #[test]
     fn reads_the_forms_that_k3s_accepts() {
         let text = "
 mirrors: {a.example: {endpoint: [m.example, 'localhost:5000']}}
@@ -508,7 +572,7 @@ configs:
         let host = registries.host("docker.io");
         assert!(host.tls.insecure_skip_verify);
         assert!(
-            matches!(host.credential, Some(Credential::Basic { username, password }) if username == "007" && password == "1.50")
+            matches!(host.credential, Some(Credential::Basic { username, password }) if username == "007" && password.expose() == "1.50")
         );
     }
 }

@@ -10,6 +10,7 @@ use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use reqwest::{RequestBuilder, Response, StatusCode, Url};
 use serde::Deserialize;
 use trireme_http::{Client, chain};
+use trireme_secret::{Secret, redact_parse_error};
 
 use crate::credentials::Credential;
 use crate::digest;
@@ -63,7 +64,7 @@ pub(crate) struct Session {
     pub client: Client,
     registries: Registries,
     endpoint: Endpoint,
-    credential: Option<Credential>,
+    pub credential: Option<Credential>,
     /// The `Authorization` header value to send, obtained by answering the registry's most recent `WWW-Authenticate`
     /// challenge.
     authorization: tokio::sync::Mutex<Option<String>>,
@@ -71,8 +72,8 @@ pub(crate) struct Session {
 
 #[derive(Deserialize)]
 struct TokenResponse {
-    token: Option<String>,
-    access_token: Option<String>,
+    token: Option<Secret>,
+    access_token: Option<Secret>,
 }
 
 #[derive(Deserialize)]
@@ -295,7 +296,7 @@ impl Session {
         credential: Option<&Credential>,
     ) -> Result<Option<String>, RegistryError> {
         if let Some(Credential::Bearer(token)) = credential {
-            return Ok(Some(format!("Bearer {token}")));
+            return Ok(Some(bearer(token)));
         }
         for challenge in challenges {
             let (scheme, parameters) = challenge.split_once(' ').unwrap_or((challenge, ""));
@@ -334,7 +335,7 @@ impl Session {
                 form.query_pairs_mut()
                     .clear()
                     .append_pair("grant_type", "refresh_token")
-                    .append_pair("refresh_token", refresh_token)
+                    .append_pair("refresh_token", refresh_token.expose())
                     .append_pair("service", &service)
                     .append_pair("client_id", "trireme")
                     .append_pair("scope", &scope);
@@ -366,19 +367,25 @@ impl Session {
         }
 
         let body = self.body(response, MAX_TOKEN_BYTES).await?;
-        let parsed: TokenResponse = serde_json::from_slice(&body)
-            .map_err(|e| self.other(format!("invalid token response from {realm}: {e}")))?;
+        let parsed: TokenResponse = serde_json::from_slice(&body).map_err(|error| {
+            let cause = redact_parse_error(&error);
+            self.other(format!("invalid token response from {realm}: {cause}"))
+        })?;
         parsed
             .token
             .filter(|token| !token.is_empty())
             .or(parsed.access_token)
-            .map(|token| format!("Bearer {token}"))
+            .map(|token| bearer(&token))
             .ok_or_else(|| self.other(format!("the response from {realm} contains no token")))
     }
 }
 
-fn basic(username: &str, password: &str) -> String {
-    let pair = format!("{username}:{password}");
+fn bearer(token: &Secret) -> String {
+    format!("Bearer {}", token.expose())
+}
+
+fn basic(username: &str, password: &Secret) -> String {
+    let pair = format!("{username}:{}", password.expose());
     format!(
         "Basic {}",
         base64::engine::general_purpose::STANDARD.encode(pair)

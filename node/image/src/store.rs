@@ -9,6 +9,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
+use crate::access::Access;
 use crate::archive;
 use crate::blobs::Blobs;
 use crate::config::{ConfigFile, ImageConfig};
@@ -115,6 +116,30 @@ impl ImageStore {
         Ok(name.and_then(|n| self.image(&index, &n.id, Some(&n.digest_reference))))
     }
 
+    /// Returns true if a pod with these pull secrets may use a local image without asking its registry.
+    pub fn may_use(&self, image: &Image, reference: &str, secrets: &PullSecrets) -> bool {
+        let Ok(record) = self.find(&image.id) else {
+            return false;
+        };
+        record.access.is_open()
+            || Reference::parse(reference)
+                .is_ok_and(|reference| record.access.allows(&image.id, &reference, secrets))
+    }
+
+    /// Adds the credentials of the node's credential providers. A pull does this itself if the caller has not.
+    pub fn add_provider_credentials<'a>(
+        &'a self,
+        reference: &'a str,
+        secrets: &'a mut PullSecrets,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if let Ok(reference) = Reference::parse(reference) {
+                let providers = &self.inner.registries.providers;
+                providers.add_credentials(&reference, secrets).await;
+            }
+        })
+    }
+
     /// Pulls an image from its registry or mirrors. It always resolves the reference again, but downloads only missing
     /// layers.
     pub fn pull<'a>(
@@ -141,12 +166,8 @@ impl ImageStore {
                 .map(Blobs::lock_shared)
                 .transpose()?;
             let mut secrets = secrets.clone();
-            let problems = self
-                .inner
-                .registries
-                .providers
-                .add_credentials(&parsed, &mut secrets)
-                .await;
+            self.add_provider_credentials(reference, &mut secrets).await;
+            let problems = secrets.provider_failures.clone().unwrap_or_default();
             let mut attempts = 1;
             loop {
                 match self.pull_once(&parsed, &secrets, &progress).await {
@@ -176,17 +197,23 @@ impl ImageStore {
         let local = self
             .get(&key(parsed))?
             .filter(|_| self.inner.blobs.is_none());
-        let found =
-            match pull::resolve(&self.inner.registries, parsed, secrets, local.as_ref()).await? {
-                Resolution::UpToDate(image) => return Ok(image),
-                Resolution::Remote(found) => *found,
-            };
+        let found = match pull::resolve(&self.inner.registries, parsed, secrets, local.as_ref())
+            .await?
+        {
+            Resolution::UpToDate { image, credential } => {
+                let access = Access::after_pull(&image.id, parsed, secrets, credential.as_ref());
+                self.grant(&image.id, access)?;
+                return Ok(*image);
+            }
+            Resolution::Remote(found) => *found,
+        };
         let id = found.id().to_string();
         let mut record = Record {
             config: found.config.image_config(),
             layers: found.config.rootfs.diff_ids.clone(),
             kept: false,
             manifest: None,
+            access: Access::after_pull(&id, parsed, secrets, found.credential()),
         };
 
         let by_digest = Reference {
@@ -234,6 +261,7 @@ impl ImageStore {
                 layers: vec![diff_id.clone()],
                 kept: true,
                 manifest: None,
+                access: Access::Open,
             };
             let _pin = self.inner.layers.pin(&record.layers);
             let layer_lock = self.inner.layers.lock_for(&diff_id).lock_owned().await;
@@ -280,6 +308,7 @@ impl ImageStore {
                     layers: image.config.rootfs.diff_ids,
                     kept: true,
                     manifest: image.manifest,
+                    access: Access::Open,
                 };
                 images.push(self.record(&image.id, record, &names, &image.id)?);
             }
@@ -537,7 +566,10 @@ impl ImageStore {
                 });
             }
             let old = index.images.get(id);
+            let mut access = old.map_or(&record.access, |old| &old.access).clone();
+            access.extend(record.access);
             let record = Record {
+                access,
                 kept: record.kept || old.is_some_and(|r| r.kept),
                 manifest: record
                     .manifest
@@ -566,6 +598,19 @@ impl ImageStore {
             .ok_or_else(|| ImageError::Absent {
                 reference: id.to_string(),
             })
+    }
+
+    /// Lets further pods use an image.
+    fn grant(&self, id: &str, access: Access) -> Result<(), ImageError> {
+        if self.find(id)?.access.is_open() {
+            return Ok(());
+        }
+        self.change(|index| {
+            if let Some(record) = index.images.get_mut(id) {
+                record.access.extend(access);
+            }
+            Ok(())
+        })
     }
 
     fn change<T>(

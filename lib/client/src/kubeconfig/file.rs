@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
+use trireme_secret::redact_parse_error;
 
 use super::{Kubeconfig, KubeconfigError};
 
@@ -213,7 +214,7 @@ fn entries<T: DeserializeOwned + Default>(
         let value = match &item[kind] {
             Value::Null => T::default(),
             fields @ Value::Object(_) => {
-                T::deserialize(fields).map_err(|error| invalid(error.to_string()))?
+                T::deserialize(fields).map_err(|error| invalid(redact_parse_error(&error)))?
             }
             _ => return Err(invalid("expected a mapping".to_owned())),
         };
@@ -244,8 +245,8 @@ pub(super) fn parse<T: DeserializeOwned + Default>(text: &str) -> serde_json::Re
     normalize(&mut value);
     match value {
         Value::Null => Ok(T::default()),
-        Value::Object(_) => serde_json::from_value(value),
-        // Do not use serde's error message, because it would quote the input, which may be a token or a key.
+        Value::Object(_) => serde_json::from_value(value)
+            .map_err(|error| serde_json::Error::custom(redact_parse_error(&error))),
         _ => Err(serde_json::Error::custom("expected a YAML or JSON mapping")),
     }
 }

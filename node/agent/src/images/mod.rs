@@ -6,7 +6,7 @@ use crate::context::object_cache::{self, ObjectCache, Reference, ReferenceKind};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use trireme_image::{Image, ImageError, ImageStore, PullProgress, PullSecrets};
@@ -37,6 +37,41 @@ fn no_such_builtin(image: &str, available: &[Image]) -> String {
         BUILTIN_PREFIX.trim_end_matches('/'),
         names.join(", ")
     )
+}
+
+/// A pod's need for an image.
+#[derive(Clone, Copy)]
+pub(crate) struct ImageRequest<'a> {
+    pub image: &'a str,
+    /// The `imagePullPolicy`.
+    pub policy: &'a str,
+    pub pod_directory: &'a Path,
+}
+
+impl ImageRequest<'_> {
+    /// Returns the file that records that the pod's credentials for an image were verified. With it, a container can
+    /// restart while the pod's Secrets are unavailable.
+    fn marker(&self, image: &Image) -> PathBuf {
+        let name = format!("verified-image-{}", image.id.replace(':', "-"));
+        self.pod_directory.join(name)
+    }
+
+    fn is_verified(&self, image: &Image) -> bool {
+        self.marker(image).exists()
+    }
+
+    fn mark_verified(&self, image: &Image) {
+        if let Err(error) = std::fs::write(self.marker(image), "") {
+            tracing::warn!(image = self.image, %error, "failed to record that a pod may use an image");
+        }
+    }
+}
+
+fn failed(reason: &str, message: String) -> ImageOutcome {
+    ImageOutcome::Failed {
+        reason: reason.to_owned(),
+        message,
+    }
 }
 
 /// Manages this node's container images: it holds the image store and limits the number of concurrent pulls.
@@ -95,20 +130,16 @@ impl Images {
         &self.store
     }
 
-    /// Ensures that an image is on this node, pulling it if `policy` requires. Calls the `pulling` callback when a pull
-    /// starts. Calls `report_progress` repeatedly during a slow pull.
+    /// Ensures that an image is on this node and that the pod may use it, pulling it if necessary. Calls the `pulling`
+    /// callback when a pull starts. Calls `report_progress` repeatedly during a slow pull.
     pub async fn ensure(
         &self,
-        image: &str,
-        policy: &str,
+        request: ImageRequest<'_>,
         secrets: impl AsyncFnOnce() -> PullSecrets,
         pulling: impl AsyncFnOnce(),
         report_progress: impl Fn(String),
     ) -> ImageOutcome {
-        let failed = |reason: &str, message: String| ImageOutcome::Failed {
-            reason: reason.to_owned(),
-            message,
-        };
+        let ImageRequest { image, policy, .. } = request;
         let store = self.store.clone();
         let name = image.to_owned();
         let found = tokio::task::spawn_blocking(move || store.get(&name)).await;
@@ -117,41 +148,59 @@ impl Images {
             Ok(Err(error)) => return failed(error.reason(), error.to_string()),
             Err(error) => return failed("ErrImagePull", error.to_string()),
         };
+
+        // Built-in images exist in no registry, so the pull policy `Always` does not apply to them.
         let builtin = image.starts_with(BUILTIN_PREFIX);
-        match (present, policy) {
-            // Built-in images exist in no registry, so the pull policy `Always` does not apply to them.
-            (Some(present), "Always") if !builtin => {
-                tracing::debug!(
-                    image,
-                    id = present.id,
-                    "image is present; checking the registry because the pull policy is Always"
-                );
-            }
-            (Some(present), _) => {
-                return ImageOutcome::Present {
-                    reference: reference_of(&present, image),
-                    id: present.digest_reference,
-                };
-            }
-            (None, "Never") => {
-                let message =
-                    format!("Container image \"{image}\" is not present with pull policy of Never");
-                return failed("ErrImageNeverPull", message);
-            }
-            (None, _) if builtin => {
-                return match self.store.list() {
-                    Ok(available) => failed("ErrImagePull", no_such_builtin(image, &available)),
-                    Err(error) => failed("ErrImagePull", error.to_string()),
-                };
-            }
-            (None, _) => {}
+        let cached = present.filter(|_| builtin || policy != "Always");
+        let outcome = |cached: &Image| ImageOutcome::Present {
+            reference: reference_of(cached, image),
+            id: cached.digest_reference.clone(),
+        };
+        // Check without the Secrets first, because reading them needs the API server.
+        if let Some(cached) = &cached
+            && (self.store.may_use(cached, image, &PullSecrets::none())
+                || request.is_verified(cached))
+        {
+            return outcome(cached);
+        }
+        let secrets = secrets().await;
+        if let Some(cached) = &cached
+            && self.store.may_use(cached, image, &secrets)
+        {
+            request.mark_verified(cached);
+            return outcome(cached);
         }
 
+        if policy == "Never" {
+            let message =
+                format!("Container image \"{image}\" is not present with pull policy of Never");
+            return failed("ErrImageNeverPull", message);
+        }
+        if builtin {
+            return match self.store.list() {
+                Ok(available) => failed("ErrImagePull", no_such_builtin(image, &available)),
+                Err(error) => failed("ErrImagePull", error.to_string()),
+            };
+        }
         pulling().await;
-        let secrets = secrets().await;
+        self.pull(request, secrets, report_progress).await
+    }
+
+    async fn pull(
+        &self,
+        request: ImageRequest<'_>,
+        mut secrets: PullSecrets,
+        report_progress: impl Fn(String),
+    ) -> ImageOutcome {
+        let image = request.image;
+        // A credential provider that hangs must not occupy one of the pull permits.
+        self.store
+            .add_provider_credentials(image, &mut secrets)
+            .await;
         let Ok(_permit) = self.pulls.acquire().await else {
             return failed("ErrImagePull", "the node is shutting down".to_owned());
         };
+
         let started = Timestamp::now();
         let progress = PullProgress::default();
         let mut pull = self
@@ -172,6 +221,9 @@ impl Images {
         };
         match watched.await {
             Ok(pulled) => {
+                if !self.store.may_use(&pulled, image, &PullSecrets::none()) {
+                    request.mark_verified(&pulled);
+                }
                 let took = Timestamp::now().duration_since(started).as_millis();
                 ImageOutcome::Pulled {
                     reference: reference_of(&pulled, image),
@@ -232,10 +284,11 @@ pub(crate) async fn pull_secrets(
         };
 
         let content = object_cache::content(ReferenceKind::Secret, &object);
+        let mut credentials = PullSecrets::none();
         let added = if let Some(json) = content.get(".dockerconfigjson") {
-            secrets.add_docker_config_json(json)
+            credentials.add_docker_config_json(json)
         } else if let Some(json) = content.get(".dockercfg") {
-            secrets.add_docker_cfg(json)
+            credentials.add_docker_cfg(json)
         } else {
             problems.push(secret.name.clone());
             continue;
@@ -244,6 +297,7 @@ pub(crate) async fn pull_secrets(
             tracing::warn!(secret = secret.name, %error, "failed to parse an image pull secret");
             problems.push(secret.name.clone());
         }
+        secrets.add_pod_secret(trireme_model::meta::uid(&object), credentials);
     }
     (secrets, problems)
 }

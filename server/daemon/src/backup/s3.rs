@@ -31,6 +31,7 @@ pub use error::S3Error;
 use list::Object;
 use signature::Signer;
 use transport::{Request, Transport};
+use trireme_secret::Secret;
 use upload::Uploader;
 
 /// S3's limit for the size of an object.
@@ -52,9 +53,9 @@ pub struct BucketOptions {
     /// The ID of the access key.
     pub access_key: String,
     /// The secret of the access key.
-    pub secret_key: String,
+    pub secret_key: Secret,
     /// The session token, if the credentials are temporary.
-    pub session_token: Option<String>,
+    pub session_token: Option<Secret>,
     /// The CA bundle for the server's certificate, in PEM.
     pub ca: Option<Vec<u8>>,
     pub transfer: TransferOptions,

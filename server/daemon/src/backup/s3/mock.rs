@@ -191,7 +191,7 @@ impl MockServer {
             name: "bucket".to_owned(),
             folder: String::new(),
             access_key: "id".to_owned(),
-            secret_key: "secret".to_owned(),
+            secret_key: "secret".into(),
             session_token: None,
             ca: None,
             transfer: TransferOptions {

@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use reqwest::{Method, Url};
 use ring::hmac;
 use sha2::{Digest, Sha256};
+use trireme_secret::Secret;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 
@@ -11,8 +12,8 @@ const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 pub(super) struct Signer {
     pub region: String,
     pub access_key: String,
-    pub secret_key: String,
-    pub session_token: Option<String>,
+    pub secret_key: Secret,
+    pub session_token: Option<Secret>,
 }
 
 /// The parts of a request that its signature covers.
@@ -53,7 +54,7 @@ impl Signer {
             Header::new("x-amz-date", &time),
         ];
         if let Some(token) = &self.session_token {
-            headers.push(Header::new("x-amz-security-token", token));
+            headers.push(Header::new("x-amz-security-token", token.expose()));
         }
         headers.extend_from_slice(request.headers);
         // The canonical request needs the headers sorted by name.
@@ -75,7 +76,7 @@ impl Signer {
 
     /// Derives the key for one credential scope, by signing each part of the scope with the previous result.
     fn signing_key(&self, scope: &str) -> Vec<u8> {
-        let mut key = format!("AWS4{}", self.secret_key).into_bytes();
+        let mut key = format!("AWS4{}", self.secret_key.expose()).into_bytes();
         for part in scope.split('/') {
             key = hmac_sha256(&key, part);
         }
