@@ -108,6 +108,12 @@ fn any_selector_matches(selectors: &[Value], labels: Option<&BTreeMap<String, St
     selectors.iter().any(matches)
 }
 
+/// Returns true if a BGPPeer or an advertisement applies to a node with these labels.
+pub fn selects_node(object: &Value, labels: &BTreeMap<String, String>) -> bool {
+    let selectors = crate::json::items(&object["spec"]["nodeSelectors"]);
+    selectors.is_empty() || any_selector_matches(selectors, Some(labels))
+}
+
 impl IpAddressPool {
     pub fn name(&self) -> &str {
         self.metadata.name.as_deref().unwrap_or_default()
@@ -121,6 +127,20 @@ impl IpAddressPool {
     /// Returns true if the pool can assign this address.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.is_usable(address) && self.ranges().any(|range| range.contains(address))
+    }
+
+    /// Returns the length of the route that advertises an address of this pool. It is `aggregation_length`, or longer if
+    /// that route would cover addresses outside the pool.
+    pub fn route_length(&self, address: Ipv4Addr, aggregation_length: u8) -> Option<u8> {
+        let numbers = self
+            .ranges()
+            .filter_map(|range| range.numbers())
+            .find(|numbers| numbers.contains(&address.into()))?;
+        (aggregation_length..=32).find(|length| {
+            let host_mask = u32::MAX.checked_shr((*length).into()).unwrap_or(0);
+            let number = u32::from(address);
+            numbers.contains(&(number & !host_mask)) && numbers.contains(&(number | host_mask))
+        })
     }
 
     fn is_usable(&self, address: IpAddr) -> bool {
@@ -196,7 +216,7 @@ impl L2Advertisement {
 }
 
 /// An inclusive range of IP addresses: `192.0.2.0/28` or `192.0.2.10-192.0.2.20`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AddressRange {
     first: IpAddr,
     last: IpAddr,
@@ -213,11 +233,31 @@ impl AddressRange {
         self.first.is_ipv4()
     }
 
+    pub fn overlaps(&self, other: &AddressRange) -> bool {
+        self.first <= other.last && other.first <= self.last
+    }
+
+    /// Returns the prefix length of the largest CIDR within an IPv4 range.
+    pub fn shortest_prefix(&self) -> Option<u8> {
+        let numbers = self.numbers()?;
+        (0..=32).find(|length| {
+            let size = 1_u64 << (32 - length);
+            let start = u64::from(*numbers.start()).next_multiple_of(size);
+            start + size - 1 <= u64::from(*numbers.end())
+        })
+    }
+
     fn numbers(&self) -> Option<RangeInclusive<u32>> {
         match (self.first, self.last) {
             (IpAddr::V4(first), IpAddr::V4(last)) => Some(u32::from(first)..=u32::from(last)),
             _ => None,
         }
+    }
+}
+
+impl std::fmt::Display for AddressRange {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "{}-{}", self.first, self.last)
     }
 }
 
@@ -407,6 +447,23 @@ mod tests {
         );
         assert!(mixed_pool.contains("192.0.2.255".parse().unwrap()));
         assert!(!avoiding_buggy_ips.contains("192.0.2.255".parse().unwrap()));
+    }
+
+    #[test]
+    fn no_route_covers_an_address_outside_its_pool() {
+        let ragged = pool(json!({"addresses": ["192.0.2.3-192.0.2.40"]}));
+        for address in ragged.addresses() {
+            for aggregation_length in 0..=32 {
+                let length = ragged.route_length(address, aggregation_length).unwrap();
+                let route: AddressRange = format!("{address}/{length}").parse().unwrap();
+                assert!(length >= aggregation_length);
+                assert!(ragged.contains(route.first) && ragged.contains(route.last));
+            }
+        }
+        assert_eq!(
+            ragged.route_length(Ipv4Addr::new(192, 0, 2, 20), 8),
+            Some(28)
+        );
     }
 
     #[test]

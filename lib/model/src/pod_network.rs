@@ -10,5 +10,8 @@ pub const KEY_ANNOTATION: &str = "trireme.dev/wireguard-key";
 pub const TUNNEL_LABEL: &str = "trireme.dev/tunnel";
 /// The condition of a node on which a part of the pod traffic may be lost. It does not affect scheduling.
 pub const DEGRADED: &str = "PodNetworkDegraded";
+/// The condition of a node that cannot restore something that another program has changed on its host. It does not affect
+/// scheduling.
+pub const HOST_DEGRADED: &str = "HostStateDegraded";
 /// Kubernetes' condition of a node that gets no new pods because of its network.
 pub const UNAVAILABLE: &str = "NetworkUnavailable";

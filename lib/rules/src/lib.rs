@@ -28,6 +28,7 @@ pub mod discovery;
 pub mod expression_cost;
 pub mod kinds;
 pub mod limit_range;
+pub mod metallb;
 pub mod openapi;
 pub mod patch;
 mod policy_expression;

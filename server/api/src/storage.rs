@@ -2,6 +2,7 @@
 
 pub(crate) mod crd;
 pub(crate) mod document;
+pub(crate) mod network_view;
 mod node_topology;
 pub(crate) mod quorum_monitor;
 pub(crate) mod store;

@@ -1,13 +1,15 @@
 //! MetalLB's `BGPPeer` and `BGPAdvertisement`. Parsing an object also validates it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use trireme_secret::Secret;
 
-use super::{L2Advertisement, any_selector_matches};
+use super::L2Advertisement;
 use crate::json::items;
 use crate::status::FieldError;
 use crate::typed::Typed;
@@ -25,11 +27,16 @@ const UNSUPPORTED: [&str; 7] = [
 const MAX_PASSWORD_BYTES: usize = 80;
 /// More communities might not fit into a BGP message.
 pub const MAX_COMMUNITIES: usize = 63;
+/// The hold time that RFC 4271 suggests.
+const DEFAULT_HOLD_TIME: Duration = Duration::from_secs(90);
+/// An OPEN message has two bytes for the hold time.
+const MAX_TIMER_S: i64 = 65_535;
+const DEFAULT_CONNECT_TIME: Duration = Duration::from_secs(2);
 
 type Parsed<T> = Result<T, Box<FieldError>>;
 
 /// The settings of a BGP session.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Peer {
     pub name: String,
     pub address: SocketAddrV4,
@@ -40,16 +47,19 @@ pub struct Peer {
     pub hold_time: Duration,
     pub keepalive_time: Duration,
     pub connect_time: Duration,
-    pub password: String,
+    #[serde(with = "trireme_secret::exposed")]
+    pub password: Secret,
     pub is_multihop: bool,
 }
 
-/// The path attributes of a route that a user can set.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// The path attributes in which routes differ.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attributes {
     pub local_pref: Option<u32>,
     /// Communities in wire format: 4 bytes, or 12 bytes for a large community.
     pub communities: BTreeSet<Vec<u8>>,
+    /// Makes routers prefer the routes of other nodes, with a longer AS path or the lowest local preference.
+    pub is_last_resort: bool,
 }
 
 pub struct Advertisement {
@@ -102,12 +112,7 @@ impl Spec<'_> {
         })
     }
 
-    fn duration(
-        &self,
-        field: &str,
-        seconds: RangeInclusive<i64>,
-        default_s: u64,
-    ) -> Parsed<Duration> {
+    fn duration(&self, field: &str, seconds: RangeInclusive<i64>) -> Parsed<Option<Duration>> {
         let detail = format!(
             "must be a duration between {}s and {}s",
             seconds.start(),
@@ -120,9 +125,7 @@ impl Spec<'_> {
                 .ok()
                 .filter(|duration| seconds.contains(&duration.as_secs()))
         })?;
-        Ok(parsed.map_or(Duration::from_secs(default_s), |duration| {
-            duration.unsigned_abs()
-        }))
+        Ok(parsed.map(jiff::SignedDuration::unsigned_abs))
     }
 }
 
@@ -156,6 +159,15 @@ impl Peer {
         let address = spec
             .address("peerAddress")?
             .ok_or_else(|| spec.invalid("peerAddress", "is required"))?;
+
+        // As in MetalLB, each of the two timers defaults to a ratio of the other.
+        let keepalive_time = spec.duration("keepaliveTime", 1..=MAX_TIMER_S)?;
+        let hold_time = spec
+            .duration("holdTime", 3..=MAX_TIMER_S)?
+            .or(keepalive_time.map(|keepalive_time| keepalive_time * 3))
+            .unwrap_or(DEFAULT_HOLD_TIME)
+            .min(Duration::from_secs(MAX_TIMER_S as u64));
+        let connect_time = spec.duration("connectTime", 1..=MAX_TIMER_S)?;
         Ok(Peer {
             name: crate::meta::name(object).to_owned(),
             address: SocketAddrV4::new(
@@ -164,20 +176,14 @@ impl Peer {
             ),
             local_asn,
             peer_asn,
-            password,
+            password: password.into(),
             source: spec.address("sourceAddress")?,
             router_id: spec.address("routerID")?,
-            hold_time: spec.duration("holdTime", 3..=65_535, 90)?,
-            keepalive_time: spec.duration("keepaliveTime", 1..=65_535, 30)?,
-            connect_time: spec.duration("connectTime", 1..=65_535, 2)?,
+            hold_time,
+            keepalive_time: keepalive_time.unwrap_or(hold_time / 3),
+            connect_time: connect_time.unwrap_or(DEFAULT_CONNECT_TIME),
             is_multihop: spec.0["ebgpMultiHop"] == true || local_asn == peer_asn,
         })
-    }
-
-    /// Returns true if a BGPPeer applies to a node with these labels.
-    pub fn selects(object: &Value, labels: &BTreeMap<String, String>) -> bool {
-        let selectors = items(&object["spec"]["nodeSelectors"]);
-        selectors.is_empty() || any_selector_matches(selectors, Some(labels))
     }
 }
 
@@ -216,6 +222,7 @@ impl Advertisement {
             attributes: Attributes {
                 local_pref: spec.number("localPref", u32::MAX)?,
                 communities: communities.unwrap_or_default(),
+                is_last_resort: false,
             },
         })
     }

@@ -11,6 +11,7 @@ mod ingress_class_history;
 mod ingress_warnings;
 mod istio_warnings;
 mod limit_ranger;
+mod metallb;
 pub(crate) mod namespace_lifecycle;
 mod node_restriction;
 mod pod_security;
@@ -65,6 +66,7 @@ pub(super) const VALIDATING: &[&dyn BuiltinPlugin] = &[
     &service::ServiceAllocator,
     &validation::Validation,
     &chaos::Experiments,
+    &metallb::LoadBalancerConfiguration,
     &dra::DeviceAllocation,
     &pod_security::PodSecurity,
     &rbac_escalation::Escalation,

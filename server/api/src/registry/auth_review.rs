@@ -189,6 +189,7 @@ async fn decide(
                 path: None,
                 field_selector: None,
                 label_selector: None,
+                is_network_view: false,
             };
             caller.registry.authorizer.decide(identity, &attributes)
         }

@@ -4,6 +4,7 @@
 pub(crate) mod binding;
 pub(crate) mod eviction;
 pub(crate) mod token;
+mod token_audience;
 
 use serde_json::{Value, json};
 use trireme_model::status::Status;

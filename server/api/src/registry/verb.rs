@@ -15,7 +15,7 @@ pub(crate) mod watch;
 use std::sync::Arc;
 
 use trireme_model::istio::host_ownership::CLAIMING_KINDS;
-use trireme_model::kinds::{Kind, NAMESPACE, POD, RESOURCE_QUOTA, SERVICE};
+use trireme_model::kinds::{Kind, NAMESPACE, NODE, POD, RESOURCE_QUOTA, SERVICE};
 use trireme_model::selector::{FieldSelector, LabelSelector};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
@@ -98,6 +98,7 @@ impl<'a> Caller<'a> {
             path: None,
             field_selector: selection.map(|selection| &selection.fields),
             label_selector: selection.map(|selection| &selection.labels),
+            is_network_view: selection.is_some_and(|selection| selection.is_network_view),
         };
 
         let authorizer = &self.registry.authorizer;
@@ -162,6 +163,8 @@ impl Outcome {
 pub(crate) struct Selection {
     pub labels: LabelSelector,
     pub fields: FieldSelector,
+    /// True if the endpoint reduces the objects to their [network view](crate::storage::network_view).
+    pub is_network_view: bool,
 }
 
 impl Selection {
@@ -170,7 +173,20 @@ impl Selection {
             labels: LabelSelector::parse(labels)
                 .map_err(|error| Status::bad_request(error.to_string()))?,
             fields: FieldSelector::parse(kind, fields)?,
+            is_network_view: false,
         })
+    }
+
+    /// Switches to the network view if a node selects other Nodes, or the pods of other nodes.
+    pub fn reduce_for_node(&mut self, identity: &Identity, kind: &Kind) {
+        let own_field = match kind {
+            kind if kind == NODE => "metadata.name",
+            kind if kind == POD => "spec.nodeName",
+            _ => return,
+        };
+        self.is_network_view = identity
+            .node()
+            .is_some_and(|node| self.fields.exact(own_field) != Some(node));
     }
 
     pub fn is_everything(&self) -> bool {

@@ -17,4 +17,6 @@ pub(crate) struct Attributes<'a> {
     pub path: Option<&'a str>,
     pub field_selector: Option<&'a FieldSelector>,
     pub label_selector: Option<&'a LabelSelector>,
+    /// True if the response has only the fields that a node needs for its network.
+    pub is_network_view: bool,
 }

@@ -6,6 +6,8 @@
 use trireme_model::{Value, meta};
 use trireme_state::{Event, EventKind};
 
+use super::network_view::NODE_CONDITIONS;
+
 const FIELDS: [&str; 7] = [
     "/metadata/annotations/trireme.dev~1wireguard-key",
     "/metadata/deletionTimestamp",
@@ -15,9 +17,8 @@ const FIELDS: [&str; 7] = [
     "/status/addresses",
     "/status/daemonEndpoints",
 ];
-const CONDITIONS: [&str; 2] = ["Ready", "NetworkUnavailable"];
 
-/// Returns true if the event creates or deletes a Node, or changes one of `FIELDS` or the status of one of `CONDITIONS`.
+/// Returns true if the event creates or deletes a Node, or changes one of `FIELDS` or the status of one of `NODE_CONDITIONS`.
 pub(super) fn is_changed_by(event: &Event) -> bool {
     let (EventKind::Put, Some(previous)) = (event.kind, &event.previous) else {
         return true;
@@ -28,7 +29,7 @@ pub(super) fn is_changed_by(event: &Event) -> bool {
     FIELDS
         .iter()
         .any(|pointer| old.pointer(pointer) != new.pointer(pointer))
-        || CONDITIONS
+        || NODE_CONDITIONS
             .iter()
             .any(|name| condition_status(&old, name) != condition_status(&new, name))
 }

@@ -189,7 +189,7 @@ async fn node_can_access_only_its_own_objects() {
         .as_user(&node, "GET", "/api/v1/pods", Value::Null)
         .await
         .assert_error(403, "Forbidden", "");
-    // Nodes are allowed to list pods and namespaces as long as a NetworkPolicy exists that selects peers by label.
+    // Nodes are allowed to list namespaces as long as a NetworkPolicy exists that selects peers by label.
     let policies = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
     let allow = json!({"metadata": {"name": "allow"},
         "spec": {"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]}});
@@ -206,7 +206,9 @@ async fn node_can_access_only_its_own_objects() {
         .await
         .assert_error(403, "Forbidden", "");
     cluster.call("POST", policies, allow).await.ok();
-    sees("/api/v1/pods").await.ok();
+    sees("/api/v1/pods")
+        .await
+        .assert_error(403, "Forbidden", "");
     sees("/api/v1/namespaces").await.ok();
     cluster.call("POST", PODS, pod("theirs")).await.ok();
     let running = json!({"status": {"phase": "Running"}});

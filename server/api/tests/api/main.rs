@@ -23,6 +23,7 @@ mod kubectl;
 mod large_lists;
 mod lists;
 mod mesh;
+mod node_authorization;
 mod node_watches;
 mod objects;
 mod offload;

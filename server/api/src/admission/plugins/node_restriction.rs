@@ -40,6 +40,10 @@ impl BuiltinPlugin for NodeRestriction {
                 );
                 return Err(Status::forbidden(review.kind(), node, &message));
             }
+            if let Some(field) = forbidden_field(&review.object, review.old) {
+                let message = format!("node {node:?} is not allowed to modify {field}");
+                return Err(Status::forbidden(review.kind(), node, &message));
+            }
         }
 
         let target = review.write.target;
@@ -80,7 +84,9 @@ impl BuiltinPlugin for NodeRestriction {
         }
 
         if review.operation() == Operation::Create && *review.kind() == *POD {
-            return check_mirror(node, &review.object)
+            let own_node = review.context().store.read_value(&NODE.key("", node))?;
+            let node_uid = own_node.as_ref().map_or("", meta::uid);
+            return check_mirror(node, node_uid, &review.object)
                 .map_err(|error| Status::forbidden(POD, &target.name, &error.to_string()));
         }
         if review.operation() == Operation::Create {
@@ -160,6 +166,19 @@ fn forbidden_labels(new: &Value, old: Option<&Value>) -> Vec<String> {
     forbidden
 }
 
+/// Returns the field of its own Node that a node has changed without permission. Through an owner reference, it could have
+/// the garbage collector delete the Node, and then register again without its taints.
+fn forbidden_field(new: &Value, old: Option<&Value>) -> Option<&'static str> {
+    let config_source = &new["spec"]["configSource"];
+    if !config_source.is_null()
+        && old.is_none_or(|old| old["spec"]["configSource"] != *config_source)
+    {
+        return Some("configSource");
+    }
+    old.is_some_and(|old| meta::owner_references(old) != meta::owner_references(new))
+        .then_some("ownerReferences")
+}
+
 fn taints(node: &Value) -> Option<&Value> {
     node.get("spec")?.get("taints")
 }
@@ -176,6 +195,8 @@ enum ForbiddenCreate {
     WrongNodeName { node: String },
     #[error("node {node:?} can only create pods with an owner reference set to itself")]
     WrongOwner { node: String },
+    #[error("node {node:?} must not set blockOwnerDeletion on an owner reference")]
+    BlocksOwnerDeletion { node: String },
     #[error("node {node:?} can not create pods that reference {subject}")]
     Reference { node: String, subject: &'static str },
     #[error("node {node:?} is not allowed to create {singular} {name:?}")]
@@ -189,7 +210,7 @@ enum ForbiddenCreate {
 /// Checks a pod that a node wants to create. A node may create only mirror pods, which represent its static pods in the
 /// API. The pod must not reference objects such as service accounts or Secrets, because the node would gain access to
 /// them.
-fn check_mirror(node: &str, pod: &Value) -> Result<(), ForbiddenCreate> {
+fn check_mirror(node: &str, node_uid: &str, pod: &Value) -> Result<(), ForbiddenCreate> {
     if !mirror_pod::is_mirror(pod) {
         return Err(ForbiddenCreate::NotMirrorPod {
             node: node.to_owned(),
@@ -201,8 +222,20 @@ fn check_mirror(node: &str, pod: &Value) -> Result<(), ForbiddenCreate> {
         });
     }
     let owners = meta::owner_references(pod);
-    if owners.len() != 1 || owners[0]["kind"] != "Node" || owners[0]["name"] != node {
+    let is_own_node = |owner: &Value| {
+        owner["apiVersion"] == "v1"
+            && owner["kind"] == "Node"
+            && owner["name"] == node
+            && owner["uid"] == node_uid
+            && owner["controller"] == true
+    };
+    if owners.len() != 1 || !is_own_node(&owners[0]) {
         return Err(ForbiddenCreate::WrongOwner {
+            node: node.to_owned(),
+        });
+    }
+    if owners[0]["blockOwnerDeletion"] == true {
+        return Err(ForbiddenCreate::BlocksOwnerDeletion {
             node: node.to_owned(),
         });
     }
@@ -275,13 +308,13 @@ mod tests {
     fn node_may_only_create_its_own_mirror_pods() {
         let mirror = json!({
             "metadata": {"name": "web-a", "annotations": {mirror_pod::MIRROR: "hash"},
-                "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": "a", "uid": "u"}]},
+                "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": "a", "uid": "u", "controller": true}]},
             "spec": {"nodeName": "a", "containers": [{"name": "c"}]}});
-        assert_eq!(check_mirror("a", &mirror), Ok(()));
+        assert_eq!(check_mirror("a", "u", &mirror), Ok(()));
         let assert_rejected = |change: &dyn Fn(&mut Value), expected: &str| {
             let mut pod = mirror.clone();
             change(&mut pod);
-            let message = check_mirror("a", &pod).unwrap_err().to_string();
+            let message = check_mirror("a", "u", &pod).unwrap_err().to_string();
             assert!(message.contains(expected), "{message}");
         };
         assert_rejected(
@@ -293,6 +326,16 @@ mod tests {
             &|pod| pod["metadata"]["ownerReferences"] = json!([]),
             "owner",
         );
+        for (field, value) in [
+            ("uid", json!("other")),
+            ("controller", json!(false)),
+            ("blockOwnerDeletion", json!(true)),
+        ] {
+            assert_rejected(
+                &|pod| pod["metadata"]["ownerReferences"][0][field] = value.clone(),
+                "owner reference",
+            );
+        }
         let volume = json!([{"name": "v", "secret": {"secretName": "s"}}]);
         assert_rejected(
             &|pod| pod["spec"]["volumes"] = volume.clone(),

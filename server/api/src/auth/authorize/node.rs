@@ -38,9 +38,8 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
     let reads = READ.contains(&request.verb);
     let writes = matches!(request.verb, "update" | "patch");
     match (request.group, request.resource, request.subresource) {
-        // Any node may read all Node objects, because it builds its network routes from the addresses and pod CIDRs of
-        // the other nodes.
-        ("", "nodes", "") if reads => true,
+        // A node builds its routes from the network view of the other Nodes.
+        ("", "nodes", "") if reads => request.name == node || request.is_network_view,
         // In a create request, the Node's name is only in the request body, which the authorizer does not see.
         // NodeRestriction admission checks the name instead.
         ("", "nodes", "") if request.verb == "create" => true,
@@ -53,12 +52,13 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
             "create" => true,
             "list" | "watch" => {
                 let exact = |of: &FieldSelector| of.exact("spec.nodeName") == Some(node);
-                request.field_selector.is_some_and(exact) || any_policy_selects_peers(store)
+                request.field_selector.is_some_and(exact)
+                    || (request.is_network_view && any_policy_selects_peers(store))
             }
             _ => false,
         },
-        // Nodes enforce NetworkPolicies, so they may read them. Nodes may also list all pods and namespaces, but only
-        // while some NetworkPolicy selects peers by label.
+        // Nodes enforce NetworkPolicies, so they may read them. Nodes may also list all namespaces and the network view of
+        // all pods, but only while some NetworkPolicy selects peers by label.
         ("networking.k8s.io", "networkpolicies", "") => reads,
         ("", "namespaces", "") => {
             // Nodes can always list the namespaces that are labelled for the mesh's ambient mode.

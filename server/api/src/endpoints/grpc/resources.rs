@@ -14,7 +14,7 @@ use futures_util::{Stream, StreamExt};
 use serde_json::json;
 use tonic::{Request, Response, Status as GrpcStatus};
 use trireme_model::Value;
-use trireme_model::kinds::BINDING;
+use trireme_model::kinds::{BINDING, Kind};
 
 use trireme_model::status::Status;
 use trireme_proto::v1;
@@ -42,6 +42,7 @@ use crate::request::identity::Identity;
 use crate::request::params::WriteOptions;
 use crate::request::route::Target;
 use crate::storage::document::Document;
+use crate::storage::network_view;
 
 pub(super) struct Service {
     handler: Arc<Handler>,
@@ -136,7 +137,7 @@ impl Service {
         call: &mut Call,
         request: v1::WatchRequest,
         topology_only: bool,
-    ) -> Result<Watcher, Status> {
+    ) -> Result<OpenWatch, Status> {
         let arrival = match request.resource_version.as_str() {
             "" => call.enqueue_list(&request.resource, &request.namespace, 0),
             _ => call.enqueue(&request.resource, &request.namespace),
@@ -300,16 +301,23 @@ async fn delete(call: &mut Call, request: v1::DeleteRequest) -> Result<v1::Delet
     })
 }
 
+struct OpenWatch {
+    watcher: Watcher,
+    is_network_view: bool,
+}
+
 async fn watch(
     call: &mut Call,
     request: v1::WatchRequest,
     topology_only: bool,
-) -> Result<Watcher, Status> {
+) -> Result<OpenWatch, Status> {
     let labels = &request.label_selector;
     let fields = &request.field_selector;
-    let (target, selection) = call
+    let (target, mut selection) = call
         .target_with_selection(&request.resource, &request.namespace, labels, fields)
         .await?;
+    selection.reduce_for_node(&call.identity, &target.kind);
+    let is_network_view = selection.is_network_view;
     // Without a resource version, the watch sends the current objects followed by a bookmark.
     let initial = request.resource_version.is_empty();
     let request = WatchRequest {
@@ -326,11 +334,24 @@ async fn watch(
         timeout: None,
         topology_only,
     };
-    verb::watch::watch(&call.caller(), request).await
+    let watcher = verb::watch::watch(&call.caller(), request).await?;
+    Ok(OpenWatch {
+        watcher,
+        is_network_view,
+    })
 }
 
-fn event(kind: &trireme_model::kinds::Kind, item: &Item) -> Result<v1::WatchEvent, Status> {
+fn network_view_message(kind: &Kind, document: &Document) -> Result<v1::Object, Status> {
+    let object = document.clone().into_value()?;
+    Ok(value_message(&network_view::of(kind, &object)))
+}
+
+fn event(watch: &OpenWatch, item: &Item) -> Result<v1::WatchEvent, Status> {
+    let kind = &watch.watcher.kind;
     let (event_type, object) = match item {
+        Item::Initial(document) if watch.is_network_view => {
+            (EventKind::Added, network_view_message(kind, document)?)
+        }
         Item::Initial(document) => (EventKind::Added, message(document)),
         Item::Event { event_type, shared } => {
             let kind = match event_type {
@@ -339,7 +360,10 @@ fn event(kind: &trireme_model::kinds::Kind, item: &Item) -> Result<v1::WatchEven
                 EventType::Deleted => EventKind::Deleted,
             };
             // All watchers share the same encoded bytes.
-            let json = shared.object(*event_type)?;
+            let json = match watch.is_network_view {
+                true => shared.network_view(*event_type)?,
+                false => shared.object(*event_type)?,
+            };
             (kind, v1::Object { json })
         }
         Item::Bookmark {
@@ -420,18 +444,16 @@ impl Resources for Service {
         // A watch holds its API Priority and Fairness seats only during initialization.
         let result = self.open_watch(&mut call, request, topology_only).await;
         let audit_guard = call.begin_stream(&result);
-        let result = result.map(|watcher| -> Self::WatchStream {
-            let batches =
-                futures_util::stream::unfold((watcher, audit_guard), |state| async move {
-                    let (mut watcher, audit_guard) = state;
-                    let items = watcher.next().await?;
-                    let kind = &watcher.kind;
-                    let events: Vec<Result<v1::WatchEvent, GrpcStatus>> = items
-                        .iter()
-                        .map(|item| event(kind, item).map_err(|error| status(&error)))
-                        .collect();
-                    Some((futures_util::stream::iter(events), (watcher, audit_guard)))
-                });
+        let result = result.map(|watch| -> Self::WatchStream {
+            let batches = futures_util::stream::unfold((watch, audit_guard), |state| async move {
+                let (mut watch, audit_guard) = state;
+                let items = watch.watcher.next().await?;
+                let events: Vec<Result<v1::WatchEvent, GrpcStatus>> = items
+                    .iter()
+                    .map(|item| event(&watch, item).map_err(|error| status(&error)))
+                    .collect();
+                Some((futures_util::stream::iter(events), (watch, audit_guard)))
+            });
             let offloader = self.handler.registry.store.offloader();
             Box::pin(offloader.stream(batches.boxed()).flatten())
         });

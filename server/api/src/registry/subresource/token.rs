@@ -207,12 +207,18 @@ fn bound_object(
         )));
     }
 
-    if let Some(node) = caller.identity.node()
-        && spec_field("nodeName") != node
-    {
-        let message =
-            format!("node {node:?} requested a token bound to a pod scheduled on a different node");
-        return Err(Status::forbidden(&target.kind, &target.name, &message));
+    if let Some(node) = caller.identity.node() {
+        let forbidden = |subject: &str| {
+            let message = format!("node {node:?} requested a token {subject}");
+            Err(Status::forbidden(&target.kind, &target.name, &message))
+        };
+        if spec_field("nodeName") != node {
+            return forbidden("bound to a pod scheduled on a different node");
+        }
+        if text("uid").is_empty() {
+            return forbidden("with a pod binding without a uid");
+        }
+        super::token_audience::check(caller, target, &object, &spec["audiences"])?;
     }
     bound.node = node_claim(caller, spec_field("nodeName"))?;
     Ok(Some(bound))

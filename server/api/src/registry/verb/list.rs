@@ -51,6 +51,7 @@ impl ListRequest {
         ListRequest {
             target,
             selection: Selection {
+                is_network_view: false,
                 labels: trireme_model::selector::LabelSelector::everything(),
                 fields: trireme_model::selector::FieldSelector::everything(),
             },

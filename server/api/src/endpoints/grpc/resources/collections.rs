@@ -5,7 +5,7 @@ use tonic::{Response, Status as GrpcStatus};
 use trireme_model::status::Status;
 use trireme_proto::v1;
 
-use super::{Call, delete_options, message};
+use super::{Call, delete_options, message, network_view_message};
 use crate::endpoints::grpc::services::StreamedReply;
 use crate::endpoints::list_body::protobuf::{grpc_list, grpc_table};
 use crate::endpoints::streaming::{Parts, Streaming};
@@ -13,9 +13,10 @@ use crate::endpoints::transform;
 use crate::filters::audit::AuditResponse;
 use crate::filters::flowcontrol::Permit;
 use crate::registry::verb;
-use crate::registry::verb::list::{ListRequest, Listed, parse_match};
+use crate::registry::verb::list::{ListRequest, Listed, VersionMatch, parse_match};
 use crate::request::respond::Shape;
 use crate::request::{clock, offload};
+use crate::storage::document::Document;
 
 /// A page of a paginated list ends once it reaches this many bytes. The last object of a page may take the page beyond
 /// this limit, but even with an object of the maximum size, the page fits in gRPC's default 4 MiB message limit.
@@ -47,13 +48,13 @@ pub(super) fn finish<T: AuditResponse + Default>(
     Ok(response)
 }
 
-async fn listing(call: &mut Call, request: v1::ListRequest) -> Result<Listed, Status> {
+async fn list_request(call: &mut Call, request: v1::ListRequest) -> Result<ListRequest, Status> {
     let labels = &request.label_selector;
     let fields = &request.field_selector;
     let (target, selection) = call
         .target_with_selection(&request.resource, &request.namespace, labels, fields)
         .await?;
-    let request = ListRequest {
+    Ok(ListRequest {
         target,
         selection,
         limit: usize::try_from(request.limit).unwrap_or(usize::MAX),
@@ -61,8 +62,35 @@ async fn listing(call: &mut Call, request: v1::ListRequest) -> Result<Listed, St
         continue_token: request.r#continue,
         resource_version: request.resource_version,
         version_match: parse_match(&request.resource_version_match)?,
-    };
-    verb::list::list(&call.caller(), request).await
+    })
+}
+
+/// Lists the network view of Nodes or pods. A request without a limit is read in pages too, so that only the reduced
+/// objects accumulate in memory.
+async fn list_network_view(call: &Call, mut request: ListRequest) -> Result<v1::ListReply, Status> {
+    let wants_all_pages = request.limit == 0;
+    request.limit_bytes = MAX_PAGE_BYTES;
+    let mut items = Vec::new();
+    loop {
+        let Listed::Complete(page) = verb::list::list(&call.caller(), request.clone()).await?
+        else {
+            return Err(Status::internal("a page of a list exceeded its size limit"));
+        };
+        offload::if_large(page.items.iter().map(Document::json_bytes).sum()).await;
+        for document in &page.items {
+            items.push(network_view_message(&page.kind, document)?);
+        }
+        if !wants_all_pages || page.continue_token.is_empty() {
+            return Ok(v1::ListReply {
+                resource_version: page.revision.to_string(),
+                r#continue: page.continue_token,
+                items,
+            });
+        }
+        request.continue_token = page.continue_token;
+        request.resource_version.clear();
+        request.version_match = VersionMatch::Unset;
+    }
 }
 
 async fn reply(listed: Listed) -> Result<Reply<v1::ListReply>, Status> {
@@ -80,7 +108,14 @@ pub(super) async fn list(
     call: &mut Call,
     request: v1::ListRequest,
 ) -> Result<Reply<v1::ListReply>, Status> {
-    reply(listing(call, request).await?).await
+    let mut request = list_request(call, request).await?;
+    request
+        .selection
+        .reduce_for_node(&call.identity, &request.target.kind);
+    if request.selection.is_network_view {
+        return list_network_view(call, request).await.map(Reply::Message);
+    }
+    reply(verb::list::list(&call.caller(), request).await?).await
 }
 
 pub(super) async fn table(
@@ -107,8 +142,8 @@ pub(super) async fn table(
             resource_version,
             resource_version_match: String::new(),
         };
-        let listed = listing(call, request).await?;
-        match listed {
+        let request = list_request(call, request).await?;
+        match verb::list::list(&call.caller(), request).await? {
             Listed::Complete(listing) => {
                 transform::list(Shape::Table, &listing, &include_object, now)?
             }

@@ -134,7 +134,7 @@ async fn finish_object(
 }
 
 async fn event(
-    kind: &trireme_model::kinds::Kind,
+    watch: &super::OpenWatch,
     item: Item,
     as_json: bool,
 ) -> Result<v2::WatchEvent, Status> {
@@ -156,7 +156,7 @@ async fn event(
             })
         }
         _ => {
-            let event = super::event(kind, &item)?;
+            let event = super::event(watch, &item)?;
             let object: Value = encoding::parse(&event.object.unwrap_or_default()).await?;
             let resource_version = if matches!(item, Item::Initial(_)) {
                 ""
@@ -341,15 +341,15 @@ impl Objects for Service {
         };
         let result = self.open_watch(&mut call, request, false).await;
         let audit_guard = call.begin_stream(&result);
-        call.into_response(result.map_err(shorten).map(|watcher| {
+        call.into_response(result.map_err(shorten).map(|watch| {
             let batches = stream::unfold(
-                (watcher, audit_guard),
-                move |(mut watcher, audit_guard)| async move {
+                (watch, audit_guard),
+                move |(mut watch, audit_guard)| async move {
                     let mut events = Vec::new();
-                    for item in watcher.next().await? {
-                        events.push(event(&watcher.kind, item, json).await.map_err(failure));
+                    for item in watch.watcher.next().await? {
+                        events.push(event(&watch, item, json).await.map_err(failure));
                     }
-                    Some((stream::iter(events), (watcher, audit_guard)))
+                    Some((stream::iter(events), (watch, audit_guard)))
                 },
             );
             self.handler

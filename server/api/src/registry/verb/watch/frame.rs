@@ -14,6 +14,7 @@ use trireme_state::{Event, EventKind, Revision};
 use crate::conversion;
 use crate::egress::Egress;
 use crate::storage::document::Document;
+use crate::storage::network_view;
 use crate::storage::store::Stored;
 
 /// Maximum number of watch events in the cache of encoded events. This is about one second of events in the busiest
@@ -49,6 +50,7 @@ pub(crate) struct SharedEvent {
     previous: OnceLock<Value>,
     frames: [OnceLock<Bytes>; 3],
     partial_frames: [OnceLock<Bytes>; 3],
+    network_views: [OnceLock<Bytes>; 3],
 }
 
 impl SharedEvent {
@@ -60,6 +62,7 @@ impl SharedEvent {
             previous: OnceLock::new(),
             frames: Default::default(),
             partial_frames: Default::default(),
+            network_views: Default::default(),
         }
     }
 
@@ -115,6 +118,16 @@ impl SharedEvent {
         }
         let frame = frame(event_type.name(), &self.document(event_type)?);
         Ok(slot.get_or_init(|| frame).clone())
+    }
+
+    /// Returns the JSON of the [network view](network_view) of the event's object.
+    pub fn network_view(&self, event_type: EventType) -> Result<Bytes, Status> {
+        let slot = &self.network_views[event_type as usize];
+        if let Some(json) = slot.get() {
+            return Ok(json.clone());
+        }
+        let view = network_view::of(&self.kind, &self.document(event_type)?.into_value()?);
+        Ok(slot.get_or_init(|| view.to_string().into()).clone())
     }
 
     /// Returns the JSON of the event's object, without the surrounding `{"type":…,"object":…}` of the watch event.
