@@ -49,7 +49,7 @@ pub struct Stats {
 }
 
 /// The kernel's default CFS period.
-const CPU_PERIOD_US: u64 = 100_000;
+pub(crate) const CPU_PERIOD_US: u64 = 100_000;
 /// Maximum number of attempts to remove a cgroup. A cgroup stays busy for a short time after its last process has been
 /// reaped (under 20 ms in observations). If a cgroup is still busy after 200 attempts, 5 ms apart, a process is still
 /// running in it.
@@ -244,6 +244,11 @@ impl Cgroup {
             .filter_map(|child| fs::read_to_string(child.path().join(file)).ok())
             .filter_map(|text| text.trim().parse::<u64>().ok())
             .fold(0, u64::saturating_add)
+    }
+
+    pub(crate) fn read(&self, controller: &str, file: &str) -> Option<String> {
+        let text = fs::read_to_string(self.controller(controller)?.join(file)).ok()?;
+        Some(text.trim().to_owned())
     }
 
     pub(crate) fn write(
@@ -511,7 +516,7 @@ pub(crate) fn key_value(text: &str, key: &str) -> Option<u64> {
 
 /// Converts cgroup v1 CPU shares (2..=262144) to a v2 weight (1..=10000), using the conventional linear mapping of
 /// container runtimes.
-fn shares_to_weight(shares: u64) -> u64 {
+pub(crate) fn shares_to_weight(shares: u64) -> u64 {
     1 + (shares.clamp(2, 262_144) - 2) * 9_999 / 262_142
 }
 

@@ -1,6 +1,7 @@
 //! In-place resize: updates the CPU limit, CPU shares, memory limit and PID limit of running containers and pods.
 
 use crate::cgroup::{Cgroup, Limits};
+use crate::cgroup_restore::changing_limits;
 use crate::cpu_weight;
 use crate::error::ContainerError;
 use crate::runtime::Runtime;
@@ -23,6 +24,7 @@ impl Limits {
 impl Runtime {
     /// Updates the limits of a running container. Unset fields are left unchanged. Blocks on a few small file writes.
     pub fn resize(&self, id: &str, limits: &Limits) -> Result<(), ContainerError> {
+        let _changing = changing_limits();
         self.running(id)?;
         let mut spec = self.spec(id)?;
         Cgroup::new(spec.cgroup_path()).apply(limits)?;
@@ -39,6 +41,7 @@ impl Runtime {
     /// Updates the pod-level limits, leaving unset fields unchanged. The pod-level limits must never be lower than the
     /// limits of the pod's containers.
     pub fn resize_sandbox(&self, pod_uid: &str, limits: &Limits) -> Result<(), ContainerError> {
+        let _changing = changing_limits();
         let file = self.pod_directory(pod_uid).join(SANDBOX_FILE);
         let Some(mut sandbox) = read_json::<PodSandbox>(&file)? else {
             let id = pod_uid.to_string();

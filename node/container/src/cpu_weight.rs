@@ -21,13 +21,18 @@ static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 
 /// Sets the CPU weight of `parent`, the cgroup that holds all pods of one QoS class. Burstable gets the sum of its
 /// pods' weights, and BestEffort gets the minimum. Does nothing for Guaranteed pods, which have no such cgroup.
-pub(crate) fn update_qos_weight(parent: &Cgroup, class: Qos) -> Result<(), ContainerError> {
+/// Returns true if the weight was different.
+pub(crate) fn update_qos_weight(parent: &Cgroup, class: Qos) -> Result<bool, ContainerError> {
     let (file, min, max) = if is_unified() { V2_WEIGHT } else { V1_SHARES };
     let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let weight = match class {
-        Qos::Guaranteed => return Ok(()),
+        Qos::Guaranteed => return Ok(false),
         Qos::BestEffort => min,
         Qos::Burstable => parent.sum_over_children("cpu", file).clamp(min, max),
     };
-    parent.write("cpu", file, &weight.to_string())
+    let weight = weight.to_string();
+    if parent.read("cpu", file).as_ref() == Some(&weight) {
+        return Ok(false);
+    }
+    parent.write("cpu", file, &weight).map(|()| true)
 }

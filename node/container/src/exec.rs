@@ -2,7 +2,8 @@
 //!
 //! The agent spawns its own binary as a helper process, which starts the command through libcontainer. Without a TTY,
 //! pipes connect the agent directly to the command. With a TTY, the helper passes the PTY master to the agent over a
-//! control socket. Dropping the exec handle closes that socket, which makes the helper kill the command.
+//! control socket. Dropping the exec handle closes that socket, which makes the helper kill the command, unless
+//! it is to [outlive its client](ExecSpec::outlives_client).
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -34,6 +35,10 @@ pub struct ExecSpec {
     /// The initial terminal size.
     #[serde(default)]
     pub size: Option<TerminalSize>,
+    /// If true, the process keeps running when its handle is dropped or the agent exits, as under containerd. Its input
+    /// ends, and its output is discarded.
+    #[serde(default)]
+    pub outlives_client: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +83,7 @@ impl Terminal {
 }
 
 /// A running exec. Its streams may be moved out of the handle. The handle itself must live until `wait` returns,
-/// because dropping it kills the process.
+/// because dropping it kills or abandons the process.
 pub struct ExecHandle {
     /// Writes to the process's stdin. `None` if the exec did not request stdin. Dropping the writer closes stdin.
     pub stdin: Option<Writer>,

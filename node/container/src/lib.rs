@@ -23,6 +23,7 @@ mod bundle;
 mod cgroup;
 mod cgroup_accounting;
 mod cgroup_migration;
+mod cgroup_restore;
 mod control;
 mod cpu_limit_resize;
 mod cpu_weight;
@@ -55,7 +56,7 @@ pub use exec::{
     ExecHandle, ExecOutput, ExecSpec, ExecStatus, Reader, Terminal, TerminalSize, Writer,
 };
 pub use hierarchy::missing_controllers;
-pub use mounts::{MountPoint, mount_points, remove_tree, share, unshare};
+pub use mounts::{MountCopy, MountPoint, is_shared, mount_points, remove_tree, share, unshare};
 pub use release_pages::release_code_pages;
 pub use runtime::{ContainerExit, Runtime, RuntimeConfig, Started};
 pub use sandbox::{PodSandbox, SandboxSpec};

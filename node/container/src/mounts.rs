@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
@@ -9,6 +10,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 
 use crate::error::{self, ContainerError};
+use crate::subpath;
 
 /// An entry of `/proc/self/mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,6 +18,8 @@ pub struct MountPoint {
     pub path: PathBuf,
     /// True if the mount has shared propagation, so that submounts propagate to and from its peers.
     pub shared: bool,
+    /// The type of the file system, such as `tmpfs`.
+    pub fs_type: String,
     id: u64,
     parent: u64,
     /// The `major:minor` device number of the mounted file system. The next field, `root`, is the directory within that
@@ -53,15 +57,15 @@ fn parse_line(line: &str) -> Option<MountPoint> {
     let device = next()?.to_owned();
     let root = next()?;
     let path = next()?;
+    let optional: Vec<&str> = fields.by_ref().take_while(|field| *field != "-").collect();
     Some(MountPoint {
         id,
         parent,
         device,
         root: unescape_path(root),
         path: unescape_path(path),
-        shared: fields
-            .take_while(|field| *field != "-")
-            .any(|field| field.starts_with("shared:")),
+        shared: optional.iter().any(|field| field.starts_with("shared:")),
+        fs_type: fields.next()?.to_owned(),
     })
 }
 
@@ -104,6 +108,29 @@ pub fn share(directory: &Path) -> io::Result<()> {
     let none = None::<&str>;
     mount(none, &directory, none, MsFlags::MS_SHARED, none)?;
     Ok(())
+}
+
+/// Returns true if `directory` is on a shared mount.
+pub fn is_shared(directory: &Path) -> io::Result<bool> {
+    Ok(containing_mount(directory)?.shared)
+}
+
+/// A detached copy of a mount. It keeps the file system or namespace alive, so that it can be mounted again.
+#[derive(Debug)]
+pub struct MountCopy(OwnedFd);
+
+impl MountCopy {
+    pub fn of(path: &Path) -> Result<MountCopy, ContainerError> {
+        subpath::clone_mount(path).map(MountCopy)
+    }
+
+    /// Mounts the file system at `path`, which is created if necessary.
+    pub fn mount_at(&mut self, path: &Path) -> Result<(), ContainerError> {
+        subpath::attach(&self.0, path)?;
+        // The descriptor now refers to the attached mount, and would keep it busy.
+        *self = MountCopy::of(path)?;
+        Ok(())
+    }
 }
 
 /// Undoes [`share`]. If `directory` is bind-mounted onto itself, unmounts it together with all of its submounts.

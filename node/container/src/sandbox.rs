@@ -17,6 +17,7 @@ use nix::sys::statfs::{FsType, NSFS_MAGIC, TMPFS_MAGIC, statfs};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::{Cgroup, Limits, Qos};
+use crate::cgroup_restore::changing_limits;
 use crate::control;
 use crate::cpu_weight;
 use crate::error::ContainerError;
@@ -88,13 +89,14 @@ impl PodSandbox {
     }
 }
 
-const PODS_DIR: &str = "pods";
+pub(crate) const PODS_DIR: &str = "pods";
 pub(crate) const SANDBOX_FILE: &str = "sandbox.json";
 /// The conventional default size of `/dev/shm` in containers.
 const SHM_BYTES: u64 = 64 * 1024 * 1024;
 
 impl Runtime {
-    pub(crate) fn pod_directory(&self, pod_uid: &str) -> PathBuf {
+    /// Returns the directory of a pod's sandbox.
+    pub fn pod_directory(&self, pod_uid: &str) -> PathBuf {
         self.config().state_dir.join(PODS_DIR).join(pod_uid)
     }
 
@@ -210,9 +212,11 @@ impl Runtime {
     ) -> Result<PodSandbox, ContainerError> {
         let class = self.qos_cgroup(spec.qos);
         let cgroup = Cgroup::new(format!("{class}/pod{}", spec.pod_uid));
+        let changing = changing_limits();
         cgroup.create()?;
         cgroup.apply(&spec.limits)?;
         cpu_weight::update_qos_weight(&Cgroup::new(class), spec.qos)?;
+        drop(changing);
 
         let ipc = (!spec.host_ipc).then(|| directory.join("ipc"));
         // As in Kubernetes, a `hostNetwork` pod shares the host's UTS namespace.
@@ -326,6 +330,7 @@ impl Runtime {
             let class = self.qos_cgroup(qos);
             let cgroup = Cgroup::new(format!("{class}/pod{pod_uid}"));
             if cgroup.exists() {
+                let _changing = changing_limits();
                 cgroup.kill();
                 cgroup.remove()?;
                 cpu_weight::update_qos_weight(&Cgroup::new(class), qos)?;

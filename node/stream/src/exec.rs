@@ -29,8 +29,8 @@ const CHUNK_BYTES: usize = 32 * 1024;
 /// How long to wait for more output after the process has exited, if one of its child processes still holds stdout or
 /// stderr open.
 const OUTPUT_IDLE_AFTER_EXIT: Duration = Duration::from_secs(2);
-/// How long a process may keep reading its input after the client disconnects. After this period, the process is
-/// terminated.
+/// How long a process may keep reading its input after the client disconnects. After this period, its streams
+/// are closed.
 pub(crate) const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Timeout for the client to open its streams, as in the kubelet.

@@ -6,6 +6,7 @@ use std::fmt::Write;
 use std::io::Read;
 use std::os::fd::{AsRawFd, OwnedFd};
 
+use nix::errno::Errno;
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -108,50 +109,78 @@ impl Visit for Line {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         match field.name() {
             "message" => {
-                let _ = write!(self.message, "{value:?}");
+                self.message = describe_message(&format!("{value:?}"));
             }
             name => {
                 if !self.cause.is_empty() {
                     self.cause.push_str(", ");
                 }
-                let text = describe_errno(&format!("{value:?}"));
+                let text = format!("{value:?}");
                 let _ = match name {
-                    "err" | "error" | "e" | "ret" => write!(self.cause, "{text}"),
-                    _ => write!(self.cause, "{name} {text}"),
+                    "err" | "error" | "e" | "ret" => {
+                        write!(self.cause, "{}", describe_error(&text))
+                    }
+                    _ => write!(
+                        self.cause,
+                        "{}",
+                        describe_message(&format!("{name} {text}"))
+                    ),
                 };
             }
         }
     }
 }
 
-/// Converts a debug-formatted errno such as `Nix(ENOENT)` to its description.
-fn describe_errno(debug: &str) -> String {
-    for (name, description) in [
-        ("ENOENT", "no such file or directory"),
-        ("EACCES", "permission denied"),
-        ("EPERM", "operation not permitted"),
-        ("ENOTDIR", "not a directory"),
-        ("EISDIR", "is a directory"),
-        ("ENOSPC", "no space left on device"),
-        ("ENOMEM", "cannot allocate memory"),
-        ("EROFS", "read-only file system"),
-        ("EINVAL", "invalid argument"),
-        ("ELOOP", "too many levels of symbolic links"),
-        ("EBUSY", "device or resource busy"),
-    ] {
-        if debug == name || debug.ends_with(&format!("({name})")) {
-            return description.to_string();
-        }
+/// Converts the `Debug` output of an error to prose. libcontainer logs most errors in that format.
+fn describe_error(debug: &str) -> String {
+    // An `io::Error` looks like `Os { code: 2, kind: NotFound, message: "No such file or directory" }`.
+    let is_errno = |errno: &Errno| {
+        let mut words = debug.split(|letter: char| !letter.is_ascii_alphanumeric());
+        debug.contains(&format!("code: {},", *errno as i32))
+            || words.any(|word| word == format!("{errno:?}"))
+    };
+    match (1..=libc::EHWPOISON).map(Errno::from_raw).find(is_errno) {
+        Some(errno) => errno.desc().to_lowercase(),
+        None => debug.to_owned(),
     }
-    debug.to_string()
+}
+
+/// Replaces the debug-formatted error at the end of a message such as `failed to mount Mount { .. }: Nix(ENOENT)`. The
+/// dump of a structure is reduced to its first path.
+fn describe_message(message: &str) -> String {
+    let Some((before, dump)) = message.split_once(" { ") else {
+        return message.to_owned();
+    };
+    let action = before
+        .rsplit_once(' ')
+        .map_or(before, |(action, _type)| action);
+    let path = dump.split('"').nth(1).filter(|text| text.starts_with('/'));
+    let cause = Some(describe_error(dump)).filter(|cause| cause != dump);
+    let mut text = action.trim_end_matches(':').to_owned();
+    text.extend(path.map(|path| format!(" {path}")));
+    text.extend(cause.map(|cause| format!(": {cause}")));
+    text
 }
 
 #[cfg(test)]
 mod tests {
+    use super::{describe_error, describe_message};
+
     #[test]
-    fn errno_is_described() {
-        assert_eq!(super::describe_errno("ENOENT"), "no such file or directory");
-        assert_eq!(super::describe_errno("Nix(EACCES)"), "permission denied");
-        assert_eq!(super::describe_errno("\"/x\""), "\"/x\"");
+    fn errors_are_described_without_debug_output() {
+        for debug in [
+            "ENOENT",
+            "Syscall(Nix(ENOENT))",
+            r#"Io(Os { code: 2, kind: NotFound, message: "No such file or directory" })"#,
+        ] {
+            assert_eq!(describe_error(debug), "no such file or directory");
+        }
+        assert_eq!(describe_error("\"/x\""), "\"/x\"");
+        assert_eq!(
+            describe_message(
+                r#"failed to mount Mount { destination: "/etc/a", typ: Some("bind") }: Nix(EACCES)"#
+            ),
+            "failed to mount /etc/a: permission denied"
+        );
     }
 }

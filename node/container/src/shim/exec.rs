@@ -1,6 +1,9 @@
 //! Exec helper: starts an additional process in a container, reports its PID, and waits for it to exit.
 
+use std::fs::File;
+use std::io::{ErrorKind, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -18,6 +21,21 @@ use crate::shim::{reply, signals, start};
 use crate::spec::{ContainerSpec, Seccomp};
 use crate::state::{RunningState, SPEC_FILE, STATE_FILE, read_json};
 
+/// Ctrl-D.
+const END_OF_TRANSMISSION: u8 = 4;
+const DISCARD_BUFFER_BYTES: usize = 16 * 1024;
+
+/// The started process.
+struct Process {
+    pid: i32,
+    exec: ExecSpec,
+    /// Readable when a child has exited.
+    children: OwnedFd,
+    /// The read ends of stdout and stderr, or the PTY master. They spare the process SIGPIPE and SIGHUP when the agent
+    /// closes its own ends.
+    outputs: Vec<File>,
+}
+
 pub(crate) fn run(directory: &Path, request_path: &Path, control: OwnedFd) -> i32 {
     let _ = nix::unistd::setsid();
     let _ = std::env::set_current_dir("/");
@@ -25,28 +43,23 @@ pub(crate) fn run(directory: &Path, request_path: &Path, control: OwnedFd) -> i3
     // SAFETY: `umask` takes no pointers and cannot fail.
     unsafe { libc::umask(0o022) };
     let result = start_process(directory, request_path, &control);
-    let (pid, children) = match result {
-        Ok(started) => started,
+    let process = match result {
+        Ok(process) => process,
         Err(error) => {
             signals::kill_children();
             reply(&control, &HelperReply::Failed(error), &[]);
             return 1;
         }
     };
-    match wait(pid, &children, &control) {
-        Some(status) => {
-            reply(&control, &HelperReply::Exited(status), &[]);
-            0
-        }
-        None => 1,
-    }
+    reply(&control, &HelperReply::Exited(process.wait(&control)), &[]);
+    0
 }
 
 fn start_process(
     directory: &Path,
     request_path: &Path,
     control: &OwnedFd,
-) -> Result<(i32, OwnedFd), ContainerError> {
+) -> Result<Process, ContainerError> {
     let (_, descriptors) = control::receive(control.as_raw_fd())
         .map_err(failed)?
         .ok_or_else(|| failed(std::io::ErrorKind::UnexpectedEof.into()))?;
@@ -62,6 +75,13 @@ fn start_process(
     // The new process inherits its OOM score from the exec helper.
     start::allowed_oom_score(spec.oom_score_adj);
     start::chown_pipes(&spec, user, &descriptors);
+    let mut outputs = Vec::new();
+    if exec.outlives_client {
+        for write_end in descriptors.iter().skip(1) {
+            outputs.push(open_read_end(write_end).map_err(failed)?);
+        }
+    }
+
     let started = start_in_container(directory, &spec, &exec, process, descriptors);
     start::protect_from_oom();
     let (pid, master) = started?;
@@ -69,7 +89,16 @@ fn start_process(
     let started = HelperReply::Started { pid: pid as u32 };
     let raw: Vec<i32> = master.iter().map(|m| m.as_raw_fd()).collect();
     reply(control, &started, &raw);
-    Ok((pid, children))
+    if let Some(master) = master.filter(|_| exec.outlives_client) {
+        crate::terminal::set_nonblocking(master.as_raw_fd()).map_err(failed)?;
+        outputs.push(master.into());
+    }
+    Ok(Process {
+        pid,
+        exec,
+        children,
+        outputs,
+    })
 }
 
 fn failed(error: std::io::Error) -> ContainerError {
@@ -128,36 +157,66 @@ fn start_in_container(
     Ok((pid, Some(master)))
 }
 
-/// Waits for the exec'd process `pid` to exit. Kills the process if the node agent closes the control socket first.
-fn wait(pid: i32, children: &OwnedFd, control: &OwnedFd) -> Option<ExecStatus> {
-    let mut watching = true;
-    loop {
-        if let Some(exit) = signals::reap(pid) {
-            return Some(ExecStatus {
-                exit_code: exit.exit_code,
-                signal: exit.signal,
-            });
-        }
+impl Process {
+    /// Waits for the process to exit. Kills or abandons it if the node agent closes the control socket first.
+    fn wait(mut self, control: &OwnedFd) -> ExecStatus {
+        let mut is_attached = true;
+        loop {
+            if let Some(exit) = signals::reap(self.pid) {
+                return ExecStatus {
+                    exit_code: exit.exit_code,
+                    signal: exit.signal,
+                };
+            }
 
-        let mut list = vec![PollFd::new(children.as_fd(), PollFlags::POLLIN)];
-        if watching {
-            list.push(PollFd::new(control.as_fd(), PollFlags::POLLIN));
+            let mut watched = vec![self.children.as_fd()];
+            match is_attached {
+                true => watched.push(control.as_fd()),
+                false => watched.extend(self.outputs.iter().map(File::as_fd)),
+            }
+            let readable = |descriptor| PollFd::new(descriptor, PollFlags::POLLIN);
+            let mut watched: Vec<PollFd<'_>> = watched.into_iter().map(readable).collect();
+            let _ = poll(&mut watched, PollTimeout::NONE);
+            let has_hung_up = is_attached && watched[1].any() == Some(true);
+            signals::drain(self.children.as_raw_fd());
+
+            if has_hung_up {
+                is_attached = false;
+                self.disconnect();
+            } else if !is_attached {
+                self.outputs.retain(discard_output);
+            }
         }
-        let _ = poll(&mut list, PollTimeout::NONE);
-        let hung_up = list
-            .get(1)
-            .and_then(|p| p.revents())
-            .is_some_and(|r| !r.is_empty());
-        signals::drain(children.as_raw_fd());
-        if hung_up {
-            watching = false;
+    }
+
+    fn disconnect(&self) {
+        if !self.exec.outlives_client {
             // The process leads its own process group, so kill the group too.
             //
             // SAFETY: plain system calls on a child that has not been reaped.
             unsafe {
-                libc::kill(-pid, libc::SIGKILL);
-                libc::kill(pid, libc::SIGKILL);
+                libc::kill(-self.pid, libc::SIGKILL);
+                libc::kill(self.pid, libc::SIGKILL);
             }
+        } else if let Some(mut terminal) = self.outputs.first().filter(|_| self.exec.tty) {
+            // A terminal's input cannot be closed. This character ends a shell that waits at its prompt.
+            let _ = terminal.write(&[END_OF_TRANSMISSION]);
         }
+    }
+}
+
+/// Opens the read end of a pipe, given its write end.
+fn open_read_end(write_end: &OwnedFd) -> std::io::Result<File> {
+    File::options()
+        .read(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open(format!("/proc/self/fd/{}", write_end.as_raw_fd()))
+}
+
+/// Discards the available output of an abandoned process. Returns false at the end of the stream.
+fn discard_output(mut output: &File) -> bool {
+    match output.read(&mut [0; DISCARD_BUFFER_BYTES]) {
+        Ok(count) => count > 0,
+        Err(error) => matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted),
     }
 }

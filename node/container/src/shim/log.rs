@@ -3,6 +3,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use jiff::Timestamp;
@@ -136,7 +137,9 @@ impl LogFile {
     }
 
     fn append(&mut self, text: &[u8]) {
-        if self.file.is_none() && self.reopen().is_err() {
+        // Another program may have deleted the file. The agent creates its directory again.
+        let is_linked = |file: &File| file.metadata().is_ok_and(|metadata| metadata.nlink() > 0);
+        if !self.file.as_ref().is_some_and(is_linked) && self.reopen().is_err() {
             return;
         }
         if let Some(file) = &mut self.file {

@@ -13,6 +13,7 @@ cases![
     exec_returns_streams_and_exit_code,
     exec_has_a_terminal,
     exec_probe_times_out_and_kills,
+    exec_outlives_its_client,
     exec_errors_are_descriptive,
     exec_joins_the_container,
     attach_reaches_stdin_and_output,
@@ -156,6 +157,22 @@ async fn exec_probe_times_out_and_kills() {
         if !String::from_utf8_lossy(&output.output).contains("4242") {
             break;
         }
+    }
+    fixture.finish().await;
+}
+
+async fn exec_outlives_its_client() {
+    let fixture = fixture_with_sleeper().await;
+    for tty in [false, true] {
+        // The command writes more than a pipe holds, and then reports to the container's log.
+        let script = format!("sleep 1; seq 1 100000 && echo finished-{tty} > /proc/1/fd/1");
+        let spec = ExecSpec {
+            tty,
+            outlives_client: true,
+            ..command(&["/bin/sh", "-c", &script])
+        };
+        drop(fixture.runtime.exec("main", &spec).await.expect("exec"));
+        wait_for_log(&fixture, "main", &format!("finished-{tty}")).await;
     }
     fixture.finish().await;
 }

@@ -1,0 +1,116 @@
+//! Restores the cgroup limits of pods and containers after another program has changed them.
+
+use std::fs;
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+
+use crate::cgroup::{CPU_PERIOD_US, Cgroup, Limits, Qos, shares_to_weight};
+use crate::cpu_weight;
+use crate::error::ContainerError;
+use crate::hierarchy::is_unified;
+use crate::runtime::Runtime;
+use crate::sandbox::{PODS_DIR, PodSandbox, SANDBOX_FILE};
+use crate::state::{ContainerState, read_json};
+
+/// The kernel rounds a memory limit down to whole pages, which have at most this size.
+const MAX_PAGE_BYTES: u64 = 64 << 10;
+/// The range of `cpu.shares` in cgroup v1.
+const SHARES: (u64, u64) = (2, 262_144);
+
+/// Keeps a restoration from undoing a resize whose new limits are in the cgroup, but not yet in the state file.
+static LIMITS: RwLock<()> = RwLock::new(());
+
+/// Defers restorations while the returned guard lives.
+pub(crate) fn changing_limits() -> RwLockReadGuard<'static, ()> {
+    LIMITS.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Cgroup {
+    /// Applies `limits` again if the cgroup has others, and then adds its path to `restored`.
+    pub fn restore(
+        &self,
+        limits: &Limits,
+        restored: &mut Vec<String>,
+    ) -> Result<(), ContainerError> {
+        if !self.has_limits(limits) {
+            self.apply(limits)?;
+            restored.push(self.path().to_owned());
+        }
+        Ok(())
+    }
+
+    /// A file that cannot be read counts as unchanged, because the cgroup of an exiting container disappears.
+    fn has_limits(&self, limits: &Limits) -> bool {
+        let period = limits.cpu_period_us.unwrap_or(CPU_PERIOD_US);
+        let text = |number: Option<u64>| number.map(|number| number.to_string());
+        let mut files = vec![("pids", "pids.max", text(limits.pids))];
+        let memory_file = if is_unified() {
+            let bandwidth = limits.cpu_quota_us.map(|quota| format!("{quota} {period}"));
+            files.push(("cpu", "cpu.max", bandwidth));
+            files.push((
+                "cpu",
+                "cpu.weight",
+                text(limits.cpu_shares.map(shares_to_weight)),
+            ));
+            "memory.max"
+        } else {
+            let shares = limits
+                .cpu_shares
+                .map(|shares| shares.clamp(SHARES.0, SHARES.1));
+            files.push(("cpu", "cpu.cfs_quota_us", text(limits.cpu_quota_us)));
+            files.push((
+                "cpu",
+                "cpu.cfs_period_us",
+                text(limits.cpu_quota_us.and(Some(period))),
+            ));
+            files.push(("cpu", "cpu.shares", text(shares)));
+            "memory.limit_in_bytes"
+        };
+
+        let has_memory_limit = limits.memory_bytes.is_none_or(|wanted| {
+            self.read("memory", memory_file).is_none_or(|current| {
+                current
+                    .parse()
+                    .is_ok_and(|bytes: u64| bytes.abs_diff(wanted) < MAX_PAGE_BYTES)
+            })
+        });
+        has_memory_limit
+            && files.into_iter().all(|(controller, file, wanted)| {
+                wanted.is_none_or(|wanted| {
+                    self.read(controller, file)
+                        .is_none_or(|current| current == wanted)
+                })
+            })
+    }
+}
+
+impl Runtime {
+    /// Restores the limits of all pods and running containers, and the CPU weights of the QoS classes. Adds the paths of
+    /// the cgroups that had changed to `restored`.
+    pub fn restore_limits(&self, restored: &mut Vec<String>) -> Result<(), ContainerError> {
+        let _exclusive = LIMITS.write().unwrap_or_else(PoisonError::into_inner);
+        let mut result = Ok(());
+
+        // Pods come first, because cgroup v1 rejects a container's CPU quota that exceeds its pod's.
+        let pods = fs::read_dir(self.config().state_dir.join(PODS_DIR));
+        for entry in pods.into_iter().flatten().flatten() {
+            if let Ok(Some(sandbox)) = read_json::<PodSandbox>(&entry.path().join(SANDBOX_FILE)) {
+                let cgroup = Cgroup::new(sandbox.cgroup_parent);
+                result = result.and(cgroup.restore(&sandbox.spec.limits, restored));
+            }
+        }
+        for container in self.list()? {
+            if let ContainerState::Running { .. } = container.state {
+                let cgroup = Cgroup::new(container.spec.cgroup_path());
+                result = result.and(cgroup.restore(&container.spec.limits, restored));
+            }
+        }
+
+        for class in [Qos::Burstable, Qos::BestEffort] {
+            let cgroup = Cgroup::new(self.qos_cgroup(class));
+            if cgroup.exists() && cpu_weight::update_qos_weight(&cgroup, class)? {
+                restored.push(cgroup.path().to_owned());
+            }
+        }
+        result
+    }
+}
