@@ -7,8 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use crate::intercept::{PASS_THROUGH_SOURCE, PASS_THROUGH_SOURCE_IPV6};
+use crate::nft;
 use crate::pod::POD_GATEWAY;
-use crate::service::nft;
 use crate::{Address, NetworkError, command};
 
 /// Matches every IP packet until the lease expires.

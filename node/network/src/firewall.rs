@@ -9,7 +9,7 @@ mod legacy;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::process::Command;
 
-use crate::service::nft;
+use crate::nft;
 use crate::{Address, Cidr, NetworkError};
 
 /// The nftables rule comments that identify the accept rules for pod traffic that Trireme inserts into the host
@@ -32,7 +32,7 @@ struct Chain {
 }
 
 /// Inserts rules into the host firewall that accept pod traffic and queries to cluster DNS. Returns the names of the
-/// nftables chains that were changed. Call this function periodically, because restarting the host firewall removes the
+/// nftables chains that were changed. Call this function again whenever the firewall changes, because restarting the host firewall removes the
 /// rules.
 pub fn admit(pods: Cidr, dns: IpAddr) -> Result<Vec<String>, NetworkError> {
     insert_accept_rules(POD_RULE_COMMENT, pods, Address::from_ip(dns))
@@ -60,31 +60,34 @@ fn insert_accept_rules<A: Address>(
     for family in [A::NFT_FAMILY, INET_FAMILY] {
         for chain in dropping_chains(family, &list(&["chains", family])?) {
             let Chain { table, name, .. } = &chain;
-            let selector = match (chain.input, dns) {
+            let source = format!("ip saddr {} ", pods.subnet());
+            // Each rule is a list of matches, written as `nft list` prints them.
+            let mut missing = match (chain.input, dns) {
                 (true, None) => continue,
                 (true, Some(dns)) => vec![
-                    format!("ip saddr {pods} ip daddr {dns}"),
-                    format!("ip saddr {pods} udp dport {PROBE_PORT}"),
+                    vec![source.clone(), format!("ip daddr {dns} ")],
+                    vec![source, format!("udp dport {PROBE_PORT} ")],
                 ],
-                (false, _) => vec![format!("ip saddr {pods}"), format!("ip daddr {pods}")],
+                (false, _) => vec![vec![source], vec![format!("ip daddr {} ", pods.subnet())]],
             };
+            for part in missing.iter_mut().flatten() {
+                *part = A::translate_rules(std::mem::take(part));
+            }
             let existing = list(&["chain", family, table, name])?;
-            let source = format!("saddr {} ", pods.subnet());
-            if existing
-                .lines()
-                .any(|rule| rule.contains(comment) && rule.contains(&source))
-            {
+            let own_rules = || existing.lines().filter(|rule| rule.contains(comment));
+            missing.retain(|parts| {
+                !own_rules().any(|rule| parts.iter().all(|part| rule.contains(part)))
+            });
+            if missing.is_empty() {
                 continue;
             }
 
             let chain_path = format!("{family} {table} {name}");
-            let rule = |selector: String| {
-                let selector = A::translate_rules(selector);
-                format!(
-                    "insert rule {chain_path} {selector} counter accept comment \"{comment}\"\n"
-                )
+            let rule = |parts: Vec<String>| {
+                let selector = parts.concat();
+                format!("insert rule {chain_path} {selector}counter accept comment \"{comment}\"\n")
             };
-            let rules: String = selector.into_iter().map(rule).collect();
+            let rules: String = missing.into_iter().map(rule).collect();
             match nft::apply("the host firewall rules for pods", &rules) {
                 Ok(()) => changed.push(chain_path),
                 Err(_) if table == "firewalld" => {

@@ -24,8 +24,8 @@ use netlink_packet_route::address::AddressScope;
 
 use crate::namespace::run_in;
 use crate::netlink::Netlink;
+use crate::nft;
 use crate::pod::POD_GATEWAY;
-use crate::service::nft;
 use crate::{Address, Cidr, CidrError, NetworkError};
 
 /// The UID and GID of the sidecar proxy.

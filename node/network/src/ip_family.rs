@@ -37,7 +37,7 @@ pub trait Address: CidrAddress + Ord + Hash + Debug + Into<IpAddr> + Send + Sync
 }
 
 /// The addresses of a pod or node: at most one per IP family, with the cluster's primary family first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Addresses {
     pub first: IpAddr,
     /// The address of the secondary IP family, in a dual-stack cluster.

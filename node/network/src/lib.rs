@@ -8,6 +8,7 @@
 //! Invariants:
 //! - Every change is idempotent. State left by a killed agent is either recognized as complete or removed and
 //!   recreated.
+//! - Everything that is set up can be restored after another program has changed it, which the [`monitor`] reports.
 //! - A pod's network survives agent restarts. Namespaces are pinned by bind mounts, and [`PodNetwork::list`] finds them
 //!   again.
 //! - Each [`ServiceRules::sync`] and each [`PolicyRules::sync`] is one kernel transaction, so no packet sees a partial
@@ -31,6 +32,8 @@ mod error;
 mod ip_family;
 mod netfilter;
 mod netlink;
+mod nft;
+mod repair;
 mod return_path;
 
 pub mod address;
@@ -41,12 +44,15 @@ pub mod fault;
 pub mod firewall;
 pub mod intercept;
 pub mod listeners;
+pub mod monitor;
 pub mod namespace;
 pub mod pod;
 pub mod policy;
 pub mod route;
 pub mod segment;
 pub mod service;
+pub mod sysctl;
+pub mod table;
 pub mod teardown;
 pub mod topology;
 pub mod virtual_ip;
@@ -60,6 +66,7 @@ pub use ip_family::{Address, Addresses};
 pub use namespace::{run_in, spawn_in_netns};
 pub use pod::{PodAttachment, PodNetwork, PodNetworkConfig};
 pub use policy::{Policies, PolicyRules};
+pub use repair::{Repair, Resource};
 pub use route::{Backend, NodeRoutes, PeerRoute, RouteReport};
 pub use service::{
     Affinity, Endpoint, Protocol, ServiceRule, ServiceRules, ServiceRulesConfig, SyncReport,

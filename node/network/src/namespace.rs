@@ -6,13 +6,14 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command};
 use std::thread;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{FsType, statfs};
+use nix::unistd::{UnlinkatFlags, unlinkat};
 
 use crate::NetworkError;
 
@@ -103,12 +104,41 @@ pub fn delete(path: &Path) -> Result<(), NetworkError> {
             .map_err(io::Error::from)
             .map_err(failed(path, "unmount"))?;
     }
-    match fs::remove_file(path) {
+    let removed = match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+            remove_hidden_mount_point(path)
+        }
+        removed => removed,
+    };
+    match removed {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
             Err(failed(path, "remove the mount point")(source))
         }
         _ => Ok(()),
     }
+}
+
+/// Removes a file that is still a mount point, although no mount is visible at its path. This happens when its directory
+/// was bind-mounted onto itself later, as `ip netns add` does with `/run/netns`: the original mount is then hidden.
+///
+/// The kernel lets a process remove a file that is a mount point only in other mount namespaces, and then detaches those
+/// mounts. A thread therefore removes it from a private namespace in which the file is no mount point.
+fn remove_hidden_mount_point(path: &Path) -> io::Result<()> {
+    let invalid = || io::Error::from(io::ErrorKind::InvalidInput);
+    let name = path.file_name().ok_or_else(invalid)?;
+    let directory = path.parent().ok_or_else(invalid)?;
+    let remove = || -> io::Result<()> {
+        let none = None::<&str>;
+        unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS)?;
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
+        // The descriptor keeps the directory reachable after its mounts have been detached.
+        let handle = File::open(directory)?;
+        while umount2(directory, MntFlags::MNT_DETACH).is_ok() {}
+        while umount2(path, MntFlags::MNT_DETACH).is_ok() {}
+        Ok(unlinkat(&handle, name, UnlinkatFlags::NoRemoveDir)?)
+    };
+    thread::scope(|scope| scope.spawn(remove).join())
+        .unwrap_or_else(|_| Err(io::Error::other("the thread panicked")))
 }
 
 /// Opens the file of the network namespace that is mounted at `path`. Fails if no namespace is mounted there.
@@ -155,18 +185,4 @@ pub fn enter_before_exec(command: &mut Command, path: &Path) -> Result<(), Netwo
         });
     }
     Ok(())
-}
-
-/// Sets a sysctl in the calling thread's network namespace.
-pub(crate) fn set_sysctl(name: &str, value: &str) -> Result<(), NetworkError> {
-    let path = PathBuf::from("/proc/sys").join(name);
-    // Skip the write if the value is already set, because `/proc/sys` may be read-only.
-    if fs::read_to_string(&path).is_ok_and(|current| current.trim() == value) {
-        return Ok(());
-    }
-    fs::write(&path, value).map_err(|source| NetworkError::Sysctl {
-        path,
-        value: value.to_owned(),
-        source,
-    })
 }

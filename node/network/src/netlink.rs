@@ -1,6 +1,7 @@
 //! Blocking rtnetlink client with one request in flight. Replies are parsed as raw attributes, so that additions in
 //! newer kernels cannot break parsing.
 
+mod inventory;
 mod reply;
 mod rule;
 
@@ -34,7 +35,8 @@ use crate::namespace::run_in;
 use crate::{Address, Cidr, NetworkError};
 use reply::{Reply, read_link, read_route};
 
-pub(crate) use reply::{attributes, split_message};
+pub(crate) use inventory::{Entry, Inventory};
+pub(crate) use reply::{MessageHeader, attributes, link_name, split_message};
 
 /// Receive buffer size. The kernel sends at most 32 KiB per dump datagram, and a single reply with statistics is about
 /// 2 KiB.
@@ -57,6 +59,10 @@ pub(crate) struct Link {
     pub name: String,
     pub alias: Option<String>,
     pub mtu: u32,
+    pub is_up: bool,
+    pub hardware: Option<[u8; 6]>,
+    /// True if the interface is a port of a bridge or a bond.
+    pub has_controller: bool,
 }
 
 /// A kernel route, either read from a routing table or to be added to one.
@@ -304,12 +310,26 @@ impl Netlink {
         )
     }
 
-    pub fn set_mtu(&mut self, index: u32, mtu: u32) -> Result<(), NetworkError> {
+    /// Brings an interface up, with this MTU and this MAC address.
+    pub fn configure_link(
+        &mut self,
+        link: &Link,
+        mtu: u32,
+        hardware: Option<[u8; 6]>,
+    ) -> Result<(), NetworkError> {
         let mut message = LinkMessage::default();
-        message.header.index = index;
+        message.header.index = link.index;
+        message.header.flags = LinkFlags::Up;
+        message.header.change_mask = LinkFlags::Up;
         message.attributes.push(LinkAttribute::Mtu(mtu));
+        // Setting even the same address would flush the interface's neighbour entries.
+        if let Some(hardware) = hardware.filter(|hardware| link.hardware != Some(*hardware)) {
+            message
+                .attributes
+                .push(LinkAttribute::Address(hardware.to_vec()));
+        }
         self.change(
-            format!("set the MTU of interface {index} to {mtu}"),
+            format!("configure the interface {}", link.name),
             RouteNetlinkMessage::NewLink(message),
             0,
         )
@@ -365,6 +385,11 @@ impl Netlink {
         scope: AddressScope,
     ) -> Result<(), NetworkError> {
         let local: IpAddr = address.address().into();
+        // Replacing an address causes a notification even if nothing changes.
+        if self.has_address(index, local)? {
+            return Ok(());
+        }
+
         let mut message = AddressMessage::default();
         message.header.family = AddressFamily::from(A::FAMILY_NUMBER);
         message.header.prefix_len = address.prefix();

@@ -4,20 +4,23 @@
 //! The node has a /32 route to the pod. For IPv6, the pod has a /128 and routes via `fe80::1`. Both sides have static
 //! neighbor entries, so ARP, NDP and duplicate address detection are unnecessary.
 
+mod interface;
+
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use netlink_packet_route::address::AddressScope;
-use trireme_cidr::CidrAddress;
 
-use crate::namespace::{self, run_in, set_sysctl};
-use crate::netlink::{Link, Netlink, Route, RouteDetail, VethEnd};
-use crate::{Address, Addresses, Cidr, NetworkError};
+use crate::namespace::{self, run_in};
+use crate::netlink::{Link, Netlink, Route, RouteDetail};
+use crate::{Address, Addresses, Cidr, NetworkError, Repair, sysctl};
+use interface::PodInterface;
 
 /// The IPv4 default gateway of every pod. It is not assigned to any interface.
 pub const POD_GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
@@ -56,6 +59,8 @@ pub struct PodNetwork {
     mtu: u32,
     /// The cluster's MTU for new pods, or 0.
     mtu_override: Arc<AtomicU32>,
+    /// The complete pod networks, by pod UID.
+    interfaces: Arc<Mutex<BTreeMap<String, PodInterface>>>,
 }
 
 /// An existing pod network on this node.
@@ -77,14 +82,10 @@ impl PodNetwork {
             operation: "create the directory",
             source,
         })?;
-        set_sysctl("net/ipv4/ip_forward", "1")?;
+        sysctl::keep("net/ipv4/ip_forward", "1")?;
         // Strict reverse-path filtering (1) drops asymmetrically routed packets, which occur with VXLAN and on
         // multi-homed nodes.
-        if fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter")
-            .is_ok_and(|value| value.trim() == "1")
-        {
-            set_sysctl("net/ipv4/conf/all/rp_filter", "2")?;
-        }
+        sysctl::avoid("net/ipv4/conf/all/rp_filter", "1", "2")?;
         let mtu = match config.mtu {
             Some(mtu) => mtu,
             None => uplink_mtu()?.unwrap_or(1500),
@@ -93,6 +94,7 @@ impl PodNetwork {
             config,
             mtu,
             mtu_override: Arc::default(),
+            interfaces: Arc::default(),
         })
     }
 
@@ -111,9 +113,9 @@ impl PodNetwork {
     /// Enables IPv6 forwarding, for pods with IPv6 addresses.
     pub fn forward_ipv6() -> Result<(), NetworkError> {
         const FORWARDING: &str = "net/ipv6/conf/all/forwarding";
-        let read = |name: &str| fs::read_to_string(Path::new("/proc/sys").join(name));
-        if read(FORWARDING).is_ok_and(|value| value.trim() == "1") {
-            return Ok(());
+        let is_enabled = |name: &str| sysctl::read(name).is_some_and(|value| value == "1");
+        if is_enabled(FORWARDING) {
+            return sysctl::keep(FORWARDING, "1");
         }
         // With IPv6 forwarding enabled, the kernel ignores router advertisements unless `accept_ra` is 2. Set
         // `accept_ra` before enabling forwarding, or the host loses its default route.
@@ -126,12 +128,12 @@ impl PodNetwork {
             let accept_ra = format!("net/ipv6/conf/{name}/accept_ra");
             if !["all", "default"].contains(&&*name)
                 && !name.starts_with(LINK_PREFIX)
-                && read(&accept_ra).is_ok_and(|value| value.trim() == "1")
+                && is_enabled(&accept_ra)
             {
-                set_sysctl(&accept_ra, "2")?;
+                sysctl::set(&accept_ra, "2")?;
             }
         }
-        set_sysctl(FORWARDING, "1")
+        sysctl::keep(FORWARDING, "1")
     }
 
     /// Returns the path of the pod's network namespace file, whether or not it exists.
@@ -183,7 +185,7 @@ impl PodNetwork {
             None => namespace::create(&path)?,
         }
 
-        match self.attach(&mut node, &path, pod_uid, &addresses) {
+        match self.attach(&mut node, pod_uid, addresses) {
             Ok(()) => Ok(path),
             Err(error) => {
                 if let Err(cleanup_error) = self.teardown(pod_uid) {
@@ -197,63 +199,76 @@ impl PodNetwork {
     fn attach(
         &self,
         node: &mut Netlink,
-        path: &Path,
         pod_uid: &str,
-        addresses: &Addresses,
+        addresses: Addresses,
     ) -> Result<(), NetworkError> {
-        let name = new_link_name();
-        let number = addresses.ipv4().map(CidrAddress::to_integer);
-        let number = number.or(addresses.ipv6().map(CidrAddress::to_integer));
-        let [.., a, b, c, d] = number.unwrap_or_default().to_be_bytes();
+        let interface = self.interface(pod_uid, addresses, new_link_name(), self.mtu());
+        run_in(&interface.netns, allow_unprivileged_sockets)??;
+        interface
+            .create(node)
+            .inspect_err(|_| sysctl::forget_interface(&interface.name))?;
+        self.interfaces().insert(pod_uid.to_owned(), interface);
+        Ok(())
+    }
 
-        // A locally administered MAC address, unique for each pod IP on the node.
-        let pod_mac = [0x02, 0x54, a, b, c, d];
-        let file = namespace::open(path)?;
-        node.add_veth(
-            &VethEnd {
-                name: &name,
-                hardware: Some(NODE_MAC),
-                mtu: Some(self.mtu()),
-            },
-            &VethEnd {
-                name: POD_INTERFACE,
-                hardware: Some(pod_mac),
-                mtu: Some(self.mtu()),
-            },
-            Some(&file),
-        )?;
+    fn interface(
+        &self,
+        pod_uid: &str,
+        addresses: Addresses,
+        name: String,
+        mtu: u32,
+    ) -> PodInterface {
+        PodInterface {
+            pod_uid: pod_uid.to_owned(),
+            netns: self.path(pod_uid),
+            addresses,
+            name,
+            mtu,
+            node_ip: self.config.node_ip,
+        }
+    }
 
-        let link = node.link(&name)?;
-        let configured = run_in(path, || configure_pod(addresses))
-            .and_then(|inside| inside)
-            .and_then(|()| {
-                if let Some(ip) = addresses.ipv4() {
-                    node.add_neighbour(link.index, ip, pod_mac, false)?;
-                    let detail = RouteDetail {
-                        source: Some(self.config.node_ip).filter(|ip| !ip.is_unspecified()),
-                        ..RouteDetail::default()
-                    };
-                    node.add_route(&host_route(ip, link.index), detail)?;
-                }
-                if let Some(ip) = addresses.ipv6() {
-                    set_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "0")?;
-                    // Ignore router advertisements from the pod.
-                    set_sysctl(&format!("net/ipv6/conf/{name}/accept_ra"), "0")?;
-                    node.add_neighbour(link.index, ip, pod_mac, false)?;
-                    node.add_route(&host_route(ip, link.index), RouteDetail::default())?;
-                }
-                // Set the alias of the node-side veth last. After an agent restart, the alias shows that this pod's
-                // network was set up completely.
-                node.set_alias(link.index, &alias(pod_uid, addresses))
-            });
-        configured.inspect_err(|_| {
-            let _ = node.delete_link(link.index);
-        })
+    fn interfaces(&self) -> MutexGuard<'_, BTreeMap<String, PodInterface>> {
+        self.interfaces
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes responsibility for the complete pod networks that an earlier process has set up.
+    pub fn adopt(&self) -> Result<(), NetworkError> {
+        for link in Netlink::open()?.links()? {
+            if let Some((uid, addresses)) = read_alias(&link)
+                && namespace::exists(&self.path(uid))
+            {
+                let interface = self.interface(uid, addresses, link.name.clone(), link.mtu);
+                interface.keep_sysctls()?;
+                self.interfaces().insert(uid.to_owned(), interface);
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores the pods' interfaces, routes and neighbour entries on the node, and adds them to `repairs`.
+    pub fn restore(&self, repairs: &mut Vec<Repair>) -> Result<(), NetworkError> {
+        let interfaces = self.interfaces();
+        if interfaces.is_empty() {
+            return Ok(());
+        }
+        let mut node = Netlink::open()?;
+        let inventory = node.inventory()?;
+        let mut result = Ok(());
+        for interface in interfaces.values() {
+            result = result.and(interface.restore(&mut node, &inventory, repairs));
+        }
+        result
     }
 
     /// Removes the pod's network, even if it is incomplete. Succeeds if it does not exist.
     pub fn teardown(&self, pod_uid: &str) -> Result<(), NetworkError> {
         let path = self.checked_path(pod_uid)?;
+        if let Some(interface) = self.interfaces().remove(pod_uid) {
+            sysctl::forget_interface(&interface.name);
+        }
         let mut node = Netlink::open()?;
         for link in node.links()? {
             if read_alias(&link).is_some_and(|(uid, _)| uid == pod_uid) {
@@ -269,7 +284,7 @@ impl PodNetwork {
     /// Returns every pod network on this node, including incomplete ones, for adoption after an agent restart.
     pub fn list(&self) -> Result<Vec<PodAttachment>, NetworkError> {
         let links = Netlink::open()?.links()?;
-        let mut found = std::collections::BTreeMap::new();
+        let mut found = BTreeMap::new();
         let failed = |source: io::Error| NetworkError::Namespace {
             path: self.config.directory.clone(),
             operation: "list the directory",
@@ -337,9 +352,9 @@ fn configure_pod(addresses: &Addresses) -> Result<(), NetworkError> {
         pod.add_address(link.index, Cidr::single(ip), AddressScope::Universe)?;
     }
     if let Some(ip) = addresses.ipv6() {
-        set_sysctl(&format!("net/ipv6/conf/{POD_INTERFACE}/disable_ipv6"), "0")?;
+        sysctl::set(&format!("net/ipv6/conf/{POD_INTERFACE}/disable_ipv6"), "0")?;
         // Disable duplicate address detection, so that the link-local address is also usable immediately.
-        set_sysctl(&format!("net/ipv6/conf/{POD_INTERFACE}/accept_dad"), "0")?;
+        sysctl::set(&format!("net/ipv6/conf/{POD_INTERFACE}/accept_dad"), "0")?;
         pod.add_address(link.index, Cidr::single(ip), AddressScope::Universe)?;
     }
     pod.set_up(link.index)?;
@@ -350,10 +365,14 @@ fn configure_pod(addresses: &Addresses) -> Result<(), NetworkError> {
     if addresses.ipv6().is_some() {
         add_default_route(&mut pod, link.index, POD_GATEWAY_IPV6)?;
     }
-    // As in other runtimes, allow unprivileged containers to bind low ports and use ping. This only affects the pod's
-    // own namespace.
-    set_sysctl("net/ipv4/ip_unprivileged_port_start", "0")?;
-    set_sysctl("net/ipv4/ping_group_range", "0\t2147483647")
+    Ok(())
+}
+
+/// Allows unprivileged containers to bind low ports and use ping, as other runtimes do. This only affects the pod's own
+/// namespace.
+fn allow_unprivileged_sockets() -> Result<(), NetworkError> {
+    sysctl::set("net/ipv4/ip_unprivileged_port_start", "0")?;
+    sysctl::set("net/ipv4/ping_group_range", "0\t2147483647")
 }
 
 /// Returns a host route to `address` over `link`.

@@ -13,10 +13,9 @@
 
 use std::net::Ipv4Addr;
 
-use crate::namespace::set_sysctl;
 use crate::netlink::{Netlink, Route, RouteDetail};
 
-use crate::{Address, Cidr, NetworkError};
+use crate::{Address, Cidr, NetworkError, sysctl};
 
 /// The packet mark bit for a pod's replies to a remote node. A routing rule looks up marked packets in [`TABLE`], which
 /// sends them through the VXLAN tunnel.
@@ -47,7 +46,7 @@ pub(crate) fn sync<A: Address>(
         // mark when it looks up the route back to the sender. The lookup then finds the route through the tunnel, so
         // the filter accepts these packets even in strict mode.
         let setting = format!("net/ipv4/conf/{tunnel}/src_valid_mark");
-        set_sysctl(&setting, "1")?;
+        sysctl::keep(&setting, "1")?;
     }
 
     let present = netlink.own_routes_in::<A>(TABLE)?;

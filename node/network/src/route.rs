@@ -3,16 +3,18 @@
 //! address in the IP family of the pod CIDR. The tunnel runs between the nodes' primary addresses. A cluster can
 //! also be set to always use direct routes, VXLAN or WireGuard.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_route::address::AddressScope;
 use netlink_packet_route::link::InfoKind;
+use serde::{Deserialize, Serialize};
 
-use crate::namespace::set_sysctl;
-use crate::netlink::{Netlink, Route, RouteDetail};
-use crate::pod::uplink_mtu;
-use crate::{Address, AddressPool, Addresses, Cidr, NetworkError, return_path, wireguard};
+use crate::netlink::{Entry, Inventory, Link, Netlink, Route, RouteDetail};
+use crate::pod::{LINK_PREFIX, uplink_mtu};
+use crate::{
+    Address, AddressPool, Addresses, Cidr, NetworkError, Repair, return_path, sysctl, wireguard,
+};
 
 /// Name of the node's single VXLAN interface.
 pub const VXLAN_INTERFACE: &str = "trireme-vxlan";
@@ -29,10 +31,10 @@ const VXLAN_OVERHEAD_IPV6_BYTES: u32 = 70;
 const WIREGUARD_OVERHEAD_BYTES: u32 = 80;
 
 /// How pod traffic reaches other nodes.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Backend {
     /// Direct routes within a subnet. VXLAN across routers, and to the named nodes.
-    Auto(std::collections::BTreeSet<String>),
+    Auto(BTreeSet<String>),
     /// No tunnel. The routers must know the nodes' pod CIDRs.
     Direct,
     Vxlan,
@@ -40,7 +42,7 @@ pub enum Backend {
 }
 
 /// Another node of the cluster and its pod CIDRs.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerRoute {
     pub node: String,
     /// The peer node's addresses. If the peer has no address in an IP family, its pods are reached through VXLAN in
@@ -61,7 +63,7 @@ pub struct RouteReport {
     pub failed: Vec<(String, String)>,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct NodeRoutes {
     backend: Backend,
     mtu: Option<u32>,
@@ -72,7 +74,8 @@ pub struct NodeRoutes {
 }
 
 /// This node's configuration for one IP family.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(bound = "A: Address + Serialize + serde::de::DeserializeOwned")]
 struct FamilyConfig<A> {
     pod_cidr: Cidr<A>,
     service_cidr: Cidr<A>,
@@ -166,6 +169,9 @@ impl NodeRoutes {
         let mut netlink = Netlink::open()?;
         let mut report = RouteReport::default();
         let mut tunnel_used = false;
+        if let Some(link) = netlink.find_link(self.tunnel_name())? {
+            self.repair_tunnel(&mut netlink, &link)?;
+        }
         if let Backend::WireGuard(keys) = &self.backend {
             tunnel_used = true;
             self.tunnel(&mut netlink, uplink_mtu()?.unwrap_or(1500))?;
@@ -177,7 +183,7 @@ impl NodeRoutes {
             // if no peer is reached through it.
             tunnel_used = true;
             let link = self.tunnel(&mut netlink, uplink_mtu()?.unwrap_or(1500))?;
-            set_sysctl(
+            sysctl::keep(
                 &format!("net/ipv6/conf/{}/disable_ipv6", self.tunnel_name()),
                 "0",
             )?;
@@ -200,6 +206,50 @@ impl NodeRoutes {
             .and_then(|ipv4| AddressPool::node_address(ipv4.pod_cidr));
         set_local_address(&mut netlink, address.filter(|_| !tunnel_used))?;
         Ok(report)
+    }
+
+    /// Repeats a [`sync`](Self::sync), and adds everything that it had to change to `repairs`.
+    pub fn restore(
+        &self,
+        peers: &[PeerRoute],
+        repairs: &mut Vec<Repair>,
+    ) -> Result<RouteReport, NetworkError> {
+        let mut netlink = Netlink::open()?;
+        let wireguard_peers = || self.uses_wireguard().then(wireguard::configuration);
+        let before = netlink.inventory()?;
+        let wireguard_before = wireguard_peers();
+        let result = self.sync(peers);
+        let after = netlink.inventory()?;
+
+        let tunnel = self.tunnel_in(&after);
+        if tunnel.is_some()
+            && (tunnel != self.tunnel_in(&before) || wireguard_peers() != wireguard_before)
+        {
+            repairs.push(Repair::of_link(self.tunnel_name()));
+        }
+        // Other programs and the pod workers may have added entries in the meantime.
+        let is_on_tunnel = |link: &u32| tunnel.is_some_and(|tunnel| tunnel.index == *link);
+        let is_on_pod = |link: &u32| {
+            let mut links = after.links.iter();
+            links.any(|other| other.index == *link && other.name.starts_with(LINK_PREFIX))
+        };
+        let added = after.entries.difference(&before.entries);
+        let restored = added.filter(|entry| match entry {
+            Entry::Route { link, .. } => !is_on_pod(link),
+            Entry::Rule { .. } => true,
+            Entry::Address { link, .. } | Entry::Neighbour { link, .. } => is_on_tunnel(link),
+        });
+        repairs.extend(restored.map(Repair::from));
+        result
+    }
+
+    fn uses_wireguard(&self) -> bool {
+        matches!(self.backend, Backend::WireGuard(_))
+    }
+
+    fn tunnel_in<'a>(&self, inventory: &'a Inventory) -> Option<&'a Link> {
+        let mut links = inventory.links.iter();
+        links.find(|link| link.name == self.tunnel_name())
     }
 
     /// Reconciles the routes of one IP family. Returns true if any of them uses VXLAN.
@@ -273,6 +323,11 @@ impl NodeRoutes {
                 netlink.add_route(route, *detail)?;
                 report.added += 1;
             }
+        }
+
+        if A::FAMILY_NUMBER == Ipv4Addr::FAMILY_NUMBER {
+            let links = desired.values().map(|(route, _)| route.link);
+            keep_forwarding(netlink, links.collect())?;
         }
 
         // Set up the routes that send pods' replies to other nodes through VXLAN. Only log a failure instead of marking
@@ -409,7 +464,29 @@ impl NodeRoutes {
         }
 
         let link = netlink.link(name)?;
-        netlink.set_mtu(link.index, mtu)?;
+        netlink.configure_link(&link, mtu, self.tunnel_mac())?;
+        sysctl::reapply_to_interface(name)?;
+        self.add_tunnel_address(netlink, &link)?;
+        Ok(link.index)
+    }
+
+    fn tunnel_mac(&self) -> Option<[u8; 6]> {
+        (!self.uses_wireguard()).then(|| vxlan_mac(self.node_ip))
+    }
+
+    /// Undoes what other programs may have done to an existing tunnel. One that is a port of a bridge is deleted, so that
+    /// it is created again.
+    fn repair_tunnel(&self, netlink: &mut Netlink, link: &Link) -> Result<(), NetworkError> {
+        if link.has_controller {
+            return netlink.delete_link(link.index);
+        }
+        if !link.is_up || link.hardware != self.tunnel_mac() {
+            netlink.configure_link(link, link.mtu, self.tunnel_mac())?;
+        }
+        self.add_tunnel_address(netlink, link)
+    }
+
+    fn add_tunnel_address(&self, netlink: &mut Netlink, link: &Link) -> Result<(), NetworkError> {
         // Assign the node's reserved address in its pod CIDR to the VXLAN interface. The node uses this address as the
         // source of its packets to remote pods, so that the replies also return through VXLAN.
         if let Some(local) = self
@@ -418,8 +495,21 @@ impl NodeRoutes {
         {
             netlink.add_address(link.index, Cidr::single(local), AddressScope::Universe)?;
         }
-        Ok(link.index)
+        Ok(())
     }
+}
+
+/// Keeps IPv4 forwarding enabled on the interfaces that pod traffic arrives on. Network managers set it per interface.
+fn keep_forwarding(netlink: &mut Netlink, links: BTreeSet<u32>) -> Result<(), NetworkError> {
+    for index in links {
+        if let Some(link) = netlink
+            .link_by_index(index)?
+            .filter(|link| link.name != "lo")
+        {
+            sysctl::keep(&format!("net/ipv4/conf/{}/forwarding", link.name), "1")?;
+        }
+    }
+    Ok(())
 }
 
 /// Derives the VXLAN MAC address from the node's IP, so that peers can compute it without coordination.

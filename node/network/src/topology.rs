@@ -6,10 +6,10 @@ use std::path::Path;
 
 use netlink_packet_route::address::AddressScope;
 
-use crate::namespace::{self, set_sysctl};
+use crate::namespace;
 use crate::netlink::{Netlink, Route, RouteDetail, VethEnd, check_link_name};
-use crate::service::nft;
-use crate::{Address, Cidr, NetworkError, PodNetwork};
+use crate::nft;
+use crate::{Address, Cidr, NetworkError, PodNetwork, sysctl};
 
 /// Creates a network namespace at `path` and brings up its loopback interface. Fails if a namespace is already mounted
 /// at `path`.
@@ -91,10 +91,10 @@ pub fn add_address<A: Address>(
     let mut netlink = Netlink::open()?;
     let link = netlink.link(name)?;
     if A::FAMILY_NUMBER != Ipv4Addr::FAMILY_NUMBER {
-        set_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "0")?;
+        sysctl::set(&format!("net/ipv6/conf/{name}/disable_ipv6"), "0")?;
         // Disable IPv6 duplicate address detection. It delays the interface's link-local address, and no packets are
         // forwarded until that address is ready.
-        set_sysctl(&format!("net/ipv6/conf/{name}/accept_dad"), "0")?;
+        sysctl::set(&format!("net/ipv6/conf/{name}/accept_dad"), "0")?;
     }
 
     netlink.add_address(link.index, cidr, AddressScope::Universe)?;
@@ -146,7 +146,7 @@ pub fn share_uplink<A: Address>(table: &str, subnet: Cidr<A>) -> Result<bool, Ne
     let was_on = std::fs::read_to_string(Path::new("/proc/sys").join(forwarding::<A>()))
         .is_ok_and(|value| value.trim() == "1");
     match A::FAMILY_NUMBER == Ipv4Addr::FAMILY_NUMBER {
-        true => set_sysctl(forwarding::<A>(), "1")?,
+        true => sysctl::set(forwarding::<A>(), "1")?,
         false => PodNetwork::forward_ipv6()?,
     }
     let subnet = subnet.subnet();
@@ -182,7 +182,7 @@ pub fn stop_sharing_uplink<A: Address>(
         &A::translate_rules(format!("table ip {table}\ndelete table ip {table}\n")),
     )?;
     if !forwarding_was_on {
-        set_sysctl(forwarding::<A>(), "0")?;
+        sysctl::set(forwarding::<A>(), "0")?;
     }
     Ok(())
 }

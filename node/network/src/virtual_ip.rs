@@ -6,7 +6,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use crate::NetworkError;
-use crate::service::nft;
+use crate::nft;
 
 /// Redirects the virtual IP to `server`, or removes the redirection.
 pub fn redirect(address: Ipv4Addr, server: Option<SocketAddr>) -> Result<(), NetworkError> {

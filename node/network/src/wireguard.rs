@@ -3,14 +3,18 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use serde::{Deserialize, Serialize};
+use trireme_secret::Secret;
+
 use crate::{NetworkError, PeerRoute, command};
 
 pub const INTERFACE: &str = "trireme-wg";
 const PORT: u16 = 51820;
 
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keys {
-    pub private: String,
+    #[serde(with = "trireme_secret::exposed")]
+    pub private: Secret,
     /// The public keys of the other nodes, by node name.
     pub peers: BTreeMap<String, String>,
 }
@@ -21,6 +25,12 @@ pub fn generate_key() -> Result<String, NetworkError> {
 
 pub fn public_key(private: &str) -> Result<String, NetworkError> {
     command::run("wg", &["pubkey"], private)
+}
+
+/// Returns the interface's public key, port and peers as text. A part that cannot be read is empty.
+pub(crate) fn configuration() -> [String; 3] {
+    ["public-key", "listen-port", "allowed-ips"]
+        .map(|part| command::run("wg", &["show", INTERFACE, part], "").unwrap_or_default())
 }
 
 /// Returns true for 32 bytes in canonical base64. Nodes publish their own keys, and `wg` rejects all peers if one is invalid.
@@ -37,7 +47,7 @@ impl Keys {
     pub(crate) fn apply(&self, peers: &[PeerRoute]) -> Result<(), NetworkError> {
         let mut config = format!(
             "[Interface]\nPrivateKey = {}\nListenPort = {PORT}\n",
-            self.private
+            self.private.expose()
         );
         for peer in peers {
             let Some(key) = self.peers.get(&peer.node).filter(|key| is_key(key)) else {

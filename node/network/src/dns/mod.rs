@@ -15,7 +15,7 @@ pub use resolv::{DnsConfig, DnsPolicy, ResolvConf, upstreams};
 #[doc(hidden)]
 pub use server::answer_datagram;
 pub use server::{
-    DnsError, SERVER_ADDRESS, SERVER_ADDRESS_IPV6, Server, ServerConfig, claim_address,
+    DnsError, SERVER_ADDRESS, SERVER_ADDRESS_IPV6, Server, ServerConfig, Sockets, claim_address,
     release_address,
 };
 pub use snapshot::{EndpointRecord, PortRecord, ServiceAddress, ServiceRecord, Snapshot};

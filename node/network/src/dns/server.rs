@@ -15,6 +15,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use super::metrics::Measurement;
 use super::resolver::{Reply, Resolution, resolve};
@@ -37,6 +38,8 @@ const MAX_FORWARDED: usize = 256;
 const MAX_CONNECTIONS: usize = 64;
 /// Idle timeout of TCP connections.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a stopping server waits for upstream resolvers and TCP clients.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum UDP response size, regardless of the client's EDNS buffer size. DNS Flag Day 2020 recommends this value to
 /// avoid fragmentation.
 const MAX_UDP_BYTES: usize = 1232;
@@ -65,17 +68,23 @@ pub struct ServerConfig {
 }
 
 /// Adds the cluster DNS server's listen address to the loopback interface, if it is not already there. The address has
-/// host scope, so the kernel never chooses it as the source address for other traffic.
-pub fn claim_address(address: impl Into<IpAddr>) -> Result<(), NetworkError> {
+/// host scope, so the kernel never chooses it as the source address for other traffic. Returns true if the address was missing.
+pub fn claim_address(address: impl Into<IpAddr>) -> Result<bool, NetworkError> {
+    let address = address.into();
     let mut netlink = Netlink::open()?;
     let loopback = netlink.link("lo")?;
-    netlink.set_up(loopback.index)?;
     let link = loopback.index;
-    let scope = AddressScope::Host;
-    match address.into() {
-        IpAddr::V4(address) => netlink.add_address(link, Cidr::single(address), scope),
-        IpAddr::V6(address) => netlink.add_address(link, Cidr::single(address), scope),
+    if loopback.is_up && netlink.has_address(link, address)? {
+        return Ok(false);
     }
+
+    netlink.set_up(link)?;
+    let scope = AddressScope::Host;
+    match address {
+        IpAddr::V4(address) => netlink.add_address(link, Cidr::single(address), scope)?,
+        IpAddr::V6(address) => netlink.add_address(link, Cidr::single(address), scope)?,
+    }
+    Ok(true)
 }
 
 /// Removes the address that [`claim_address`] added. Succeeds if it is already absent.
@@ -88,11 +97,32 @@ pub fn release_address(address: impl Into<IpAddr>) -> Result<(), NetworkError> {
     }
 }
 
+/// The non-blocking sockets of a DNS server. While they are open and no server uses them, queries wait in the kernel.
+#[derive(Debug)]
+pub struct Sockets {
+    pub tcp: std::net::TcpListener,
+    pub udp: std::net::UdpSocket,
+}
+
+impl Sockets {
+    pub fn bind(address: SocketAddr) -> Result<Sockets, DnsError> {
+        let bind = || {
+            let tcp = std::net::TcpListener::bind(address)?;
+            let udp = std::net::UdpSocket::bind(tcp.local_addr()?)?;
+            tcp.set_nonblocking(true)?;
+            udp.set_nonblocking(true)?;
+            Ok(Sockets { tcp, udp })
+        };
+        bind().map_err(|source| DnsError::Listen { address, source })
+    }
+}
+
 /// A running DNS server. It stops on [`Server::shutdown`] or when dropped.
 #[derive(Debug)]
 pub struct Server {
     address: SocketAddr,
     tasks: Vec<JoinHandle<()>>,
+    stop: CancellationToken,
     upstreams: watch::Sender<Vec<SocketAddr>>,
 }
 
@@ -101,6 +131,7 @@ struct Shared {
     upstreams: watch::Receiver<Vec<SocketAddr>>,
     forwarded: Semaphore,
     rotation: AtomicUsize,
+    stop: CancellationToken,
 }
 
 impl Shared {
@@ -123,29 +154,37 @@ impl Server {
         snapshot: watch::Receiver<Arc<Snapshot>>,
     ) -> BoxFuture<'static, Result<Server, DnsError>> {
         Box::pin(async move {
-            let failed = |source| DnsError::Listen {
-                address: config.address,
-                source,
-            };
-            let tcp = TcpListener::bind(config.address).await.map_err(failed)?;
-            let address = tcp.local_addr().map_err(failed)?;
-            let udp = UdpSocket::bind(address).await.map_err(failed)?;
-            let upstreams = watch::Sender::new(config.upstreams);
-            let shared = Arc::new(Shared {
-                snapshot,
-                upstreams: upstreams.subscribe(),
-                forwarded: Semaphore::new(MAX_FORWARDED),
-                rotation: AtomicUsize::new(0),
-            });
-            let tasks = vec![
+            let address = config.address;
+            Server::on_sockets(&Sockets::bind(address)?, config.upstreams, snapshot)
+                .map_err(|source| DnsError::Listen { address, source })
+        })
+    }
+
+    /// Starts serving on sockets that outlive the server. Must be called within a Tokio runtime.
+    pub fn on_sockets(
+        sockets: &Sockets,
+        upstreams: Vec<SocketAddr>,
+        snapshot: watch::Receiver<Arc<Snapshot>>,
+    ) -> io::Result<Server> {
+        let tcp = TcpListener::from_std(sockets.tcp.try_clone()?)?;
+        let udp = UdpSocket::from_std(sockets.udp.try_clone()?)?;
+        let address = tcp.local_addr()?;
+        let upstreams = watch::Sender::new(upstreams);
+        let shared = Arc::new(Shared {
+            snapshot,
+            upstreams: upstreams.subscribe(),
+            forwarded: Semaphore::new(MAX_FORWARDED),
+            rotation: AtomicUsize::new(0),
+            stop: CancellationToken::new(),
+        });
+        Ok(Server {
+            address,
+            stop: shared.stop.clone(),
+            tasks: vec![
                 tokio::spawn(serve_udp(Arc::new(udp), shared.clone())),
                 tokio::spawn(serve_tcp(tcp, shared)),
-            ];
-            Ok(Server {
-                address,
-                tasks,
-                upstreams,
-            })
+            ],
+            upstreams,
         })
     }
 
@@ -157,12 +196,14 @@ impl Server {
         self.address
     }
 
-    /// Stops listening and waits for all tasks to exit.
+    /// Stops taking new queries, and answers those that it has taken, for at most [`DRAIN_TIMEOUT`].
     pub async fn shutdown(mut self) {
-        for task in std::mem::take(&mut self.tasks) {
-            task.abort();
-            let _ = task.await;
-        }
+        self.stop.cancel();
+        let _ = timeout(
+            DRAIN_TIMEOUT,
+            futures_util::future::join_all(&mut self.tasks),
+        )
+        .await;
     }
 }
 
@@ -178,8 +219,12 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
     // This set owns the tasks that handle forwarded queries, so that the tasks are aborted when the server stops.
     let mut waiting = JoinSet::new();
     let mut buffer = vec![0; MAX_QUERY_BYTES];
-    loop {
-        let (length, client) = match socket.recv_from(&mut buffer).await {
+    while let Some(received) = shared
+        .stop
+        .run_until_cancelled(socket.recv_from(&mut buffer))
+        .await
+    {
+        let (length, client) = match received {
             Ok(received) => received,
             Err(error) => {
                 // Ignore the receive error and keep serving. It is usually an ICMP error for an earlier response to a
@@ -212,6 +257,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
             }
         }
     }
+    while waiting.join_next().await.is_some() {}
 }
 
 async fn send(socket: &UdpSocket, bytes: &[u8], client: SocketAddr) {
@@ -226,7 +272,10 @@ async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>) {
         while connections.len() >= MAX_CONNECTIONS {
             connections.join_next().await;
         }
-        match listener.accept().await {
+        let Some(accepted) = shared.stop.run_until_cancelled(listener.accept()).await else {
+            break;
+        };
+        match accepted {
             Ok((stream, client)) => {
                 let shared = shared.clone();
                 connections.spawn(async move {
@@ -245,6 +294,7 @@ async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>) {
         }
         while connections.try_join_next().is_some() {}
     }
+    while connections.join_next().await.is_some() {}
 }
 
 async fn serve_connection(mut stream: TcpStream, shared: &Shared) -> io::Result<()> {

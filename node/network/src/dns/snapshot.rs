@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use serde::{Deserialize, Serialize};
+
 use crate::service::Protocol;
 
 /// The Services and endpoints that cluster DNS serves, at one point in time. Building a snapshot takes time linear in
@@ -28,7 +30,7 @@ struct Names {
 }
 
 /// The fields of a Service that DNS uses.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceRecord {
     pub namespace: String,
     pub name: String,
@@ -40,14 +42,14 @@ pub struct ServiceRecord {
     pub endpoints: Vec<EndpointRecord>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceAddress {
     Cluster(Vec<IpAddr>),
     Headless,
     ExternalName(String),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortRecord {
     /// The port name, which is empty for a Service's single unnamed port.
     pub name: String,
@@ -55,7 +57,7 @@ pub struct PortRecord {
     pub port: u16,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointRecord {
     pub address: IpAddr,
     /// The endpoint's hostname in its EndpointSlice. It is the pod's `spec.hostname` if `spec.subdomain` equals the
@@ -128,6 +130,10 @@ impl Snapshot {
 
     pub fn domain(&self) -> &[String] {
         &self.domain
+    }
+
+    pub fn services(&self) -> impl Iterator<Item = &ServiceRecord> {
+        self.services.values().flat_map(BTreeMap::values)
     }
 
     pub fn service(&self, namespace: &str, name: &str) -> Option<&ServiceRecord> {

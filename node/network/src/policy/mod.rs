@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use crate::elements::{self, Element, MAX_BATCH_ELEMENTS};
-use crate::service::nft;
+use crate::nft;
 use crate::{Address, Cidr, NetworkError, Protocol};
 use table::Key;
 
@@ -209,21 +209,10 @@ impl<A: Address> PolicyRules<A> {
         Ok(report)
     }
 
-    /// Recreates the table if it was removed externally, for example by `nft flush ruleset`. Returns true if the table
-    /// was recreated.
-    pub fn restore_if_missing(&mut self) -> Result<bool, NetworkError> {
-        let Some(Applied { rules, elements }) = &self.applied else {
-            return Ok(false);
-        };
-        let Some((key, value)) = elements.first_key_value() else {
-            return Ok(false);
-        };
-        // Check whether the table exists by adding an element that the table should already contain. The request
-        // changes nothing and succeeds if the table exists, and fails if the table is missing.
-        if elements::change::<A>(table::TABLE, &[], &[table::element(key, *value)]).is_ok() {
-            return Ok(false);
-        }
-        rebuild(rules, elements).map(|_| true)
+    /// Returns the nft script that recreates the table of the last sync.
+    pub fn script(&self) -> Option<String> {
+        let Applied { rules, elements } = self.applied.as_ref()?;
+        Some(table::script(rules, elements))
     }
 }
 

@@ -11,7 +11,7 @@ use crate::pod::LINK_PREFIX;
 use crate::{Address, Cidr, Protocol};
 
 /// The table's name, in the `ip` and `ip6` families. Scripts are written for `ip` and translated for IPv6.
-pub(super) const TABLE: &str = "trireme_policies";
+pub(super) const TABLE: &str = crate::table::Table::Policies.name();
 
 /// The script that deletes the table. It declares the table first, so that the deletion also succeeds if the table did
 /// not exist.

@@ -7,10 +7,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::ServiceRule;
-use crate::namespace::set_sysctl;
 use crate::netlink::Netlink;
 use crate::pod::LINK_PREFIX;
-use crate::{Address, NetworkError};
+use crate::{Address, NetworkError, sysctl};
 
 /// Sets `route_localnet` on the veth of each pod that is reachable through a port on 127.0.0.1. If this fails, it is
 /// retried at the next change of the Service rules.
@@ -41,7 +40,7 @@ fn set_route_localnet<A: Address>(pods: &BTreeSet<A>) -> Result<(), NetworkError
             && link.name.starts_with(LINK_PREFIX)
         {
             let setting = format!("net/ipv4/conf/{}/route_localnet", link.name);
-            set_sysctl(&setting, "1")?;
+            sysctl::keep(&setting, "1")?;
         }
     }
     Ok(())

@@ -24,7 +24,6 @@ mod desired;
 mod diff;
 mod element;
 mod loopback;
-pub(crate) mod nft;
 mod table;
 
 use std::borrow::Borrow;
@@ -34,12 +33,14 @@ use std::sync::Arc;
 
 use crate::conntrack::{self, UdpFlow};
 use crate::elements::{self, Element, MAX_BATCH_ELEMENTS};
-use crate::{Address, Cidr, NetworkError};
+use crate::{Address, Cidr, NetworkError, nft};
 use desired::{Desired, Frontend, Key, Value};
 use element::element;
 use table::{Chains, TABLE};
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
+)]
 pub enum Protocol {
     Tcp,
     Udp,
@@ -205,6 +206,28 @@ impl<A: Address> ServiceRules<A> {
         // that table prevent other hosts from reaching this node's loopback address.
         loopback::enable(rules);
         Ok(report)
+    }
+
+    /// Returns the nft script that recreates the table of the last sync, without its session affinity entries.
+    pub fn script(&self) -> Option<String> {
+        let Applied { desired, chains } = self.applied.as_ref()?;
+        Some(table::script(
+            &self.config,
+            &self.additional_cidrs,
+            chains,
+            &desired.elements,
+            &desired.source_filters,
+            "",
+        ))
+    }
+
+    /// Deletes the conntrack entries of the UDP flows that began while the table was missing, and so reach no endpoint.
+    pub fn clear_untranslated_flows(&self) {
+        if let Some(Applied { desired, .. }) = &self.applied
+            && desired.elements.keys().any(Key::is_udp)
+        {
+            self.clear_stale_conntrack(&desired.elements, &mut SyncReport::default());
+        }
     }
 
     fn write(&mut self, rules: Vec<Arc<ServiceRule<A>>>) -> Result<SyncReport, NetworkError> {

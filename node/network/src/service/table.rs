@@ -12,7 +12,7 @@ use crate::route::VXLAN_INTERFACE;
 use crate::{Address, Cidr, return_path};
 
 /// The table's name, in the `ip` and `ip6` families. Scripts are written for `ip` and translated for IPv6.
-pub(super) const TABLE: &str = "trireme";
+pub(super) const TABLE: &str = crate::table::Table::Services.name();
 
 /// The script that deletes the table. It declares the table first, so that the deletion also succeeds if the table did
 /// not exist.

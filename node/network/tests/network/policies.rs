@@ -9,6 +9,7 @@ use std::time::Duration;
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
 use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain, Ports};
+use trireme_network::table::Table;
 use trireme_network::{
     Affinity, Endpoint, Policies, PolicyRules, Protocol, ServiceRule, ServiceRules,
     ServiceRulesConfig, run_in,
@@ -359,7 +360,9 @@ fn rules_survive_restart_and_keep_established_connections() {
     let flushed = node.run(|| Command::new("nft").args(flush).status());
     assert!(flushed.unwrap().success());
     assert!(!is_closed());
-    assert!(node.run(|| kernel.restore_if_missing()).unwrap());
+    let script = kernel.script().unwrap();
+    assert!(node.run(|| Table::Policies.is_missing(&script)).unwrap());
+    node.run(|| Table::Policies.replace(&script)).unwrap();
     assert!(is_closed());
-    assert!(!node.run(|| kernel.restore_if_missing()).unwrap());
+    assert!(!node.run(|| Table::Policies.is_missing(&script)).unwrap());
 }

@@ -15,6 +15,8 @@ pub(crate) fn apply(subject: &'static str, script: &str) -> Result<(), NetworkEr
         .stderr(Stdio::piped())
         .spawn()
         .map_err(missing)?;
+    crate::netfilter::register_own_port(child.id());
+
     // nft reads all of its input before it writes any output, so writing the whole script before reading the output
     // cannot deadlock.
     let written = match child.stdin.take() {
