@@ -80,6 +80,26 @@ pub struct ClusterCidrs<'a> {
 }
 
 impl ClusterCidrs<'_> {
+    /// Fails if a pod CIDR overlaps a Service CIDR. Invalid CIDRs are ignored.
+    pub fn check_disjoint(self) -> Result<()> {
+        let parse = |list: &str| {
+            list.split(',')
+                .flat_map(str::parse)
+                .collect::<Vec<IpRange>>()
+        };
+        for services in parse(self.services) {
+            if let Some(pods) = parse(self.pods)
+                .iter()
+                .find(|pods| pods.overlaps(&services))
+            {
+                bail!(
+                    "--cluster-cidr {pods} overlaps --service-cidr {services}; pods and Services need separate ranges"
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// Fails if one of the CIDRs contains an address of the site.
     pub fn check_excludes_address(self, address: IpAddr) -> Result<()> {
         let prefix_length = if address.is_ipv4() { 32 } else { 128 };

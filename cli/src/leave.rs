@@ -19,11 +19,12 @@ use crate::node_record;
 /// after an interruption.
 const IDENTITY: &str = "node.json";
 /// Directories that contain the agent's state.
-const STATE_DIRECTORIES: [&str; 9] = [
+const STATE_DIRECTORIES: [&str; 10] = [
     "device-plugins",
     "images",
     "mesh",
     "netns",
+    "network",
     "plugins/kubernetes.io",
     "plugins_registry",
     "pods",
@@ -98,6 +99,8 @@ pub fn run(options: Options) -> Result<()> {
         remove_containers(&root.unwrap_or_else(|| format!("/trireme/{name}")))?;
         trireme_network::teardown::clear(&data.join("netns"))?;
         trireme_agent::remove_pod_logs(&data).context("failed to remove the container logs")?;
+        trireme_agent::remove_kubelet_link(&data)
+            .context("failed to remove the link /var/lib/kubelet")?;
         // A run that was interrupted has already written the marker, from files that may be gone by now.
         if !data.join(removal::MARKER_FILE).exists() {
             removal::record(&data)?;

@@ -195,13 +195,14 @@ fn main() -> ExitCode {
     if args.next().as_deref() == Some("proxy") {
         return trireme_proxy::main(args);
     }
-    // A node runs `trireme stress` for a StressChaos.
+    // A node runs `trireme stress` for a StressChaos, and `trireme standby` when its agent exits.
     let result = match std::env::args().nth(1).as_deref() {
+        Some("standby") => run_standby(),
         Some("stress") => trireme_agent::stress_main().map_err(Into::into),
         _ => parse().and_then(|arguments| run(arguments.command)),
     };
     if let Err(error) = &result {
-        eprintln!("trireme: {error:#}");
+        eprintln!("trireme: {}", output::describe(error));
     }
 
     let code = u8::from(result.is_err());
@@ -209,6 +210,11 @@ fn main() -> ExitCode {
         exit_without_destructors(code);
     }
     ExitCode::from(code)
+}
+
+fn run_standby() -> Result<()> {
+    output::start_logging(true);
+    Ok(trireme_agent::standby_main()?)
 }
 
 /// Ends a server's process at once. RocksDB's static destructors would abort it if the store is still in use.

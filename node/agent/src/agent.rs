@@ -8,24 +8,24 @@ use crate::context::{NodeContext, events};
 use crate::devices::dra::{Claims, DraManager};
 use crate::devices::{self, DeviceManager, Devices};
 use crate::error::AgentError;
-use crate::host::{checkpoint, pod_logs};
+use crate::host::{checkpoint, drift};
 use crate::images::Images;
 use crate::kubelet_api;
 use crate::mesh::ambient::{self, Ambient};
-use crate::network::services::{self, Publishers, Services};
-use crate::network::{NodeNetwork, firewall, ipam, ipv6, loadbalancer, network_policy, routes};
+use crate::network::data_plane::supervisor::{Succession, Supervisor};
+use crate::network::services::{self, Services};
+use crate::network::{NodeNetwork, ipam, ipv6, loadbalancer, network_policy, routes};
 use crate::node::eviction::{self, EvictionManager};
-use crate::node::heartbeat;
 use crate::node::image_gc::{self, ImageGc};
 use crate::node::reachability;
 use crate::node::registration::{self, StatusReporter};
+use crate::node::{heartbeat, host_repair, shutdown as node_shutdown};
 use crate::plugin_watcher::{self, PluginWatcher};
 use crate::pod::linux::{node::LinuxNode, volume_refresh};
 use crate::pod::{PodManager, WorkerContext, dispatcher, manifests};
 use crate::security::userns::UserNamespaces;
 use crate::volumes::csi::{self, Drivers};
 use crate::volumes::{self, VolumeManager};
-use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -33,23 +33,12 @@ use tokio_util::sync::CancellationToken;
 use trireme_client::{Client, ClientConfig};
 use trireme_container::{Runtime, RuntimeConfig};
 use trireme_image::ImageStore;
-use trireme_network::dns::{self, Snapshot};
-use trireme_network::{Address, PodNetwork, PodNetworkConfig};
 
 /// Maximum number of concurrent container starts per CPU. A start uses a few tens of milliseconds of CPU time for fork,
 /// mounts and cgroups, so higher concurrency only makes every start slower.
 const STARTS_PER_CPU: usize = 4;
 /// Time that tasks get to finish when the agent shuts down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the host's resolver configuration is read again.
-const RESOLVER_INTERVAL: Duration = Duration::from_secs(5);
-
-fn upstreams(config: &AgentConfig) -> Vec<SocketAddr> {
-    dns::upstreams(
-        &std::fs::read_to_string(&config.resolv_conf).unwrap_or_default(),
-        config.cluster_dns,
-    )
-}
 
 /// Moves the built-in images from the configuration into the image store, so that they no longer have to be kept in
 /// memory.
@@ -65,25 +54,6 @@ async fn import_builtin(config: &mut AgentConfig, images: &ImageStore) -> Result
             .await?;
     }
     Ok(())
-}
-
-async fn start_dns(
-    config: &AgentConfig,
-    names: watch::Receiver<Arc<Snapshot>>,
-) -> Result<dns::Server, AgentError> {
-    let address = config.cluster_dns;
-    let claimed = tokio::task::spawn_blocking(move || dns::claim_address(address)).await;
-    claimed.map_err(|error| {
-        AgentError::io("claiming the DNS address", std::io::Error::other(error))
-    })??;
-
-    let server = dns::ServerConfig {
-        address: SocketAddr::from((address, 53)),
-        upstreams: upstreams(config),
-    };
-    dns::Server::start(server, names)
-        .await
-        .map_err(|error| AgentError::io("starting cluster DNS", std::io::Error::other(error)))
 }
 
 /// Runs the agent until `shutdown` is cancelled. Containers keep running afterwards.
@@ -109,19 +79,11 @@ pub(crate) async fn run(
     // Resolve symlinks, because the kernel lists mounts by their canonical paths.
     config.data = std::fs::canonicalize(&config.data)
         .map_err(|error| AgentError::io(format!("resolving {}", config.data.display()), error))?;
-    if let Err(error) = trireme_container::share(&config.data) {
-        tracing::warn!(%error, "failed to make the data directory a shared mount; CSI drivers cannot mount volumes until the node \
-             agent is restarted while no pods are running");
-    }
-    plugin_watcher::prepare(&config.data)
+    let prepared = host_repair::prepare(&config)
         .map_err(|error| AgentError::io("creating the CSI plugin directories", error))?;
-    if let Err(error) = std::fs::create_dir_all(&config.manifests) {
-        let directory = config.manifests.display();
-        tracing::warn!(%directory, %error, "failed to create the static pod manifest directory");
-    }
-    if let Err(error) = pod_logs::create_directories(&config.data) {
-        tracing::warn!(%error, "failed to create /var/log/pods and /var/log/containers");
-    }
+    let (outcomes, outcome_reports) = drift::outcome_channel();
+    let (data_plane, notices) = Supervisor::start(&config, outcomes.clone()).await?;
+
     let tls = trireme_client::live_config(config.trust.clone(), config.identity.clone())
         .map_err(|error| AgentError::Tls(error.to_string()))?;
     let client = ClientConfig::new(config.servers.clone(), tls, "kubelet");
@@ -140,20 +102,7 @@ pub(crate) async fn run(
     crate::node::allocatable::enforce(&config);
     let images = ImageStore::open(&config.data.join("images"), config.registries.clone()).await?;
     import_builtin(&mut config, &images).await?;
-    let network = PodNetworkConfig {
-        directory: config.data.join("netns"),
-        node_ip: Ipv4Addr::from_ip(config.internal_ip).unwrap_or(Ipv4Addr::UNSPECIFIED),
-        mtu: None,
-    };
-    let pod_network = tokio::task::spawn_blocking(move || PodNetwork::new(network))
-        .await
-        .map_err(|error| {
-            AgentError::io("setting up pod networking", std::io::Error::other(error))
-        })??;
     let (view, services) = watch::channel(Arc::new(Services::default()));
-    let (names, names_receiver) =
-        watch::channel(Arc::new(Snapshot::new(&config.cluster_domain, Vec::new())));
-    let dns = start_dns(&config, names_receiver).await?;
     let (events, event_writer) = events::channel(client.clone(), &config.name);
     let (references, reference_changes) = ObjectCache::new(client.clone());
     let (node_sender, node) = watch::channel(None);
@@ -185,6 +134,7 @@ pub(crate) async fn run(
         context: context.clone(),
         pods: pods.clone(),
         devices: Devices::open(&context.config.data, trireme_client::now()),
+        registration: Default::default(),
     });
     let dra = Arc::new(DraManager {
         context: context.clone(),
@@ -198,7 +148,7 @@ pub(crate) async fn run(
     });
     let network = Arc::new(NodeNetwork::new(
         context.clone(),
-        pod_network,
+        data_plane.inputs.clone(),
         services,
         range,
         ipv6,
@@ -217,6 +167,7 @@ pub(crate) async fn run(
         references,
         tokens: Tokens::new(context.client.clone()),
         users: UserNamespaces::new(&context.config, &records),
+        mounts: Default::default(),
         starts: Semaphore::new(cpus * STARTS_PER_CPU),
         has_faults: Notify::new(),
     });
@@ -281,23 +232,24 @@ pub(crate) async fn run(
         device_manager,
         shutdown.clone(),
     ));
-    tasks.spawn(services::run(
-        network.clone(),
-        Publishers { view, names },
-        shutdown.clone(),
-    ));
+    tasks.spawn(services::run(network.clone(), view, shutdown.clone()));
     tasks.spawn(services::health_check::serve(
         network.clone(),
         shutdown.clone(),
     ));
     tasks.spawn(routes::run(network.clone(), shutdown.clone()));
-    tasks.spawn(loadbalancer::run(network.clone(), shutdown.clone()));
+    tasks.spawn(loadbalancer::run(
+        network.clone(),
+        notices.announcer,
+        shutdown.clone(),
+    ));
     let until_shutdown = |task: futures_util::future::BoxFuture<'static, ()>| {
         let stop = shutdown.clone();
         async move { _ = stop.run_until_cancelled(task).await }
     };
     tasks.spawn(until_shutdown(Box::pin(loadbalancer::bgp::run(
         network.clone(),
+        notices.bgp_failures,
     ))));
     tasks.spawn(until_shutdown(Box::pin(crate::network::probe::run(
         network.clone(),
@@ -305,7 +257,11 @@ pub(crate) async fn run(
     tasks.spawn(network_policy::run(network.clone(), shutdown.clone()));
     tasks.spawn(ambient::run(ambient, shutdown.clone()));
     let pod_network = network.pod_network.clone();
-    tasks.spawn(firewall::run(network, shutdown.clone()));
+    tasks.spawn(until_shutdown(Box::pin(network.follow_cluster_cidrs())));
+    let repairs = host_repair::run(pod_manager.clone(), prepared, outcomes);
+    tasks.spawn(until_shutdown(Box::pin(repairs)));
+    let repair_reports = host_repair::report(pod_manager.clone(), outcome_reports);
+    tasks.spawn(until_shutdown(Box::pin(repair_reports)));
     tasks.spawn(kubelet_api::serve(
         context.clone(),
         pods,
@@ -341,19 +297,13 @@ pub(crate) async fn run(
         shutdown.clone(),
     ));
 
-    let config = &pod_manager.context.config;
-    while tokio::time::timeout(RESOLVER_INTERVAL, stop_requested.cancelled())
-        .await
-        .is_err()
-    {
-        dns.set_upstreams(upstreams(config));
+    stop_requested.cancelled().await;
+    let mut succession = Succession::Standby;
+    if node_shutdown::is_machine_stopping().await {
+        succession = Succession::None;
+        let grace_period = context.config.shutdown_grace_period;
+        node_shutdown::terminate_pods(&pod_manager.pods, &pod_manager.network, grace_period).await;
     }
-    crate::node::shutdown::terminate_pods(
-        &pod_manager.pods,
-        &pod_manager.network,
-        config.shutdown_grace_period,
-    )
-    .await;
     shutdown.cancel();
     let stopped = tokio::time::timeout(SHUTDOWN_TIMEOUT, async {
         drop(pod_manager);
@@ -371,6 +321,6 @@ pub(crate) async fn run(
         );
         tasks.shutdown().await;
     }
-    dns.shutdown().await;
+    data_plane.stop(succession).await;
     Ok(())
 }

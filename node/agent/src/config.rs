@@ -77,6 +77,11 @@ pub struct AgentConfig {
     pub shim_args: Vec<String>,
     /// The absolute path of the cgroup that contains all other cgroups of this node: `/trireme/<name>`.
     pub cgroup_root: String,
+    /// True if `/var/lib/kubelet` on the host is to be this node's data directory. Only one node of a machine can have it.
+    pub owns_kubelet_directory: bool,
+    /// True if this executable runs [`standby_main`](crate::standby_main) for the argument `standby`. A standby process
+    /// then keeps the data plane running after the agent has exited.
+    pub has_standby: bool,
     /// Images embedded in the binary.
     pub builtin_images: Vec<BuiltinImage>,
     /// Sysctls that pods may set in addition to the safe ones. A trailing `*` is a wildcard.
@@ -170,6 +175,8 @@ impl AgentConfig {
             shim_binary: PathBuf::from("/proc/self/exe"),
             shim_args: vec!["shim".to_owned()],
             cgroup_root: format!("/trireme/{name}"),
+            owns_kubelet_directory: false,
+            has_standby: false,
             builtin_images: Vec::new(),
             allowed_unsafe_sysctls: Vec::new(),
             max_pods: 110,

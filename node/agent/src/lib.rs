@@ -9,14 +9,14 @@
 //! **Structure.** [`run`] constructs the subsystems and starts a task for each (`agent`). `pod::dispatcher` watches the
 //! API server and owns one `worker` per pod. A worker computes the next actions, runs each in its own task (`backend`),
 //! processes their reports and checkpoints the pod's state (`host::checkpoint`). `status` writes pod statuses to the
-//! API server asynchronously; only the deletion of the Pod object waits for it. `network::loadbalancer` announces load
-//! balancer IPs on a dedicated thread.
+//! API server asynchronously; only the deletion of the Pod object waits for it. `network::data_plane` serves DNS and
+//! announces load balancer IPs, and passes both to a standby process while the agent is not running.
 //!
 //! **Layers.** Each module imports only those listed before it. A subsystem receives the `NodeContext` and a handle for
 //! each other subsystem that it uses.
 //!
 //! - `error`, `config`: the public error and configuration types
-//! - `host`: machine information, the kubelet directory, checkpoints, container logs
+//! - `host`: machine information, the kubelet directory, checkpoints, container logs, drift repair
 //! - `http_response`: HTTP response builders
 //! - `plugin_client`: gRPC connections to CSI and DRA drivers
 //! - `context`: `NodeContext`, the pod index, events, cached API objects, operation metrics
@@ -29,12 +29,13 @@
 //! - `security`: security contexts, AppArmor, SELinux, user namespaces
 //! - `pod`: the dispatcher and the pod workers
 //! - `chaos`: the faults of chaos experiments
-//! - `node`: node status and lease, eviction, image garbage collection
+//! - `node`: node status and lease, eviction, image garbage collection, repair of the host
 //! - `kubelet_api`: the HTTPS server
 //! - `agent`: construction and supervision
 //!
 //! **Invariants**
 //! - Containers outlive the agent. Stopping the agent stops no container, and the next agent adopts them.
+//! - The data plane outlives the agent too, and whatever the agent owns on the host is restored when it is changed.
 //! - State is checkpointed before the action that it describes starts. An exit is checkpointed before the runtime
 //!   removes the container.
 //! - A pod without an API object is removed only after a complete list from the API server.
@@ -70,8 +71,10 @@ pub use context::metrics::count_renewal_errors;
 pub use devices::{ContainerEdits, cdi::build_step_edits};
 pub use error::AgentError;
 pub use host::kubelet_dir::PRIVATE_LOG_DIR;
+pub use host::kubelet_link::remove_kubelet_link;
 pub use host::pod_logs::remove_pod_logs;
 pub use images::builtin::proxy_image;
+pub use network::data_plane::{claim_data_plane, standby::standby_main};
 pub use network::loadbalancer::virtual_ip::VirtualIp;
 pub use node::reachability::REACHABLE_SERVERS_ANNOTATION;
 use tokio_util::sync::CancellationToken;

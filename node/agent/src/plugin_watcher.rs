@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use trireme_node_lifecycle::Report;
 
 /// Subdirectories of the kubelet directory that driver pods expect.
-const DIRECTORIES: [&str; 3] = ["plugins", "plugins_registry", "pods"];
+pub(crate) const DIRECTORIES: [&str; 3] = ["plugins", "plugins_registry", "pods"];
 /// Poll interval for the registration directory. It is short compared with the time that a driver pod takes to start.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for checking that a DRA driver is alive. The existence of its socket is not enough, because a killed driver
@@ -91,12 +91,6 @@ impl std::fmt::Display for DriverName {
 enum RegisteredDriver {
     Csi(String, csi::registration::ConnectedDriver),
     Dra(String, dra::Driver),
-}
-
-/// Creates the directories that the node shares with drivers.
-pub(crate) fn prepare(node: &Path) -> std::io::Result<()> {
-    let mut all = DIRECTORIES.iter();
-    all.try_for_each(|name| std::fs::create_dir_all(node.join(name)))
 }
 
 type QueryResult = (

@@ -131,6 +131,13 @@ impl Election {
         effects
     }
 
+    /// Continues to announce an assigned address that another process on this node has announced until now.
+    pub fn resume(&mut self, address: IpAddr, now_ms: u64) {
+        if let Some(entry) = self.addresses.get_mut(&address) {
+            entry.begin(address, now_ms, &mut Vec::new());
+        }
+    }
+
     /// Returns true if this node announces the address.
     pub fn holds(&self, address: IpAddr) -> bool {
         let entry = self.addresses.get(&address);

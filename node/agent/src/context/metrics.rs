@@ -1,5 +1,6 @@
 //! Process-wide metrics of the node's operations, under the names of the kubelet and kube-proxy.
 
+use crate::host::drift::{Repair, Resource};
 use std::time::Instant;
 use trireme_metrics::{Encoder, Histogram, Labels, Metric};
 use trireme_node_lifecycle::eviction::Signal;
@@ -34,6 +35,10 @@ static SERVER_RENEWAL_ERRORS: Metric = Metric::counter(
 );
 static EVICTIONS: Metric =
     Metric::counter("kubelet_evictions", "Evicted pods, by `eviction_signal`.");
+static HOST_REPAIRS: Metric = Metric::counter(
+    "trireme_node_host_repairs_total",
+    "Resources on the host that were restored after another program had removed or altered them, by `resource`.",
+);
 pub(crate) static POD_START_DURATION: Histogram = Histogram::latency(
     "kubelet_pod_start_duration_seconds",
     "Time from when the node sees a pod until the pod is running.",
@@ -58,6 +63,7 @@ pub(crate) static NETWORK_PROGRAMMING_DURATION: Histogram = Histogram::latency(
 pub(crate) fn encode(encoder: &mut Encoder<'_>) {
     // An alert on a rate misses the first increase of a series that did not exist before.
     count_renewal_errors(0);
+    count_host_repairs(&[]);
     for signal in [
         None,
         Some(Signal::Memory),
@@ -75,6 +81,7 @@ pub(crate) fn encode(encoder: &mut Encoder<'_>) {
     CLIENT_RENEWAL_ERRORS.encode(encoder);
     SERVER_RENEWAL_ERRORS.encode(encoder);
     EVICTIONS.encode(encoder);
+    HOST_REPAIRS.encode(encoder);
     POD_START_DURATION.encode(encoder);
     POD_SYNC_DURATION.encode(encoder);
     CGROUP_DURATION.encode(encoder);
@@ -120,6 +127,16 @@ pub(crate) fn count_evictions(signal: Option<Signal>, count: i64) {
         Some(Signal::Processes) => "pid.available",
     };
     EVICTIONS.add(&Labels::of("eviction_signal", name), count);
+}
+
+pub(crate) fn count_host_repairs(repairs: &[Repair]) {
+    for (resource, label) in Resource::LABELS {
+        let count = repairs
+            .iter()
+            .filter(|repair| repair.resource == resource)
+            .count();
+        HOST_REPAIRS.add(&Labels::of("resource", label), count as i64);
+    }
 }
 
 /// Counts failures to renew the node's certificate, which is both its client and its serving certificate.

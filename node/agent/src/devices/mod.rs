@@ -67,6 +67,8 @@ pub(crate) struct DeviceManager {
     pub context: Arc<NodeContext>,
     pub pods: Arc<PodIndex>,
     pub devices: Devices,
+    /// Stops the server of the current registration socket.
+    pub registration: std::sync::Mutex<Option<tokio_util::sync::CancellationToken>>,
 }
 
 /// The devices of one resource that are allocated to a container.

@@ -3,6 +3,7 @@
 use super::plugin::{DevicePluginError, Plugin, Timeouts};
 use super::{DeviceManager, TooManyResources, grpc_server};
 use crate::context::mailbox::PodMessage;
+use crate::host::sync::lock;
 use prost::Message;
 use std::fs::File;
 use std::io;
@@ -20,7 +21,7 @@ use trireme_node_lifecycle::devices::is_extended;
 use trireme_proto::deviceplugin::{Empty, RegisterRequest};
 
 /// The device plugin directory, relative to the kubelet directory.
-const DIRECTORY: &str = "device-plugins";
+pub(crate) const DIRECTORY: &str = "device-plugins";
 /// The registration socket. Plugins create their own sockets in the same directory.
 const SOCKET: &str = "kubelet.sock";
 /// The supported device plugin API version.
@@ -93,13 +94,36 @@ fn listen(path: &Path) -> io::Result<(File, UnixListener)> {
 /// Accepts registrations and watches the registered plugins until `shutdown`.
 pub(crate) async fn serve(manager: Arc<DeviceManager>, shutdown: CancellationToken) {
     let path = manager.context.config.data.join(DIRECTORY);
-    let (directory, listener) = match listen(&path) {
-        Ok(listening) => listening,
-        Err(error) => {
-            tracing::error!(path = %path.display(), %error, "failed to listen on the registration socket; device plugins cannot register");
-            return;
-        }
-    };
+    while !shutdown.is_cancelled() {
+        let (directory, listener) = match listen(&path) {
+            Ok(listening) => listening,
+            Err(error) => {
+                tracing::error!(path = %path.display(), %error, "failed to listen on the registration socket; device plugins cannot register");
+                return;
+            }
+        };
+        let stop = shutdown.child_token();
+        *lock(&manager.registration) = Some(stop.clone());
+        serve_socket(manager.clone(), directory, listener, stop).await;
+    }
+}
+
+impl DeviceManager {
+    /// Creates the registration socket again if it has been deleted, and then returns true. The plugins register anew, as
+    /// after a restart of the agent.
+    pub fn restore_registration_socket(&self) -> bool {
+        let socket = self.context.config.data.join(DIRECTORY).join(SOCKET);
+        let server = lock(&self.registration).take_if(|_| !socket.exists());
+        server.inspect(CancellationToken::cancel).is_some()
+    }
+}
+
+async fn serve_socket(
+    manager: Arc<DeviceManager>,
+    directory: File,
+    listener: UnixListener,
+    shutdown: CancellationToken,
+) {
     let registrar = Arc::new(Registrar {
         manager,
         directory,

@@ -12,6 +12,7 @@
 //! pods/<uid>/logs/<container>/<attempt>.log    see `pod_logs`
 //! pods/<uid>/containers/<container>/<attempt>/termination-log
 //! pods/<uid>/etc/{hosts,hostname,resolv.conf}
+//! pods/<uid>/verified-image-<id>    marks a private image that the pod may use
 //! pods/<uid>/users.json    first host UID of the pod's user namespace
 //! pods/<uid>/categories.json    the pod's SELinux MCS categories
 //! ```
@@ -45,6 +46,10 @@ impl PodDirectory {
     /// Returns the node's data directory.
     pub fn data(&self) -> &Path {
         &self.data
+    }
+
+    pub fn root(&self) -> &Path {
+        &self.root
     }
 
     pub fn volumes(&self) -> PathBuf {

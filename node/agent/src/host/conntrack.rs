@@ -4,8 +4,9 @@ const SETTING: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
 /// kube-proxy's minimum.
 const MIN_ENTRIES: u64 = 131_072;
 
-/// Enlarges the table if it is too small. The setting exists once the Service rules have loaded the kernel module.
-pub(crate) fn ensure_size(entries_per_core: u64) {
+/// Enlarges the table if it is too small, and then returns true. The setting exists once the Service rules have loaded
+/// the kernel module.
+pub(crate) fn ensure_size(entries_per_core: u64) -> std::io::Result<bool> {
     let cores = std::thread::available_parallelism().map_or(1, |count| count.get() as u64);
     let wanted = entries_per_core
         .saturating_mul(cores)
@@ -14,10 +15,10 @@ pub(crate) fn ensure_size(entries_per_core: u64) {
         .ok()
         .and_then(|text| text.trim().parse::<u64>().ok());
     // A size of 0 means no limit. Outside the host's network namespace, the setting is read-only.
-    if entries_per_core > 0
-        && current.is_some_and(|current| (1..wanted).contains(&current))
-        && let Err(error) = std::fs::write(SETTING, wanted.to_string())
-    {
-        tracing::warn!(wanted, %error, "failed to raise net.netfilter.nf_conntrack_max");
+    let is_too_small =
+        entries_per_core > 0 && current.is_some_and(|current| (1..wanted).contains(&current));
+    if is_too_small {
+        std::fs::write(SETTING, wanted.to_string())?;
     }
+    Ok(is_too_small)
 }

@@ -4,6 +4,8 @@
 //! its own data directory. Paths below `/var/lib/kubelet` are therefore mapped to this node's data directory. Paths
 //! that the agent passes to a driver are mapped back to `/var/lib/kubelet`.
 //!
+//! On a machine with one node, the path exists on the host too; see [`super::kubelet_link`].
+//!
 //! Nodes that share a machine also need their own `/var/log`; see [`log_dir`].
 
 use std::path::{Path, PathBuf};
@@ -31,6 +33,17 @@ pub(crate) fn host_path(data: &Path, path: &str) -> PathBuf {
         return replace_prefix(path, Path::new(LOG_DIR), &log_dir(data));
     }
     replace_prefix(path, Path::new(KUBELET_DIR), data)
+}
+
+/// Returns the path of a `Localhost` seccomp profile. The host's own directory is the fallback, for a node whose data
+/// directory is not linked to it.
+pub(crate) fn seccomp_profile(data: &Path, name: &str) -> PathBuf {
+    let relative = Path::new("seccomp").join(name);
+    let own = data.join(&relative);
+    match own.exists() {
+        true => own,
+        false => Path::new(KUBELET_DIR).join(relative),
+    }
 }
 
 /// Translates a host path to the path that a driver sees in its pod.

@@ -25,11 +25,44 @@ const MAX_NAME_BYTES: usize = 255;
 /// Logs can contain secrets, so only root and its group may read them.
 const POD_DIRECTORY_MODE: u32 = 0o750;
 
-/// Creates the two directories, which a log shipper mounts before any container has written to them.
-pub(crate) fn create_directories(data: &Path) -> io::Result<()> {
-    let root = log_dir(data);
-    fs::create_dir_all(root.join(PODS))?;
-    fs::create_dir_all(root.join(CONTAINERS))
+/// Returns the two directories, which a log shipper mounts before any container has written to them.
+pub(crate) fn directories(data: &Path) -> [PathBuf; 2] {
+    [PODS, CONTAINERS].map(|name| log_dir(data).join(name))
+}
+
+/// Publishes the log of a running container again if its directory or its link is gone, and then returns true.
+pub(crate) fn restore(
+    directory: &PodDirectory,
+    pod: &Pod,
+    container: &str,
+    attempt: u32,
+) -> io::Result<bool> {
+    let of_container = directory.logs().join(container);
+    let is_intact = of_container.is_dir() && link(directory, pod, container, attempt).is_symlink();
+    // Without the symlink, the logs could not be published in the first place.
+    if is_intact || !directory.logs().is_symlink() {
+        return Ok(false);
+    }
+    try_publish(directory, pod, container, attempt)?;
+    fs::create_dir_all(of_container)?;
+    // The shim notices that its file was deleted, and continues in this one.
+    fs::File::options()
+        .create(true)
+        .append(true)
+        .open(directory.log(container, attempt))?;
+    Ok(true)
+}
+
+/// Returns the path of the symlink in `/var/log/containers`.
+fn link(directory: &PodDirectory, pod: &Pod, container: &str, attempt: u32) -> PathBuf {
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let name = pod.metadata.name.as_deref().unwrap_or_default();
+    // Shippers parse the link's name with patterns that require an ID of 64 hexadecimal digits.
+    let id = Sha256::digest(container_id(directory.uid(), container, attempt));
+    let suffix = format!("_{namespace}_{container}-{id:x}.log");
+    log_dir(directory.data())
+        .join(CONTAINERS)
+        .join(file_name("", name, &suffix))
 }
 
 /// Makes the log of one run of a container visible to log shippers. A failure is only logged.
@@ -53,7 +86,9 @@ fn try_publish(
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let root = log_dir(directory.data());
     let uid = directory.uid();
-    create_directories(directory.data())?;
+    directories(directory.data())
+        .iter()
+        .try_for_each(fs::create_dir_all)?;
     let relative = Path::new(PODS).join(file_name(
         &format!("{namespace}_"),
         name,
@@ -61,12 +96,7 @@ fn try_publish(
     ));
     redirect(&directory.logs(), &root.join(&relative))?;
 
-    // Shippers parse the link's name with patterns that require an ID of 64 hexadecimal digits.
-    let link = |attempt| {
-        let id = Sha256::digest(container_id(uid, container, attempt));
-        let suffix = format!("_{namespace}_{container}-{id:x}.log");
-        root.join(CONTAINERS).join(file_name("", name, &suffix))
-    };
+    let link = |attempt| link(directory, pod, container, attempt);
     if let Some(pruned) = attempt.checked_sub(checkpoint::KEPT_ATTEMPTS) {
         let _ = fs::remove_file(link(pruned));
     }

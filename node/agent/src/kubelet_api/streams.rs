@@ -91,6 +91,7 @@ impl ExecBackend for Exec {
             args: self.command,
             stdin: streams.stdin,
             tty: streams.tty,
+            outlives_client: true,
             ..ExecSpec::default()
         };
         let mut handle = self.runtime.exec(&self.id, &spec).await.map_err(failed)?;
@@ -105,7 +106,6 @@ impl ExecBackend for Exec {
                 .take()
                 .map(|stream| Box::into_pin(stream) as _),
             resize: resize(handle.terminal.take()),
-            // This future owns the process handle, so dropping the future kills the process.
             exit: Box::pin(async move {
                 let status = handle.wait().await.map_err(failed)?;
                 Ok(status.exit_code)

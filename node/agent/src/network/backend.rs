@@ -116,7 +116,10 @@ impl NodeNetwork {
                     .iter()
                     .filter_map(|(name, peer)| Some((name.clone(), peer.key.clone()?)))
                     .collect();
-                Backend::WireGuard(wireguard::Keys { private, peers })
+                Backend::WireGuard(wireguard::Keys {
+                    private: private.into(),
+                    peers,
+                })
             }
             other => {
                 return Err(io::Error::other(format!(

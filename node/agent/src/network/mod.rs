@@ -1,7 +1,10 @@
 //! Node networking: pod IPs, routes, Services, NetworkPolicy, load balancers and the host firewall.
 
 mod backend;
-pub(crate) mod firewall;
+mod checkpoint;
+pub(crate) mod data_plane;
+mod firewall;
+pub(crate) mod host;
 pub(crate) mod ipam;
 pub(crate) mod ipv6;
 pub(crate) mod loadbalancer;
@@ -13,6 +16,8 @@ pub(crate) mod services;
 use crate::context::NodeContext;
 use crate::host::checkpoint::Record;
 use crate::host::sync::lock;
+use data_plane::Inputs;
+use firewall::FirewallPlan;
 use ipv6::Ipv6Cidrs;
 use loadbalancer::Candidates;
 use network_policy::Policies;
@@ -29,13 +34,15 @@ pub(crate) struct NodeNetwork {
     context: Arc<NodeContext>,
     /// Creates and removes the pods' network namespaces.
     pub pod_network: PodNetwork,
+    /// The desired state of the host's network, of DNS and of the load balancer announcements.
+    data_plane: Inputs,
     pub services: watch::Receiver<Arc<Services>>,
     /// The host ports of this node's pods.
     pub host_ports: watch::Sender<HostPorts>,
     /// When the Service rules were last applied.
     rules_synced_at: watch::Sender<Option<jiff::Timestamp>>,
-    /// The nodes that may announce load balancer addresses.
-    candidates: watch::Sender<Candidates>,
+    /// The nodes that may announce load balancer addresses. `None` until the Nodes have been listed.
+    candidates: watch::Sender<Option<Candidates>>,
     pub policies: Policies,
     /// The pool of IPv4 pod addresses. In a dual-stack cluster, the offset of a pod's IPv4 address within the pool also
     /// determines the pod's IPv6 address.
@@ -58,7 +65,7 @@ impl NodeNetwork {
     /// Creates the node's network state from the pod CIDRs and the pods that a previous agent process checkpointed.
     pub fn new(
         context: Arc<NodeContext>,
-        pod_network: PodNetwork,
+        data_plane: Inputs,
         services: watch::Receiver<Arc<Services>>,
         range: Option<Cidr>,
         ipv6: Option<Ipv6Cidrs>,
@@ -66,11 +73,12 @@ impl NodeNetwork {
     ) -> Self {
         NodeNetwork {
             context,
-            pod_network,
+            pod_network: data_plane.host.pods.clone(),
+            data_plane,
             services,
             rules_synced_at: watch::Sender::default(),
             host_ports: watch::channel(HostPorts::default()).0,
-            candidates: watch::channel(Candidates::default()).0,
+            candidates: watch::Sender::default(),
             policies: Policies::new(records),
             pool: Mutex::new(None),
             ipv6_pool: Mutex::new(None),
@@ -82,7 +90,33 @@ impl NodeNetwork {
         }
     }
 
-    fn set_finding(&self, reason: &'static str, finding: Option<(&'static str, String)>) {
+    pub fn has_synced_rules(&self) -> bool {
+        self.rules_synced_at.borrow().is_some()
+    }
+
+    /// Keeps the host firewall open for the cluster's pod CIDRs. Never returns.
+    pub async fn follow_cluster_cidrs(self: Arc<Self>) {
+        let mut ipv6 = self.ipv6.subscribe();
+        let mut own_node = self.context.node.clone();
+        loop {
+            let primary = self.context.config.ipv4_cidrs().map(|(pods, _)| pods);
+            self.data_plane.host.set_firewall(FirewallPlan {
+                ipv4: primary
+                    .into_iter()
+                    .chain(self.additional_cluster_cidrs())
+                    .collect(),
+                ipv6: ipv6.borrow_and_update().map(|cidrs| cidrs.cluster),
+            });
+            tokio::select! {
+                // Cannot fail, because `self` owns the sender.
+                _ = ipv6.changed() => {}
+                Ok(()) = own_node.changed() => {}
+            }
+        }
+    }
+
+    /// Sets or clears a condition of the node, given as its type and its message.
+    pub fn set_finding(&self, reason: &'static str, finding: Option<(&'static str, String)>) {
         let mut findings = lock(&self.findings);
         if findings.get(reason) != finding.as_ref() {
             findings.remove(reason);

@@ -1,7 +1,10 @@
 //! Maintains routes to the pod CIDRs of the other nodes.
 
+use crate::host::sync::lock;
 use crate::network::backend::Peer;
+use crate::network::checkpoint::Checkpoint;
 use crate::network::{NodeNetwork, loadbalancer, probe};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,10 +16,15 @@ use trireme_network::{Addresses, NodeRoutes, PeerRoute};
 
 /// Debounce delay. Nodes change rarely, and the delay batches the initial list of nodes into one sync.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
-/// Interval for resyncing the routes even if no node has changed, because another process may have removed a route.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before retrying a failed sync.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The desired routes of this node.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RoutePlan {
+    pub routes: NodeRoutes,
+    pub peers: Vec<PeerRoute>,
+}
 
 fn peer(object: &Value) -> Option<PeerRoute> {
     let list = |path: &str| object.pointer(path).and_then(Value::as_array);
@@ -54,7 +62,8 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
     let mut own_node = network.context.node.clone();
     let mut settings = None;
     let mut listed = false;
-    let mut delay = RESYNC_INTERVAL;
+    let mut candidates = loadbalancer::Candidates::new();
+    let mut delay = Duration::MAX;
     loop {
         let mut changed = false;
         let deadline = tokio::time::sleep(delay);
@@ -72,7 +81,16 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
             let before = changed;
             network
                 .candidates
-                .send_if_modified(|all| loadbalancer::apply_node_change(all, &change));
+                .send_if_modified(|published| match published {
+                    Some(all) => loadbalancer::apply_node_change(all, &change),
+                    None => {
+                        loadbalancer::apply_node_change(&mut candidates, &change);
+                        if let Change::Progress { .. } = change {
+                            *published = Some(std::mem::take(&mut candidates));
+                        }
+                        published.is_some()
+                    }
+                });
             match change {
                 Change::Upsert(object) => {
                     let name = meta::name(&object).to_owned();
@@ -113,11 +131,16 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         }
         let backend = network.backend(settings, &peers).await;
         let mtu = settings.mtu;
+        let host = network.data_plane.host.clone();
         let written = tokio::task::spawn_blocking(move || {
-            routes
-                .with_backend(backend?, mtu)
-                .sync(&list)
-                .map_err(std::io::Error::other)
+            let routes = routes.with_backend(backend?, mtu);
+            let mut current = lock(&host.routes);
+            let plan = current.insert(RoutePlan {
+                routes,
+                peers: list,
+            });
+            host.changed(Checkpoint::Routes);
+            plan.routes.sync(&plan.peers).map_err(std::io::Error::other)
         })
         .await;
         if matches!(written, Ok(Ok(_))) {
@@ -129,7 +152,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         delay = match written {
             Ok(Ok(report)) if report.failed.is_empty() => {
                 network.set_network_problem("routes", None);
-                RESYNC_INTERVAL
+                Duration::MAX
             }
             Ok(Ok(report)) => {
                 for (node, cause) in &report.failed {

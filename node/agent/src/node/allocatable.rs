@@ -4,7 +4,7 @@ use crate::config::{AgentConfig, Reserved};
 use crate::host::huge_pages;
 use crate::host::machine::{self, Machine};
 use serde_json::{Value, json};
-use trireme_container::{Cgroup, Limits};
+use trireme_container::{Cgroup, ContainerError, Limits};
 use trireme_model::quantity::Quantity;
 use trireme_node_lifecycle::eviction::Signal;
 
@@ -74,17 +74,26 @@ pub(super) fn allocatable(machine: &Machine, config: &AgentConfig) -> Value {
     quantities(machine, config, less)
 }
 
-/// Limits the memory of all pods together, so that they cannot take the reserved memory.
+/// Returns the limit on the memory of all pods together, which keeps them out of the reserved memory.
+fn limits(config: &AgentConfig) -> Limits {
+    let unreserved = |(_, total): (u64, u64)| total.saturating_sub(config.reserved.memory_bytes);
+    Limits {
+        memory_bytes: machine::memory_bytes().map(unreserved),
+        ..Limits::default()
+    }
+}
+
 pub(crate) fn enforce(config: &AgentConfig) {
-    let memory_bytes = machine::memory_bytes()
-        .map(|(_, total)| total.saturating_sub(config.reserved.memory_bytes));
     let pods = Cgroup::new(&config.cgroup_root);
-    if let Err(error) = pods.create().and_then(|()| {
-        pods.apply(&Limits {
-            memory_bytes,
-            ..Limits::default()
-        })
-    }) {
+    if let Err(error) = pods.create().and_then(|()| pods.apply(&limits(config))) {
         tracing::warn!(%error, "failed to keep pods out of the reserved memory");
     }
+}
+
+/// Applies the limit again if it has been changed, and then adds the path of its cgroup to `restored`.
+pub(super) fn restore(
+    config: &AgentConfig,
+    restored: &mut Vec<String>,
+) -> Result<(), ContainerError> {
+    Cgroup::new(&config.cgroup_root).restore(&limits(config), restored)
 }

@@ -3,6 +3,7 @@
 pub(crate) mod allocatable;
 pub(crate) mod eviction;
 pub(crate) mod heartbeat;
+pub(crate) mod host_repair;
 pub(crate) mod image_gc;
 pub(crate) mod reachability;
 pub(crate) mod registration;

@@ -191,7 +191,11 @@ fn status(
             Some(problem) => condition(old, "Ready", false, "KubeletNotReady", problem, now),
         },
     ];
-    for name in [pod_network::UNAVAILABLE, pod_network::DEGRADED] {
+    for name in [
+        pod_network::UNAVAILABLE,
+        pod_network::DEGRADED,
+        pod_network::HOST_DEGRADED,
+    ] {
         // Other controllers can set `NetworkUnavailable` too, so clear only what this agent has set.
         let mut present = old
             .and_then(|node| node["status"]["conditions"].as_array())
@@ -199,7 +203,7 @@ fn status(
             .flatten();
         let is_own = present.any(|condition| {
             condition["type"] == name
-                && (name == pod_network::DEGRADED || condition["reason"] == "PeersUnreachable")
+                && (name != pod_network::UNAVAILABLE || condition["reason"] == "PeersUnreachable")
         });
         match reporter.network.condition(name) {
             Some((reason, message)) => {

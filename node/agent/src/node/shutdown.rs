@@ -14,7 +14,7 @@ const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for the pod workers to write their final status.
 const STATUS_DELAY: Duration = Duration::from_millis(500);
 
-async fn is_machine_stopping() -> bool {
+pub(crate) async fn is_machine_stopping() -> bool {
     if !std::path::Path::new("/run/systemd/system").exists() {
         return false;
     }
@@ -41,9 +41,9 @@ async fn terminate(mut pod: PodHandle) {
         .await;
 }
 
-/// Terminates the pods if the agent is stopping because the machine is. Otherwise the pods keep running.
+/// Terminates the pods, because the machine is shutting down.
 pub(crate) async fn terminate_pods(pods: &PodIndex, network: &NodeNetwork, grace_period: Duration) {
-    if grace_period.is_zero() || !is_machine_stopping().await {
+    if grace_period.is_zero() {
         return;
     }
     tracing::info!("the machine is shutting down; terminating the pods");

@@ -445,7 +445,7 @@ pub(crate) async fn build_spec(
         .clone()
         .filter(|dir| !dir.is_empty())
         .unwrap_or_else(|| image.config.working_dir.clone());
-    let seccomp = security_context::seccomp(&pod_context, &context);
+    let seccomp = security_context::seccomp(&manager.context.config.data, &pod_context, &context);
     let capabilities = context.capabilities.unwrap_or_default();
     let sysctls = pod_context
         .sysctls

@@ -24,6 +24,7 @@ use crate::context::pod_index::PodIndex;
 use crate::context::token::Tokens;
 use crate::devices::DeviceManager;
 use crate::devices::dra::DraManager;
+use crate::host::mount_keeper::MountKeeper;
 use crate::images::Images;
 use crate::mesh::ambient::Ambient;
 use crate::network::NodeNetwork;
@@ -84,6 +85,7 @@ pub(crate) struct PodManager {
     pub references: ObjectCache,
     pub tokens: Tokens,
     pub users: UserNamespaces,
+    pub mounts: MountKeeper,
     /// Limits the number of concurrent container starts.
     pub starts: Semaphore,
     /// Signalled when a pod with the fault of a chaos experiment changes.

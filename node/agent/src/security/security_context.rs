@@ -1,13 +1,11 @@
 //! Security context: a container's user and groups, seccomp profile and PID namespace.
 
+use crate::host::kubelet_dir;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSecurityContext, SecurityContext};
 use std::path::{Path, PathBuf};
 use trireme_container::{ContainerState, PidNamespace, Runtime, Seccomp, User};
 use trireme_image::Image;
 use trireme_node_lifecycle::StartFailure;
-
-/// The kubelet's directory for `Localhost` seccomp profiles. Other tools install the profiles in this directory.
-const SECCOMP_PROFILES: &str = "/var/lib/kubelet/seccomp";
 
 pub(crate) struct Identity {
     pub user: User,
@@ -100,7 +98,11 @@ pub(crate) fn identity(
 
 /// Returns a container's seccomp profile. The container's setting takes precedence over the pod's. The container is
 /// unconfined if it is privileged or if neither sets a profile.
-pub(crate) fn seccomp(pod: &PodSecurityContext, container_context: &SecurityContext) -> Seccomp {
+pub(crate) fn seccomp(
+    data: &Path,
+    pod: &PodSecurityContext,
+    container_context: &SecurityContext,
+) -> Seccomp {
     let profile = container_context
         .seccomp_profile
         .as_ref()
@@ -110,7 +112,7 @@ pub(crate) fn seccomp(pod: &PodSecurityContext, container_context: &SecurityCont
         Some(profile) if profile.type_ == "RuntimeDefault" => Seccomp::RuntimeDefault,
         Some(profile) if profile.type_ == "Localhost" => {
             let name = profile.localhost_profile.as_deref().unwrap_or_default();
-            Seccomp::Localhost(Path::new(SECCOMP_PROFILES).join(name))
+            Seccomp::Localhost(kubelet_dir::seccomp_profile(data, name))
         }
         _ => Seccomp::Unconfined,
     }
@@ -165,7 +167,11 @@ mod tests {
         let pod: PodSecurityContext =
             serde_json::from_value(json!({"seccompProfile": {"type": "RuntimeDefault"}})).unwrap();
         let of = |container_context: serde_json::Value| {
-            seccomp(&pod, &serde_json::from_value(container_context).unwrap())
+            seccomp(
+                Path::new("/data"),
+                &pod,
+                &serde_json::from_value(container_context).unwrap(),
+            )
         };
         assert_eq!(of(json!({})), Seccomp::RuntimeDefault);
         assert_eq!(of(json!({"privileged": true})), Seccomp::Unconfined);
@@ -178,7 +184,11 @@ mod tests {
             Seccomp::Localhost("/var/lib/kubelet/seccomp/a/b.json".into())
         );
         assert_eq!(
-            seccomp(&PodSecurityContext::default(), &SecurityContext::default()),
+            seccomp(
+                Path::new("/data"),
+                &PodSecurityContext::default(),
+                &SecurityContext::default()
+            ),
             Seccomp::Unconfined
         );
     }

@@ -227,6 +227,17 @@ pub(crate) async fn refresh(
     }
 }
 
+/// Defers the updates of a pod's ConfigMap, Secret, downward API and projected volumes while the returned file is open.
+///
+/// An update deletes the previous files. A container that is starting with one of them as its `subPath` could then not
+/// mount it.
+pub(crate) async fn defer_updates(directory: &PodDirectory) -> Option<std::fs::File> {
+    let all_volumes = std::fs::File::open(directory.volumes()).ok()?;
+    let locked =
+        tokio::task::spawn_blocking(move || all_volumes.lock_shared().map(|()| all_volumes));
+    locked.await.ok()?.ok()
+}
+
 pub(crate) fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     pod.spec
         .iter()
@@ -248,8 +259,11 @@ async fn set_up_local(
         let files = payload::payload(volume, sources).await?;
         let secret = payload::is_secret(volume);
         let group = fs_group(sources.pod);
+        let all_volumes = directory.volumes();
         return blocking(move || {
             std::fs::create_dir_all(&path)?;
+            let updating = std::fs::File::open(all_volumes)?;
+            updating.lock()?;
             if secret {
                 mount_tmpfs(&path, None)?;
             }

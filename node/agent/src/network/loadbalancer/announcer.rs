@@ -25,21 +25,23 @@ const MAX_READS_PER_ITERATION: usize = 256;
 /// Interval for retrying sockets that failed to open.
 const REOPEN_INTERVAL_MS: u64 = 1_000;
 
-pub(super) type Assignments = Arc<BTreeMap<Ipv4Addr, Assignment>>;
+pub(crate) type Assignments = Arc<BTreeMap<Ipv4Addr, Assignment>>;
 
 /// Something that happened to a load balancer IP on this node. It is reported as a Kubernetes event on the Service that
 /// owns the IP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AnnouncerEvent {
+pub(crate) enum AnnouncerEvent {
     Started(Ipv4Addr),
     /// Another host on the network uses the address.
     Conflict(Ipv4Addr, MacAddress),
 }
 
-pub(super) struct Announcer {
+pub(crate) struct Announcer {
     /// This node's UDP address for the messages by which nodes elect the announcer of each load balancer IP.
     pub address: SocketAddr,
     pub assignments: watch::Receiver<Assignments>,
+    /// The addresses that this node announces. It starts with those that it announced under the previous process.
+    pub held: watch::Sender<BTreeSet<Ipv4Addr>>,
     pub events: mpsc::Sender<AnnouncerEvent>,
 }
 
@@ -71,6 +73,14 @@ impl Announcer {
             query_count: 0,
             nonces: VecDeque::new(),
         };
+        let assignments = self.assignments.borrow_and_update().clone();
+        self.assign(&mut state, assignments);
+        self.held
+            .send_modify(|held| held.retain(|address| state.assignments.contains_key(address)));
+        for address in self.held.borrow().iter() {
+            state.election.resume((*address).into(), state.now_ms());
+        }
+
         let mut next_ms = 0;
         loop {
             let changed = match state.assignments.is_empty() {
@@ -142,10 +152,13 @@ impl Announcer {
             }
             Effect::Started(IpAddr::V4(address)) => {
                 tracing::info!(%address, "announcing a load balancer IP from this node");
+                self.held.send_if_modified(|held| held.insert(address));
                 Some(AnnouncerEvent::Started(address))
             }
             Effect::Stopped(address) => {
                 tracing::info!(%address, "stopped announcing a load balancer IP from this node");
+                self.held
+                    .send_modify(|held| held.retain(|other| *other != address));
                 None
             }
             Effect::Conflict(IpAddr::V4(address)) => {
@@ -197,14 +210,10 @@ impl State {
         self.started.elapsed().as_millis() as u64
     }
 
-    /// Opens the UDP socket for peer nodes and the ARP sockets, if they are not open. Tries at most once per
-    /// `REOPEN_INTERVAL_MS`.
+    /// Opens the UDP socket for peer nodes and the ARP sockets, if they are not open. The ARP sockets are tried at most
+    /// once per `REOPEN_INTERVAL_MS`.
     fn open(&mut self, address: SocketAddr) {
-        let now_ms = self.now_ms();
-        if now_ms < self.reopen_ms {
-            return;
-        }
-        self.reopen_ms = now_ms + REOPEN_INTERVAL_MS;
+        // The previous process may still have the port for a moment, and other nodes take over if it stays silent.
         if self.peer_socket.is_none() {
             let socket = UdpSocket::bind(address);
             let socket = socket.and_then(|socket| socket.set_nonblocking(true).map(|()| socket));
@@ -216,6 +225,11 @@ impl State {
             }
         }
 
+        let now_ms = self.now_ms();
+        if now_ms < self.reopen_ms {
+            return;
+        }
+        self.reopen_ms = now_ms + REOPEN_INTERVAL_MS;
         let required_links = self
             .assignments
             .values()

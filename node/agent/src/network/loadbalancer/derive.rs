@@ -76,8 +76,8 @@ pub(super) struct Links {
 
 /// This node's role for one load balancer IP: its rank among the nodes that can announce the IP, and the interfaces to
 /// use. Rank 0 is the preferred announcer, and the others are standbys.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Assignment {
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Assignment {
     pub rank: u8,
     /// The UDP addresses of the nodes that have priority over this node for announcing the load balancer IP.
     pub predecessors: Vec<SocketAddr>,

@@ -1,5 +1,5 @@
 //! L2 announcement of load balancer IPs, compatible with MetalLB. This module computes the IPs that this node can
-//! announce, and runs the thread that announces them with ARP.
+//! announce. The [data plane](super::data_plane) runs the thread that announces them with ARP.
 
 mod announcer;
 pub(crate) mod bgp;
@@ -8,16 +8,15 @@ mod message;
 pub(crate) mod virtual_ip;
 
 use crate::network::NodeNetwork;
-use announcer::{Announcer, AnnouncerEvent};
-pub(crate) use derive::Candidates;
+pub(crate) use announcer::{Announcer, AnnouncerEvent, Assignments};
+pub(crate) use derive::{Assignment, Candidates};
 use derive::{Candidate, L2Config, Links, Owner, assignments, owners};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trireme_client::{Change, Informer, InformerOptions, ListOptions};
@@ -32,9 +31,6 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between checks of whether the API server serves the MetalLB resources yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Capacity of the queue for the announcer thread's Kubernetes events. It is large enough for this node to start
-/// announcing every address of a pool while the API server is unreachable.
-const EVENT_QUEUE_CAPACITY: usize = 256;
 
 /// A failure to query the host's network interfaces.
 #[derive(Debug, thiserror::Error)]
@@ -64,8 +60,12 @@ pub(crate) fn apply_node_change(candidates: &mut Candidates, change: &Change) ->
     }
 }
 
-/// Applies a change of an IPAddressPool or L2Advertisement. Returns true if the map was updated.
-fn apply_change<T: Typed>(all: &mut BTreeMap<String, T>, change: Change) -> bool {
+/// Applies a change of an IPAddressPool or L2Advertisement. Returns true if the map was updated, or has become complete.
+fn apply_change<T: Typed>(
+    all: &mut BTreeMap<String, T>,
+    is_listed: &mut bool,
+    change: Change,
+) -> bool {
     let key = |object: &Value| format!("{}/{}", meta::namespace(object), meta::name(object));
     match change {
         Change::Upsert(object) => {
@@ -82,7 +82,7 @@ fn apply_change<T: Typed>(all: &mut BTreeMap<String, T>, change: Change) -> bool
             }
         }
         Change::Delete(object) => all.remove(&key(&object)).is_some(),
-        Change::Progress { .. } => false,
+        Change::Progress { .. } => !std::mem::replace(is_listed, true),
     }
 }
 
@@ -135,37 +135,22 @@ impl LinkCache {
     }
 }
 
-/// Starts the thread that announces load balancer IPs. Until `shutdown`, keeps it informed of the IPs that this node
-/// can announce.
-pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
+/// Keeps the data plane informed of the IPs that this node can announce, and records its `events`, until `shutdown`.
+pub(crate) async fn run(
+    network: Arc<NodeNetwork>,
+    mut events: mpsc::Receiver<AnnouncerEvent>,
+    shutdown: CancellationToken,
+) {
     tokio::select! {
         () = wait_until_served(&network, kinds::L2_ADVERTISEMENT) => {}
         () = shutdown.cancelled() => return,
     }
 
+    let config = &network.context.config;
     // Address pools and the election protocol support only IPv4.
-    let mut node_ip = [network.context.config.internal_ip]
-        .into_iter()
-        .chain(network.context.config.second_ip);
-    let Some(node_ip) = node_ip.find(IpAddr::is_ipv4) else {
+    if config.internal_ip.is_ipv6() && config.second_ip.is_none() {
         return;
-    };
-    let (sender, receiver) = watch::channel(Arc::new(BTreeMap::new()));
-    let (event, mut events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
-    let announcer = Announcer {
-        address: SocketAddr::new(node_ip, network.context.config.listen.port()),
-        assignments: receiver,
-        events: event,
-    };
-    let runtime = Handle::current();
-    let thread = std::thread::Builder::new().name("announcer".to_owned());
-    let thread = match thread.spawn(move || announcer.run(&runtime)) {
-        Ok(thread) => thread,
-        Err(error) => {
-            tracing::error!(%error, "failed to start the announcer thread; this node cannot announce load balancer IPs");
-            return;
-        }
-    };
+    }
 
     let start = |kind| {
         Informer::start(
@@ -179,6 +164,8 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
     let mut services = network.services.clone();
     let mut candidates = network.candidates.subscribe();
     let mut l2_config = L2Config::default();
+    let mut pools_listed = false;
+    let mut advertisements_listed = false;
     let mut ip_owners: BTreeMap<Ipv4Addr, Owner> = BTreeMap::new();
     let mut link_cache = LinkCache::default();
     let mut due = Instant::now();
@@ -191,11 +178,11 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
             // Cannot fail, because `network` owns the sender.
             _ = candidates.changed() => true,
             change = pools.recv() => match change {
-                Some(change) => apply_change(&mut l2_config.pools, change),
+                Some(change) => apply_change(&mut l2_config.pools, &mut pools_listed, change),
                 None => break,
             },
             change = advertisements.recv() => match change {
-                Some(change) => apply_change(&mut l2_config.advertisements, change),
+                Some(change) => apply_change(&mut l2_config.advertisements, &mut advertisements_listed, change),
                 None => break,
             },
             Some(event) = events.recv() => {
@@ -205,18 +192,17 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
             () = tokio::time::sleep_until(due) => {
                 due = Instant::now() + RESYNC_INTERVAL;
                 let view = services.borrow_and_update().clone();
-                // Wait for the complete list of Services. With a partial list, the node would stop announcing the
-                // addresses of the Services that have not been listed yet.
-                if view.is_synced() {
+                let nodes = candidates.borrow_and_update().clone();
+                // With a partial list, the node would stop announcing addresses that it has taken over at its start.
+                if let Some(nodes) = nodes.filter(|_| view.is_synced() && pools_listed && advertisements_listed) {
                     ip_owners = owners(&view);
-                    let nodes = candidates.borrow_and_update().clone();
                     let query = link_query(&ip_owners, &nodes, &l2_config);
                     if let Err(error) = link_cache.refresh(query.0, query.1).await {
                         tracing::warn!(error = error.to_string(), "failed to query the host's network interfaces");
                     }
                     let name = &network.context.config.name;
                     let new = assignments(&ip_owners, &view, &nodes, &l2_config, &link_cache.links, name);
-                    sender.send_if_modified(|old| {
+                    network.data_plane.assignments.send_if_modified(|old| {
                         let changed = **old != new;
                         if changed {
                             *old = Arc::new(new);
@@ -231,13 +217,6 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         if changed {
             due = due.min(Instant::now() + DEBOUNCE_DELAY);
         }
-    }
-
-    // Dropping the sender stops the thread.
-    drop(sender);
-    let joined = tokio::task::spawn_blocking(move || thread.join()).await;
-    if !matches!(joined, Ok(Ok(()))) {
-        tracing::error!("the load balancer announcer thread failed");
     }
 }
 

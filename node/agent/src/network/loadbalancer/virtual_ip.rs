@@ -6,7 +6,8 @@
 use super::announcer::{Announcer, AnnouncerEvent};
 use super::bgp::{self, Routes, SYNC_INTERVAL, Speaker};
 use super::derive::Assignment;
-use std::collections::BTreeMap;
+use futures_util::FutureExt;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -16,7 +17,9 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use trireme_model::daemon::HealthyServer;
-use trireme_model::metallb::bgp::Peer;
+use trireme_model::metallb::selects_node;
+use trireme_network::monitor::{Change, Monitor};
+use trireme_network::table::Table;
 use trireme_network::{Address, Cidr, segment, virtual_ip::redirect};
 use trireme_node_lifecycle::l2_election::RANKS;
 
@@ -24,8 +27,6 @@ use trireme_node_lifecycle::l2_election::RANKS;
 const SOCKET: &str = "\0trireme-virtual-ip";
 /// How long the server and the node agent wait for each other.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often the nftables rules are restored, in case a firewall reload flushed them.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 fn is_root(stream: &UnixStream) -> bool {
     stream
@@ -38,7 +39,7 @@ fn route(address: Ipv4Addr) -> Routes {
 }
 
 /// Returns the route to the virtual IP, if this machine has a healthy server.
-pub(super) async fn routes_of_local_server() -> Routes {
+pub(crate) async fn routes_of_local_server() -> Routes {
     let ask = async {
         UnixStream::connect(SOCKET)
             .await
@@ -77,10 +78,18 @@ fn assignment(address: Ipv4Addr, server: &HealthyServer) -> Option<Assignment> {
     })
 }
 
+/// Waits until another program changes the table of the virtual IP, and takes the other notifications of that transaction.
+async fn table_is_altered(monitor: &mut Monitor) {
+    let relevant = BTreeSet::from([Change::Table(Table::VirtualIp), Change::Unknown]);
+    while monitor.changes().await.is_disjoint(&relevant) {}
+    while monitor.changes().now_or_never().is_some() {}
+}
+
 /// The virtual IP of the server in this process. Dropping it removes its nftables rules.
 pub struct VirtualIp {
     address: Ipv4Addr,
     listener: UnixListener,
+    monitor: Monitor,
 }
 
 impl VirtualIp {
@@ -88,11 +97,16 @@ impl VirtualIp {
     pub fn open(address: Ipv4Addr) -> io::Result<VirtualIp> {
         let listener = UnixListener::bind(SOCKET)?;
         redirect(address, None).map_err(io::Error::other)?;
-        Ok(VirtualIp { address, listener })
+        let monitor = Monitor::of_nftables().map_err(io::Error::other)?;
+        Ok(VirtualIp {
+            address,
+            listener,
+            monitor,
+        })
     }
 
     /// Announces the address whenever the server is healthy.
-    pub async fn announce(self, mut health: watch::Receiver<Option<HealthyServer>>) {
+    pub async fn announce(mut self, mut health: watch::Receiver<Option<HealthyServer>>) {
         let Some(first) = health
             .wait_for(Option::is_some)
             .await
@@ -108,6 +122,7 @@ impl VirtualIp {
         let announcer = Announcer {
             address: first.peer_address,
             assignments: assignments.subscribe(),
+            held: watch::Sender::default(),
             events,
         };
         let runtime = tokio::runtime::Handle::current();
@@ -119,10 +134,17 @@ impl VirtualIp {
         let mut uses_bgp = false;
         let mut asked_at = Instant::now();
         let mut target = None;
-        let mut applied_at = Instant::now();
         loop {
-            if let Ok(Ok((mut node, _))) =
-                tokio::time::timeout(SYNC_INTERVAL, self.listener.accept()).await
+            let mut is_altered = false;
+            let accepted = tokio::select! {
+                accepted = tokio::time::timeout(SYNC_INTERVAL, self.listener.accept()) => accepted.ok(),
+                () = table_is_altered(&mut self.monitor) => {
+                    tracing::warn!("another program has changed the rules of the virtual IP; restoring them");
+                    is_altered = true;
+                    None
+                }
+            };
+            if let Some(Ok((mut node, _))) = accepted
                 && is_root(&node)
             {
                 asked_at = Instant::now();
@@ -136,9 +158,8 @@ impl VirtualIp {
             }
             let server = health.borrow().clone();
             let desired = server.as_ref().map(|server| server.api_address);
-            if desired != target || applied_at.elapsed() > RESYNC_INTERVAL {
+            if desired != target || is_altered {
                 target = desired;
-                applied_at = Instant::now();
                 if let Ok(Err(error)) =
                     tokio::task::spawn_blocking(move || redirect(address, desired)).await
                 {
@@ -165,7 +186,7 @@ impl VirtualIp {
                 .map(|server| server.bgp_peers)
                 .unwrap_or_default();
             let peers = bgp::usable_peers(objects.iter().collect(), |peer, is_on_link| {
-                is_on_link || Peer::selects(peer, &labels)
+                is_on_link || selects_node(peer, &labels)
             })
             .await;
             speaker.advertise(

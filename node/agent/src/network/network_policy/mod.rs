@@ -5,13 +5,15 @@
 mod derive;
 
 use crate::host::checkpoint::Record;
+use crate::host::sync::lock;
+use crate::network::checkpoint::Checkpoint;
+use crate::network::host::HostNetwork;
 use crate::network::{NodeNetwork, ipv6};
 pub(crate) use derive::PolicyPod;
 use derive::{ClusterState, ParsedPolicy};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -30,8 +32,6 @@ const MIN_DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
 const DEBOUNCE_FACTOR: u32 = 4;
 /// Delay before retrying a failed API request or kernel update.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval for checking that the kernel rules still exist, because another process may have removed them.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a new pod waits for its policy rules to be applied.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A value higher than any real generation of the set of local pods. Marking it as applied makes `wait_until_applied`
@@ -160,9 +160,6 @@ struct State {
     cluster: ClusterState,
     listed: bool,
     peers: Option<PeerWatches>,
-    rules: PolicyRules,
-    /// The kernel's NetworkPolicy rules for IPv6. `None` until a local pod has an IPv6 address.
-    ipv6_rules: Option<PolicyRules<Ipv6Addr>>,
 }
 
 impl State {
@@ -210,23 +207,20 @@ impl State {
         true
     }
 
-    /// Syncs the kernel rules for the given local pods. If `local` is `None`, only restores the rules that another
-    /// process has removed from the kernel.
+    /// Syncs the kernel rules for the given local pods.
     fn sync_rules(
         &mut self,
-        local: Option<BTreeMap<String, PolicyPod>>,
+        local: BTreeMap<String, PolicyPod>,
+        host: &HostNetwork,
     ) -> Result<(), NetworkError> {
-        let Some(local) = local else {
-            restore_if_removed(&mut self.rules)?;
-            return self.ipv6_rules.as_mut().map_or(Ok(()), restore_if_removed);
-        };
         self.cluster.local = local;
+        let mut tables = lock(&host.policies);
         if self.cluster.local.values().any(PolicyPod::has_ipv6) {
-            self.ipv6_rules.get_or_insert_default();
+            tables.ipv6.get_or_insert_default();
         }
-        write(&mut self.rules, &self.cluster)?;
-        match &mut self.ipv6_rules {
-            Some(rules) => write(rules, &self.cluster),
+        write(&mut tables.ipv4, &self.cluster, host)?;
+        match &mut tables.ipv6 {
+            Some(rules) => write(rules, &self.cluster, host),
             None => Ok(()),
         }
     }
@@ -310,7 +304,6 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
 
     // Time of the next pending sync, if any.
     let mut due: Option<Instant> = None;
-    let mut resync_at = Instant::now() + RESYNC_INTERVAL;
     loop {
         let changed = tokio::select! {
             change = policies.recv() => match change {
@@ -326,18 +319,16 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                 due = Some(Instant::now());
                 false
             }
-            () = tokio::time::sleep_until(due.unwrap_or(resync_at)) => {
-                let is_due = due.take().is_some();
-                if !is_due || state.is_synced() {
+            () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                due = None;
+                if state.is_synced() {
                     let current = local.borrow().clone();
                     let started = Instant::now();
-                    match sync_rules(state, is_due.then_some(current.pods)).await {
+                    match sync_rules(state, current.pods, network.data_plane.host.clone()).await {
                         Ok((saved, Ok(()))) => {
                             state = saved;
-                            if is_due {
-                                network.policies.applied_generation.send_replace(current.generation);
-                                network.set_network_problem("policies", None);
-                            }
+                            network.policies.applied_generation.send_replace(current.generation);
+                            network.set_network_problem("policies", None);
                         }
                         Ok((saved, Err(error))) => {
                             state = saved;
@@ -352,7 +343,6 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                         }
                     }
                     debounce = MIN_DEBOUNCE_DELAY.max(started.elapsed() * DEBOUNCE_FACTOR);
-                    resync_at = Instant::now() + RESYNC_INTERVAL;
                 }
                 false
             }
@@ -367,8 +357,12 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
 fn write<A: Address>(
     rules: &mut PolicyRules<A>,
     cluster: &ClusterState,
+    host: &HostNetwork,
 ) -> Result<(), NetworkError> {
     let report = rules.sync(&derive::rules(cluster))?;
+    if report.rebuilt || report.added + report.removed > 0 {
+        host.changed(Checkpoint::Policies);
+    }
     if report.rebuilt {
         tracing::debug!(
             family = A::FAMILY,
@@ -379,21 +373,15 @@ fn write<A: Address>(
     Ok(())
 }
 
-fn restore_if_removed<A: Address>(rules: &mut PolicyRules<A>) -> Result<(), NetworkError> {
-    if rules.restore_if_missing()? {
-        tracing::warn!("restored NetworkPolicy rules that another process removed");
-    }
-    Ok(())
-}
-
 /// Syncs the kernel's NetworkPolicy rules by running [`State::sync_rules`] on a blocking thread. Gives `state` back
 /// together with the result.
 async fn sync_rules(
     mut state: State,
-    local: Option<BTreeMap<String, PolicyPod>>,
+    local: BTreeMap<String, PolicyPod>,
+    host: Arc<HostNetwork>,
 ) -> Result<(State, Result<(), NetworkError>), tokio::task::JoinError> {
     tokio::task::spawn_blocking(move || {
-        let written = state.sync_rules(local);
+        let written = state.sync_rules(local, &host);
         (state, written)
     })
     .await

@@ -10,7 +10,11 @@ pub(crate) mod topology;
 mod trigger_times;
 
 use crate::context::metrics;
+use crate::host::conntrack;
+use crate::host::sync::lock;
 use crate::network::NodeNetwork;
+use crate::network::checkpoint::Checkpoint;
+use crate::network::host::ServiceTables;
 use crate::network::ipv6::Ipv6Cidrs;
 pub(crate) use derive::{PortError, environment, snapshot, target_port};
 use k8s_openapi::api::core::v1::Service;
@@ -27,9 +31,9 @@ pub(crate) use topology::{NodeTopology, endpoint_nodes};
 use trireme_client::{Change, Informer, InformerOptions};
 use trireme_model::typed::Typed;
 use trireme_model::{kinds, meta};
-use trireme_network::dns::Snapshot;
 use trireme_network::{
     Address, AddressPool, Cidr, NetworkError, ServiceRule, ServiceRules, ServiceRulesConfig,
+    SyncReport,
 };
 
 /// Minimum interval between updates of the kernel's Service rules. The first change is applied immediately. Changes
@@ -203,16 +207,10 @@ fn key(object: &serde_json::Value) -> Key {
     )
 }
 
-/// The channels that publish Services and DNS records to other tasks.
-pub(crate) struct Publishers {
-    pub view: watch::Sender<Arc<Services>>,
-    pub names: watch::Sender<Arc<Snapshot>>,
-}
-
 /// Watches Services and EndpointSlices and updates the kernel rules, the DNS records and the published snapshot.
 pub(crate) async fn run(
     network: Arc<NodeNetwork>,
-    published: Publishers,
+    published: watch::Sender<Arc<Services>>,
     shutdown: CancellationToken,
 ) {
     let options = InformerOptions::default;
@@ -235,16 +233,18 @@ pub(crate) async fn run(
         // are still in use.
         if view.is_synced() {
             kernel_sender.send_replace(view.clone());
-            let last = published.view.borrow().clone();
+            let last = published.borrow().clone();
             if !(last.is_synced() && view.has_same_dns_records(&last)) {
                 // Yield, so that the task that writes the kernel's Service rules can start before this task builds the
                 // DNS records.
                 tokio::task::yield_now().await;
                 let names = snapshot(&view, &network.context.config.cluster_domain);
-                published.names.send_replace(Arc::new(names));
+                let host = &network.data_plane.host;
+                host.names.send_replace(Some(Arc::new(names)));
+                host.changed(Checkpoint::Dns);
             }
         }
-        published.view.send_replace(view);
+        published.send_replace(view);
     }
 
     drop(kernel_sender);
@@ -256,28 +256,37 @@ pub(crate) async fn run(
 /// The label that contains a node's zone.
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// The kernel's Service rules for both IP families.
-struct KernelRules {
-    ipv4: Option<ServiceRules>,
-    /// The kernel's Service rules for IPv6. `None` until the cluster has IPv6 CIDRs.
-    ipv6: Option<ServiceRules<Ipv6Addr>>,
-}
+impl ServiceTables {
+    /// Adds the tables of the IP families that the cluster has.
+    fn enable(
+        &mut self,
+        ipv4: Option<ServiceRulesConfig>,
+        additional_cidrs: &[Cidr],
+        ipv6: Option<ServiceRulesConfig<Ipv6Addr>>,
+    ) {
+        self.ipv4 = self.ipv4.take().or(ipv4.map(ServiceRules::new));
+        self.ipv6 = self.ipv6.take().or(ipv6.map(ServiceRules::new));
+        if let Some(rules) = &mut self.ipv4 {
+            for cidr in additional_cidrs {
+                rules.add_cluster_cidr(*cidr);
+            }
+        }
+    }
 
-impl KernelRules {
-    /// Syncs the kernel rules and returns the rules that were skipped because of conflicts.
+    /// Syncs the kernel rules, and returns a report for each IP family.
     fn sync(
         &mut self,
         ipv4: &[Arc<ServiceRule>],
         ipv6: &[Arc<ServiceRule<Ipv6Addr>>],
-    ) -> Result<Vec<String>, NetworkError> {
-        let mut conflicts = Vec::new();
+    ) -> Result<Vec<SyncReport>, NetworkError> {
+        let mut reports = Vec::new();
         if let Some(rules) = &mut self.ipv4 {
-            conflicts.extend(rules.sync(ipv4)?.conflicts);
+            reports.push(rules.sync(ipv4)?);
         }
         if let Some(rules) = &mut self.ipv6 {
-            conflicts.extend(rules.sync(ipv6)?.conflicts);
+            reports.push(rules.sync(ipv6)?);
         }
-        Ok(conflicts)
+        Ok(reports)
     }
 }
 
@@ -307,10 +316,7 @@ async fn sync_rules_loop(
     let mut ipv4_rules = RuleCache::default();
     let mut ipv6_rules = RuleCache::default();
     let mut observed_changes = 0;
-    let mut rules_state = Some(KernelRules {
-        ipv4: pod_cidr.and_then(|pod_cidr| ipv4_service_rules(&network, pod_cidr)),
-        ipv6: None,
-    });
+    let ipv4_config = pod_cidr.and_then(|pod_cidr| ipv4_config(&network, pod_cidr));
     loop {
         let view = latest.borrow_and_update().clone();
         let node = own_node.borrow_and_update().clone();
@@ -324,19 +330,11 @@ async fn sync_rules_loop(
                     .and_then(|labels| labels.get(ZONE_LABEL))
                     .map(String::as_str),
             };
-            let Some(mut state) = rules_state.take() else {
-                return;
-            };
-            if let Some(rules) = &mut state.ipv4 {
-                for cidr in network.additional_cluster_cidrs() {
-                    rules.add_cluster_cidr(cidr);
-                }
-            }
+            let additional_cidrs = network.additional_cluster_cidrs();
             let mut ipv4: Vec<Arc<ServiceRule>> = ipv4_rules.rules(&view, topology);
             let mut ipv6: Vec<Arc<ServiceRule<Ipv6Addr>>> = Vec::new();
             let cidrs = *ipv6_cidrs.borrow_and_update();
-            if let Some(cidrs) = cidrs {
-                state.ipv6 = state.ipv6.or_else(|| ipv6_service_rules(cidrs));
+            if cidrs.is_some() {
                 ipv6 = ipv6_rules.rules(&view, topology);
             }
             listeners.give_way(&mut ipv4);
@@ -347,42 +345,31 @@ async fn sync_rules_loop(
                 ipv4.extend(ports.ipv4.iter().cloned().map(Arc::new));
                 ipv6.extend(ports.ipv6.iter().cloned().map(Arc::new));
             }
+            let host = network.data_plane.host.clone();
+            let ipv4_config = ipv4_config.clone();
             let synced = tokio::task::spawn_blocking(move || {
                 let start = Instant::now();
-                let result = state.sync(&ipv4, &ipv6);
+                let mut tables = lock(&host.services);
+                tables.enable(ipv4_config, &additional_cidrs, cidrs.and_then(ipv6_config));
+                let result = tables.sync(&ipv4, &ipv6);
                 metrics::RULE_SYNC_DURATION
                     .observe(&Default::default(), start.elapsed().as_secs_f64());
-                (state, result)
+                result
             })
             .await;
             match synced {
-                Ok((state, result)) => {
-                    rules_state = Some(state);
-                    match result {
-                        Ok(conflicts) => {
-                            network.set_network_problem("rules", None);
-                            if network
-                                .rules_synced_at
-                                .send_replace(Some(trireme_client::now()))
-                                .is_none()
-                            {
-                                crate::host::conntrack::ensure_size(config.conntrack_max_per_core);
-                            }
-                            view.trigger_times.observe(&mut observed_changes);
-                            for conflict in conflicts {
-                                tracing::warn!(conflict, "skipped a conflicting Service rule");
-                            }
-                        }
-                        Err(error) => {
-                            tracing::error!(%error, "failed to sync Service rules");
-                            network.set_network_problem("rules", Some(error.to_string()));
-                            let retry = sender.clone();
-                            tokio::spawn(async move {
-                                tokio::time::sleep(RETRY_INTERVAL).await;
-                                let _ = retry.try_send(());
-                            });
-                        }
-                    }
+                Ok(Ok(reports)) => {
+                    record_sync(&network, &reports);
+                    view.trigger_times.observe(&mut observed_changes);
+                }
+                Ok(Err(error)) => {
+                    tracing::error!(%error, "failed to sync Service rules");
+                    network.set_network_problem("rules", Some(error.to_string()));
+                    let retry = sender.clone();
+                    tokio::spawn(async move {
+                        tokio::time::sleep(RETRY_INTERVAL).await;
+                        let _ = retry.try_send(());
+                    });
                 }
                 Err(error) => {
                     tracing::error!(%error, "the Service rule sync task failed");
@@ -404,26 +391,48 @@ async fn sync_rules_loop(
     }
 }
 
-fn ipv4_service_rules(network: &NodeNetwork, pod_cidr: Cidr) -> Option<ServiceRules> {
+fn record_sync(network: &NodeNetwork, reports: &[SyncReport]) {
+    network.set_network_problem("rules", None);
+    for report in reports {
+        if report.rebuilt || report.added + report.removed > 0 {
+            network.data_plane.host.changed(Checkpoint::Services);
+        }
+        for conflict in &report.conflicts {
+            tracing::warn!(conflict, "skipped a conflicting Service rule");
+        }
+    }
+
+    // The setting exists once the first rules have loaded the kernel module.
+    if !network.has_synced_rules()
+        && let Err(error) = conntrack::ensure_size(network.context.config.conntrack_max_per_core)
+    {
+        tracing::warn!(%error, "failed to raise net.netfilter.nf_conntrack_max");
+    }
+    network
+        .rules_synced_at
+        .send_replace(Some(trireme_client::now()));
+}
+
+fn ipv4_config(network: &NodeNetwork, pod_cidr: Cidr) -> Option<ServiceRulesConfig> {
     let (cluster_cidr, service_cidr) = network.context.config.ipv4_cidrs()?;
     let own = Address::from_ip(network.context.config.internal_ip);
-    Some(ServiceRules::new(ServiceRulesConfig {
+    Some(ServiceRulesConfig {
         node_ip: own.or(AddressPool::node_address(pod_cidr))?,
         pod_cidr,
         cluster_cidr,
         service_cidr,
-    }))
+    })
 }
 
-fn ipv6_service_rules(cidrs: Ipv6Cidrs) -> Option<ServiceRules<Ipv6Addr>> {
-    Some(ServiceRules::new(ServiceRulesConfig {
+fn ipv6_config(cidrs: Ipv6Cidrs) -> Option<ServiceRulesConfig<Ipv6Addr>> {
+    Some(ServiceRulesConfig {
         // As the node's IPv6 address for Service rules, use the address that the node has in its own pod CIDR, even if
         // the host has another one. All pods have a route to that address.
         node_ip: AddressPool::node_address(cidrs.pods)?,
         pod_cidr: cidrs.pods,
         cluster_cidr: cidrs.cluster,
         service_cidr: cidrs.services,
-    }))
+    })
 }
 
 #[cfg(test)]

@@ -146,6 +146,7 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
         Action::RemoveVolumes => {
             state.tasks.spawn(async move {
                 let pod = Some(&*context.pod);
+                context.manager.mounts.release(&context.directory.volumes());
                 volumes::tear_down(&context.manager.volumes, pod, &context.directory).await;
                 context.report(Report::VolumesRemoved).await;
             });
@@ -334,6 +335,20 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
     }
 }
 
+/// Returns the paths at or below which a pod's sandbox has its mounts.
+pub(super) fn sandbox_mounts(manager: &PodManager, uid: &str) -> [PathBuf; 2] {
+    [
+        manager.runtime.pod_directory(uid),
+        manager.network.pod_network.path(uid),
+    ]
+}
+
+pub(super) fn release_sandbox_mounts(manager: &PodManager, uid: &str) {
+    for path in sandbox_mounts(manager, uid) {
+        manager.mounts.release(&path);
+    }
+}
+
 async fn prepare_volumes(context: &Context) -> Report {
     if let Err(error) = dra::prepare(&context.manager.dra, &context.pod, &context.directory).await {
         return Report::ClaimsFailed(error.to_string());
@@ -349,6 +364,7 @@ async fn prepare_volumes(context: &Context) -> Report {
     {
         return Report::VolumesFailed(problems);
     }
+    context.manager.mounts.protect(context.directory.volumes());
     volumes::csi::expand::watch_claims(&context.manager.volumes, &context.pod);
     Report::VolumesReady
 }
@@ -464,6 +480,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, SandboxError> {
 
 /// Removes a pod's sandbox and network, after its containers have been removed.
 pub(crate) async fn remove_sandbox(manager: &PodManager, uid: &str) -> Result<(), SandboxError> {
+    release_sandbox_mounts(manager, uid);
     let removal = manager.runtime.remove_sandbox(uid);
     metrics::time("remove_podsandbox", removal).await?;
     let network = manager.network.pod_network.clone();

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use tokio::task::JoinHandle;
 use trireme_chaos::Fault;
 use trireme_container::{ContainerState, PodSandbox};
-use trireme_node_lifecycle::{Action, Instance, PodRuntime, Report, SandboxState};
+use trireme_node_lifecycle::{Action, Instance, PodRuntime, Report, SandboxState, VolumeState};
 use volume_refresh::VolumeRefresh;
 
 pub(crate) struct LinuxPod {
@@ -68,6 +68,10 @@ impl PodBackend for LinuxPod {
             {
                 pod_logs::publish(&self.directory, &state.pod, name, attempt);
             }
+        }
+
+        if state.runtime.volumes == VolumeState::Ready {
+            self.manager.mounts.protect(self.directory.volumes());
         }
 
         // The cache of service account tokens does not survive an agent restart.
@@ -166,6 +170,8 @@ impl PodBackend for LinuxPod {
             manager.references.set_references(uid, &BTreeSet::new());
             manager.tokens.remove_pod(uid);
             manager.users.release(uid);
+            manager.mounts.release(&self.directory.volumes());
+            execute::release_sandbox_mounts(manager, uid);
             manager.ambient.release(uid);
             manager.network.policies.set_pod(uid, None);
             let directory = self.directory.clone();
@@ -211,7 +217,7 @@ impl LinuxPod {
         })
     }
 
-    /// Records the pod's sandbox and updates its host ports and NetworkPolicy state.
+    /// Records the pod's sandbox and updates its host ports, its kept mounts and its NetworkPolicy state.
     fn set_sandbox(&mut self, state: &PodState, sandbox: Option<Sandboxed>) {
         let rules = sandbox
             .as_ref()
@@ -224,6 +230,12 @@ impl LinuxPod {
             }
             all.insert(state.uid.clone(), rules.clone()).as_ref() != Some(&rules)
         });
+        for path in execute::sandbox_mounts(&self.manager, &state.uid) {
+            match sandbox {
+                Some(_) => self.manager.mounts.protect(path),
+                None => self.manager.mounts.release(&path),
+            }
+        }
         self.sandbox = sandbox;
         self.update_network_policies(state);
     }

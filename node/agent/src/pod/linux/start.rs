@@ -130,10 +130,15 @@ async fn ensure(context: &Context, container: &str, image: &str, policy: &str) -
         let record = EventRecord::normal("Pulling", message, Some(container));
         context.manager.context.events.pod(&context.pod, record);
     };
+    let request = images::ImageRequest {
+        image,
+        policy,
+        pod_directory: context.directory.root(),
+    };
     context
         .manager
         .images
-        .ensure(image, policy, secrets, pulling, report_progress)
+        .ensure(request, secrets, pulling, report_progress)
         .await
 }
 
@@ -235,6 +240,12 @@ async fn try_start(
     let Ok(_permit) = manager.starts.acquire().await else {
         return Err(StartFailure::create("the agent is shutting down"));
     };
+    let mut mounts = spec.volume_mounts.iter().flatten();
+    let _unchanging =
+        match mounts.any(|mount| mount.sub_path.is_some() || mount.sub_path_expr.is_some()) {
+            true => volumes::defer_updates(&context.directory).await,
+            false => None,
+        };
     let started_at_instant = std::time::Instant::now();
     let start = manager.runtime.create_and_start(&runtime_spec);
     let mut started = metrics::time("start_container", start).await;

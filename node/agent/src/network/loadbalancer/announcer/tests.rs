@@ -79,6 +79,7 @@ impl Node {
         let announcer = Announcer {
             address: (node_ip, 10250).into(),
             assignments,
+            held: watch::Sender::default(),
             events: event_sender,
         };
         let path = path.to_owned();

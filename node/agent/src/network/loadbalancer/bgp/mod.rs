@@ -1,41 +1,60 @@
 //! Advertises load balancer addresses with BGP, as BGPPeers and BGPAdvertisements specify.
 
 mod message;
+mod notification;
+mod session;
 mod speaker;
 
 use super::derive::owners;
-use super::{virtual_ip, wait_until_served};
+use super::wait_until_served;
 use crate::network::NodeNetwork;
 use crate::network::services::endpoint_nodes;
 use serde_json::Value;
-pub(super) use speaker::{Routes, Speaker};
+pub(crate) use session::{Connection, Routes, SessionState};
+pub(crate) use speaker::{Connections, Speaker};
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::mpsc;
 use trireme_client::{Change, Informer, InformerOptions};
-use trireme_model::metallb::IpAddressPool;
 use trireme_model::metallb::bgp::{Advertisement, Peer};
+use trireme_model::metallb::{IpAddressPool, selects_node};
 use trireme_model::typed::Typed;
 use trireme_model::{kinds, meta};
 use trireme_network::{Cidr, segment};
 use trireme_node_lifecycle::EventType;
 
 /// How often the routes are derived while a BGPPeer exists.
-pub(super) const SYNC_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const SYNC_INTERVAL: Duration = Duration::from_millis(500);
 
-type Objects = BTreeMap<(String, String), Value>;
+/// The routes to advertise to each peer.
+pub(crate) type PeerRoutes = BTreeMap<Peer, Routes>;
 
-fn apply(objects: &mut Objects, change: Change) {
-    let key = |object: &Value| {
-        (
-            meta::namespace(object).to_owned(),
-            meta::name(object).to_owned(),
-        )
-    };
-    match change {
-        Change::Upsert(object) => _ = objects.insert(key(&object), object),
-        Change::Delete(object) => _ = objects.remove(&key(&object)),
-        Change::Progress { .. } => {}
+/// The objects of one kind, by namespace and name.
+#[derive(Default)]
+struct Objects {
+    by_name: BTreeMap<(String, String), Value>,
+    is_listed: bool,
+}
+
+impl Objects {
+    fn apply(&mut self, change: Change) {
+        let key = |object: &Value| {
+            (
+                meta::namespace(object).to_owned(),
+                meta::name(object).to_owned(),
+            )
+        };
+        match change {
+            Change::Upsert(object) => _ = self.by_name.insert(key(&object), object),
+            Change::Delete(object) => _ = self.by_name.remove(&key(&object)),
+            Change::Progress { .. } => self.is_listed = true,
+        }
+    }
+
+    fn values(&self) -> impl Iterator<Item = &Value> {
+        self.by_name.values()
     }
 }
 
@@ -60,45 +79,52 @@ pub(super) async fn usable_peers(
     peers.into_iter().map(|(_, peer)| peer).collect()
 }
 
-pub(crate) async fn run(network: Arc<NodeNetwork>) {
+/// Keeps the data plane informed of the routes to advertise, and records the `failures` of its sessions as events.
+pub(crate) async fn run(network: Arc<NodeNetwork>, mut failures: mpsc::Receiver<String>) {
     wait_until_served(&network, kinds::BGP_PEER).await;
-    let watch = |kind| {
-        Informer::start(
-            network.context.client.clone(),
-            kind,
-            InformerOptions::default(),
-        )
+    let context = &network.context;
+    let watch = |kind| Informer::start(context.client.clone(), kind, InformerOptions::default());
+    let publish = |desired: PeerRoutes| {
+        let routes = &network.data_plane.routes;
+        if *routes.borrow() != desired {
+            routes.send_replace(desired);
+        }
     };
     let [mut peers, mut pools, mut advertisements] = <[Objects; 3]>::default();
     let (_peers, mut peer_changes) = watch(kinds::BGP_PEER);
 
     // A cluster without BGP needs no further watches.
-    while peers.is_empty() {
+    while peers.by_name.is_empty() {
+        if peers.is_listed {
+            publish(PeerRoutes::new());
+        }
         let Some(change) = peer_changes.recv().await else {
             return;
         };
-        apply(&mut peers, change);
+        peers.apply(change);
     }
 
     let (_pools, mut pool_changes) = watch(kinds::IP_ADDRESS_POOL);
     let (_advertisements, mut advertisement_changes) = watch(kinds::BGP_ADVERTISEMENT);
-    let context = network.context.clone();
-    let mut speaker = Speaker::new(move |message| {
-        context.events.node(
-            &context.config.name,
-            EventType::Warning,
-            "BGPSessionFailed",
-            message,
-        )
-    });
     let mut syncs = tokio::time::interval(SYNC_INTERVAL);
     syncs.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            Some(change) = peer_changes.recv() => apply(&mut peers, change),
-            Some(change) = pool_changes.recv() => apply(&mut pools, change),
-            Some(change) = advertisement_changes.recv() => apply(&mut advertisements, change),
-            _ = syncs.tick() => speaker.advertise(desired_routes(&network, &peers, &pools, &advertisements).await),
+            Some(change) = peer_changes.recv() => peers.apply(change),
+            Some(change) = pool_changes.recv() => pools.apply(change),
+            Some(change) = advertisement_changes.recv() => advertisements.apply(change),
+            Some(failure) = failures.recv() => {
+                context.events.node(&context.config.name, EventType::Warning, "BGPSessionFailed", failure);
+            }
+            _ = syncs.tick() => {
+                // With a partial list, the node would withdraw routes that it has taken over at its start.
+                let is_synced = [&peers, &pools, &advertisements].iter().all(|objects| objects.is_listed)
+                    && network.candidates.borrow().is_some()
+                    && network.has_synced_rules();
+                if is_synced {
+                    publish(desired_routes(&network, &peers, &pools, &advertisements).await);
+                }
+            }
         }
     }
 }
@@ -108,7 +134,7 @@ async fn desired_routes(
     peers: &Objects,
     pools: &Objects,
     advertisements: &Objects,
-) -> BTreeMap<Peer, Routes> {
+) -> PeerRoutes {
     let labels = network
         .context
         .node
@@ -117,19 +143,20 @@ async fn desired_routes(
         .and_then(|node| node.metadata.labels.clone())
         .unwrap_or_default();
     let peers = usable_peers(peers.values().collect(), |peer, _| {
-        Peer::selects(peer, &labels)
+        selects_node(peer, &labels)
     })
     .await;
-    if peers.is_empty() {
-        return BTreeMap::new();
-    }
-
-    let api = virtual_ip::routes_of_local_server().await;
-    let mut desired: BTreeMap<Peer, Routes> =
-        peers.into_iter().map(|peer| (peer, api.clone())).collect();
+    let mut desired: PeerRoutes = peers
+        .into_iter()
+        .map(|peer| (peer, Routes::new()))
+        .collect();
     let name = network.context.config.name.as_str();
-    if !network.candidates.borrow().contains_key(name) || network.rules_synced_at.borrow().is_none()
-    {
+    let is_candidate = network
+        .candidates
+        .borrow()
+        .iter()
+        .any(|candidates| candidates.contains_key(name));
+    if desired.is_empty() || !is_candidate {
         return desired;
     }
 
@@ -150,11 +177,16 @@ async fn desired_routes(
             .iter()
             .filter(|pool| advertisement.scope.covers(pool))
             .collect();
-        let addresses = served
-            .keys()
-            .filter(|address| covered.iter().any(|pool| pool.contains((**address).into())));
-        for cidr in addresses.filter_map(|address| Cidr::new(*address, advertisement.prefix_length))
-        {
+        let route_to = |address: &Ipv4Addr| {
+            let pool = covered
+                .iter()
+                .find(|pool| pool.contains((*address).into()))?;
+            Cidr::new(
+                *address,
+                pool.route_length(*address, advertisement.prefix_length)?,
+            )
+        };
+        for cidr in served.keys().filter_map(route_to) {
             for (_, routes) in desired.iter_mut().filter(|(peer, _)| {
                 advertisement.peers.is_empty() || advertisement.peers.contains(&peer.name)
             }) {

@@ -1,202 +1,141 @@
-//! BGP sessions that only advertise. The router withdraws a session's routes when the session ends or times out.
+//! A BGP speaker that only advertises. The router withdraws a session's routes when the session ends or times out.
 
-use super::message;
+use super::session::{self, Connection, Routes};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::io;
-use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::AsRawFd;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
-use tokio::time::timeout;
-use tokio_util::task::AbortOnDropHandle;
-use trireme_model::metallb::bgp::{Attributes, Peer};
-use trireme_network::Cidr;
+use tokio::task::JoinSet;
+use trireme_model::metallb::bgp::Peer;
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The established sessions.
+pub(crate) type Connections = BTreeMap<Peer, Connection>;
 
-pub(crate) type Routes = BTreeMap<Cidr, Attributes>;
+type FailureHandler = Arc<dyn Fn(String) + Send + Sync>;
 
+/// Maintains a session with each peer. Dropping it abandons the sessions without ending them.
 pub(crate) struct Speaker {
-    sessions: BTreeMap<Peer, (watch::Sender<Routes>, AbortOnDropHandle<()>)>,
-    on_failure: Arc<dyn Fn(String) + Send + Sync>,
+    /// The routes of each peer. Dropping a sender makes its task end the session.
+    routes: BTreeMap<Peer, watch::Sender<Routes>>,
+    tasks: JoinSet<()>,
+    connections: watch::Sender<Connections>,
+    on_failure: FailureHandler,
 }
 
 impl Speaker {
     pub fn new(on_failure: impl Fn(String) + Send + Sync + 'static) -> Speaker {
         Speaker {
-            sessions: BTreeMap::new(),
+            routes: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            connections: watch::Sender::default(),
             on_failure: Arc::new(on_failure),
         }
     }
 
+    /// Continues a session that another process has established.
+    pub fn resume(&mut self, peer: Peer, connection: Connection, routes: Routes) {
+        self.connections
+            .send_modify(|all| drop(all.insert(peer.clone(), connection.clone())));
+        self.start(peer, Some(connection), routes);
+    }
+
     /// Sets the routes of all peers. A session opens with its first route, so that it does not compete with MetalLB's.
     pub fn advertise(&mut self, desired: BTreeMap<Peer, Routes>) {
-        self.sessions.retain(|peer, _| desired.contains_key(peer));
+        while self.tasks.try_join_next().is_some() {}
+        self.routes.retain(|peer, _| desired.contains_key(peer));
         for (peer, routes) in desired {
-            if let Some((sender, _)) = self.sessions.get(&peer) {
-                if *sender.borrow() != routes {
-                    sender.send_replace(routes);
-                }
-            } else if !routes.is_empty() {
-                let (sender, receiver) = watch::channel(routes);
-                let task = tokio::spawn(keep_connected(
-                    peer.clone(),
-                    receiver,
-                    self.on_failure.clone(),
-                ));
-                self.sessions
-                    .insert(peer, (sender, AbortOnDropHandle::new(task)));
+            match self.routes.get(&peer) {
+                Some(sender) if *sender.borrow() != routes => drop(sender.send_replace(routes)),
+                None if !routes.is_empty() => self.start(peer, None, routes),
+                _ => {}
             }
         }
     }
-}
 
-async fn keep_connected(
-    peer: Peer,
-    mut routes: watch::Receiver<Routes>,
-    on_failure: Arc<dyn Fn(String) + Send + Sync>,
-) {
-    let mut last_failure = String::new();
-    loop {
-        let Err(error) = match timeout(HANDSHAKE_TIMEOUT, connect(&peer)).await {
-            Ok(Ok((stream, open))) => {
-                tracing::info!(peer = peer.name, "established a BGP session");
-                last_failure.clear();
-                exchange(stream, &peer, &open, &mut routes).await
-            }
-            Ok(Err(error)) => Err(error),
-            Err(_) => Err(io::Error::other(
-                "timed out; check the address, the password and the firewall",
-            )),
+    pub fn connections(&self) -> watch::Receiver<Connections> {
+        self.connections.subscribe()
+    }
+
+    /// Stops reading and writing, so that another process can continue the sessions.
+    pub async fn suspend(&mut self) {
+        self.tasks.shutdown().await;
+    }
+
+    fn start(&mut self, peer: Peer, connection: Option<Connection>, routes: Routes) {
+        let (sender, routes) = watch::channel(routes);
+        let task = PeerTask {
+            peer: peer.clone(),
+            routes,
+            connections: self.connections.clone(),
+            on_failure: self.on_failure.clone(),
         };
-        let failure = format!(
-            "the BGP session with {} at {} failed: {error}",
-            peer.name, peer.address
-        );
-        if failure != last_failure {
-            tracing::warn!("{failure}");
-            last_failure.clone_from(&failure);
-            on_failure(failure);
-        }
-        tokio::time::sleep(peer.connect_time).await;
+        self.tasks.spawn(task.run(connection));
+        self.routes.insert(peer, sender);
     }
 }
 
-/// Enables TCP MD5 signatures (RFC 2385).
-fn set_password(socket: &TcpSocket, peer: &Peer) -> io::Result<()> {
-    // `struct tcp_md5sig`: a socket address of 128 bytes, the key's length at offset 130, and the key at offset 136.
-    let mut option = [0u8; 216];
-    option[..2].copy_from_slice(&(libc::AF_INET as u16).to_ne_bytes());
-    option[4..8].copy_from_slice(&peer.address.ip().octets());
-    option[130..132].copy_from_slice(&(peer.password.len() as u16).to_ne_bytes());
-    io::Write::write_all(&mut &mut option[136..], peer.password.as_bytes())?;
-    // SAFETY: the pointer and the length describe `option`, which the kernel only reads.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_MD5SIG,
-            option.as_ptr().cast(),
-            option.len() as _,
-        )
-    };
-    Ok(nix::errno::Errno::result(result).map(drop)?)
-}
-
-fn local_address(stream: &TcpStream) -> io::Result<Ipv4Addr> {
-    match stream.local_addr()?.ip() {
-        IpAddr::V4(address) => Ok(address),
-        IpAddr::V6(_) => Err(io::ErrorKind::Unsupported.into()),
+impl Drop for Speaker {
+    fn drop(&mut self) {
+        // A task that saw its sender disappear would send a Cease.
+        self.tasks.abort_all();
     }
 }
 
-async fn connect(peer: &Peer) -> io::Result<(TcpStream, message::Open)> {
-    let socket = TcpSocket::new_v4()?;
-    if let Some(source) = peer.source {
-        socket.bind((source, 0).into())?;
-    }
-    if !peer.password.is_empty() {
-        set_password(&socket, peer)?;
-    }
-    let mut stream = socket.connect(peer.address.into()).await?;
-    let router_id = peer.router_id.unwrap_or(local_address(&stream)?);
-    stream.write_all(&message::open(peer, router_id)).await?;
-    let open = message::read(&mut stream)
-        .await?
-        .ok_or_else(|| io::Error::other("the peer sent no OPEN message"))?;
-    if open.asn != peer.peer_asn {
-        return Err(io::Error::other(format!(
-            "the peer has AS {}, but peerASN is {}",
-            open.asn, peer.peer_asn
-        )));
-    }
-    if !open.has_four_octet_asn && peer.local_asn > u16::MAX.into() {
-        return Err(io::Error::other(
-            "the peer supports only AS numbers up to 65535",
-        ));
-    }
-    stream.write_all(&message::keepalive()).await?;
-    message::read(&mut stream).await?;
-    Ok((stream, open))
+struct PeerTask {
+    peer: Peer,
+    routes: watch::Receiver<Routes>,
+    connections: watch::Sender<Connections>,
+    on_failure: FailureHandler,
 }
 
-async fn exchange(
-    mut stream: TcpStream,
-    peer: &Peer,
-    open: &message::Open,
-    routes: &mut watch::Receiver<Routes>,
-) -> io::Result<Infallible> {
-    let next_hop = local_address(&stream)?;
-    let hold_time = match open.hold_time_s {
-        0 => Duration::MAX,
-        seconds => peer.hold_time.min(Duration::from_secs(seconds.into())),
-    };
-    let expired = |_| io::Error::other("the hold time expired");
-    let (mut input, mut output) = stream.split();
-    let receive = async {
-        loop {
-            timeout(hold_time, message::read(&mut input))
-                .await
-                .map_err(expired)??;
-        }
-    };
-
-    let send = async {
-        let mut sent = Routes::new();
-        loop {
-            let desired = routes.borrow_and_update().clone();
-            let mut bytes = message::keepalive();
-            for (cidr, attributes) in desired
-                .iter()
-                .filter(|&(cidr, attributes)| sent.get(cidr) != Some(attributes))
-            {
-                bytes.extend(message::announcement(
-                    *cidr,
-                    attributes,
-                    next_hop,
-                    peer.local_asn,
-                    open,
-                ));
+impl PeerTask {
+    async fn run(mut self, mut resumed: Option<Connection>) {
+        let mut last_failure = String::new();
+        while self.is_configured() || resumed.is_some() {
+            let connection = match resumed.take() {
+                Some(connection) => Ok(connection),
+                None => session::connect(&self.peer).await.inspect(|_| {
+                    tracing::info!(peer = self.peer.name, "established a BGP session");
+                    last_failure.clear();
+                }),
+            };
+            let error = match connection {
+                Ok(connection) => self.exchange(connection).await,
+                Err(error) => error,
+            };
+            if !self.is_configured() {
+                return;
             }
-            bytes.extend(
-                sent.into_keys()
-                    .filter(|cidr| !desired.contains_key(cidr))
-                    .flat_map(message::withdrawal),
-            );
-            timeout(hold_time, output.write_all(&bytes))
-                .await
-                .map_err(expired)??;
-            sent = desired;
-            if let Ok(changed) =
-                timeout(peer.keepalive_time.min(hold_time / 3), routes.changed()).await
-            {
-                changed.map_err(io::Error::other)?;
+
+            let Peer { name, address, .. } = &self.peer;
+            let failure = format!("the BGP session with {name} at {address} failed: {error}");
+            if failure != last_failure {
+                tracing::warn!("{failure}");
+                last_failure.clone_from(&failure);
+                (self.on_failure)(failure);
             }
+            tokio::time::sleep(self.peer.connect_time).await;
         }
-    };
-    tokio::select! { failed = receive => failed, failed = send => failed }
+    }
+
+    fn is_configured(&self) -> bool {
+        self.routes.has_changed().is_ok()
+    }
+
+    async fn exchange(&mut self, connection: Connection) -> session::SessionError {
+        let socket = connection.socket.clone();
+        let publish = |connection: &Connection| {
+            self.connections.send_if_modified(|all| {
+                let previous = all.insert(self.peer.clone(), connection.clone());
+                previous.is_none_or(|previous| {
+                    previous.state != connection.state || !Arc::ptr_eq(&previous.socket, &socket)
+                })
+            });
+        };
+        let Err(error) = session::exchange(connection, &self.peer, &mut self.routes, publish).await;
+
+        // The peer may have been removed and added again, and have a new connection already.
+        self.connections
+            .send_modify(|all| all.retain(|_, other| !Arc::ptr_eq(&other.socket, &socket)));
+        error
+    }
 }

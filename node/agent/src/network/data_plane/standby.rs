@@ -1,0 +1,135 @@
+//! The standby process, which runs the data plane from the moment that the agent exits until the next agent takes over.
+//!
+//! It has no connection to the API server, so its Services become stale. It therefore soon offers this node only as the
+//! last resort for load balancer addresses.
+
+use super::handover::{self, Handover};
+use super::{DataPlane, Inputs, successor};
+use crate::error::AgentError;
+use crate::host::drift::{self, Outcome, Repair};
+use crate::network::checkpoint::Checkpoints;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::UnixListener;
+use tokio::sync::mpsc;
+use trireme_node_lifecycle::l2_election::RANKS;
+
+/// How long the announcements stay unchanged, so that a restart of the agent moves no connection to another node. The pods of
+/// a node whose agent stays away longer are replaced.
+const DEMOTION_DELAY: Duration = Duration::from_secs(15);
+/// The number of repairs that are kept for the next agent to report. All of them are in the log.
+const MAX_REPAIRS: usize = 100;
+
+/// Runs `trireme standby`. Its standard output is the socket in which the agent has left its handover.
+pub fn standby_main() -> Result<(), AgentError> {
+    let _ = rustix::thread::set_name(c"trireme-standby");
+    let handover =
+        read_mailbox().map_err(|error| AgentError::io("reading the agent's handover", error))?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| AgentError::io("starting the runtime", error))?;
+    let result = runtime.block_on(run(handover));
+    runtime.shutdown_background();
+    result
+}
+
+/// Returns the last handover in the mailbox. There are two if the agent was killed while it replaced one.
+fn read_mailbox() -> io::Result<Handover> {
+    let mailbox = UnixStream::from(io::stdout().as_fd().try_clone_to_owned()?);
+    let messages = std::iter::from_fn(|| handover::receive(&mailbox).ok().flatten());
+    Handover::decode(messages.last().unwrap_or_default())
+}
+
+async fn run(mut handover: Handover) -> Result<(), AgentError> {
+    tracing::info!("the agent has exited; taking over the data plane");
+    let data = handover.state.settings.data.clone();
+    let listener =
+        listen(&handover).map_err(|error| AgentError::io("listening for the next agent", error))?;
+
+    let (sender, mut outcomes) = drift::outcome_channel();
+    let mut repairs = Vec::new();
+    loop {
+        let (mut data_plane, _notices) = DataPlane::open(handover, sender.clone()).await?;
+        let inputs = data_plane.inputs.clone();
+        let next_agent = async {
+            tokio::select! {
+                next_agent = wait_for_next_agent(&listener, &data) => next_agent,
+                never = demote(&inputs) => match never {},
+                never = collect_repairs(&mut outcomes, &mut repairs) => match never {},
+            }
+        };
+        let (next_agent, draining) = data_plane.serve(drop, next_agent).await?;
+        let Some(next_agent) = next_agent else {
+            return Ok(());
+        };
+
+        let mut offered = data_plane.handover();
+        offered.state.repairs.clone_from(&repairs);
+        match offered.send(&next_agent) {
+            Ok(()) => {
+                tracing::info!("handed the data plane over to the next agent");
+                let _ = draining.await;
+                return Ok(());
+            }
+            Err(error) => tracing::warn!(%error, "failed to hand the data plane over; continuing"),
+        }
+        handover = data_plane.handover();
+    }
+}
+
+fn listen(handover: &Handover) -> io::Result<UnixListener> {
+    let listener = handover.listener.try_clone()?;
+    listener.set_nonblocking(true)?;
+    UnixListener::from_std(listener)
+}
+
+/// Returns the connection of the next agent, or `None` if the process must end without a handover.
+async fn wait_for_next_agent(listener: &UnixListener, data: &Path) -> Option<UnixStream> {
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => match accepted.and_then(|(stream, _)| stream.into_std()) {
+                Ok(stream) => return Some(stream),
+                Err(error) => tracing::warn!(%error, "failed to accept the next agent"),
+            },
+            reason = successor::wait_until_superseded(data) => {
+                tracing::info!("{reason}; exiting");
+                // The checkpoints would be outdated by the time that an agent of this release starts again.
+                Checkpoints::open(data).discard();
+                return None;
+            }
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// After a delay, keeps this node's addresses and routes only for the case that no other node announces them.
+async fn demote(inputs: &Inputs) -> std::convert::Infallible {
+    tokio::time::sleep(DEMOTION_DELAY).await;
+    inputs.assignments.send_modify(|assignments| {
+        for assignment in Arc::make_mut(assignments).values_mut() {
+            assignment.rank = assignment.rank % RANKS + RANKS;
+        }
+    });
+    inputs.routes.send_modify(|routes| {
+        for attributes in routes.values_mut().flat_map(|routes| routes.values_mut()) {
+            attributes.is_last_resort = true;
+        }
+    });
+    std::future::pending().await
+}
+
+async fn collect_repairs(
+    outcomes: &mut mpsc::Receiver<Outcome>,
+    repairs: &mut Vec<Repair>,
+) -> std::convert::Infallible {
+    while let Some(outcome) = outcomes.recv().await {
+        repairs.extend(outcome.repairs);
+        repairs.truncate(MAX_REPAIRS);
+    }
+    std::future::pending().await
+}
