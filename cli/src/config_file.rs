@@ -2,6 +2,9 @@
 //!
 //! The command line and the environment take precedence over the files.
 
+mod encoding;
+mod k3s;
+
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{ErrorKind, Read};
@@ -17,7 +20,6 @@ const DEFAULT_PATH: &str = "/etc/trireme/config.yaml";
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Flags that can be combined, although either one on the command line overrides the other in a file.
 const ALTERNATIVE_FLAGS: [&str; 2] = ["bootstrap", "join"];
-const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Adds `--config` to the commands that read the file.
 pub fn add_flag(program: Command) -> Command {
@@ -254,13 +256,22 @@ impl Settings {
             arguments.extend(added);
         }
 
+        if is_known {
+            return Ok(());
+        }
+
+        if let Some(advice) = k3s::advice_for(key) {
+            bail!("unknown key {name:?}, which is a key of k3s; {advice}");
+        }
+        // Without a space after the colon, the value becomes part of the key, and it may be a secret.
+        if let Some((key, _value)) = name.split_once([':', '=', ' ']) {
+            bail!("key {key:?}: expected a colon and a space before the value");
+        }
         let commands: Vec<_> = roles.iter().map(|role| role.name()).collect();
-        ensure!(
-            is_known,
+        bail!(
             "unknown key {name:?}; the keys are the flags of `trireme {}`, without the leading dashes",
             commands.join("` and `trireme ")
-        );
-        Ok(())
+        )
     }
 }
 
@@ -294,17 +305,18 @@ fn is_drop_in(path: &Path) -> bool {
 
 /// Reads a YAML file. Scalars stay strings, so that a value such as `007` reaches its flag unchanged.
 fn read_yaml(file: &Path) -> Result<Value> {
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     std::fs::File::open(file)?
         .take(MAX_FILE_BYTES + 1)
-        .read_to_string(&mut text)?;
+        .read_to_end(&mut bytes)?;
     ensure!(
-        text.len() as u64 <= MAX_FILE_BYTES,
+        bytes.len() as u64 <= MAX_FILE_BYTES,
         "the file exceeds 1 MiB"
     );
 
-    let text = text.trim_start_matches(BYTE_ORDER_MARK);
-    Ok(trireme_yaml::from_str_with_string_scalars(text)?)
+    // The file can contain a token and the keys of a bucket.
+    trireme_yaml::from_str_with_string_scalars(&encoding::decode(&bytes)?)
+        .map_err(|error| anyhow::anyhow!(trireme_secret::redact_parse_error(&error)))
 }
 
 fn into_mapping(value: Value) -> Result<Mapping> {
@@ -397,6 +409,8 @@ mod tests {
             ("bootstrap: 2", "bootstrap"),
             ("label: {a: b}", "label"),
             ("server: https://a", "join"),
+            ("node-ip: 192.0.2.1", "use \"address\""),
+            ("{token:secret}", "key \"token\": expected"),
         ] {
             let error = added("server", "", text);
             assert!(error.contains("1.yaml") && error.contains(key), "{error}");

@@ -5,6 +5,7 @@ use std::num::NonZeroU16;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
+use trireme_secret::Secret;
 
 /// The reason that a value of `--join` is not the address of a server.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -43,7 +44,7 @@ pub fn server_address(text: &str) -> Result<String, AddressError> {
 /// Reads the join token from its flag or file. Returns `None` if this machine has already joined: the token is then no
 /// longer needed, and the token file may have been removed.
 pub fn read_token(
-    text: Option<String>,
+    text: Option<Secret>,
     file: Option<PathBuf>,
     has_joined: bool,
 ) -> Result<Option<trireme_client::JoinToken>> {
@@ -53,14 +54,15 @@ pub fn read_token(
     let text = match (text, file) {
         (Some(text), _) => text,
         (None, Some(file)) => std::fs::read_to_string(&file)
-            .with_context(|| format!("failed to read the join token from {}", file.display()))?,
+            .with_context(|| format!("failed to read the join token from {}", file.display()))?
+            .into(),
         (None, None) => {
             bail!(
                 "joining requires --token or --token-file; `trireme token` on a server prints the token"
             )
         }
     };
-    Ok(Some(text.parse().context("invalid join token")?))
+    Ok(Some(text.expose().parse().context("invalid join token")?))
 }
 
 #[cfg(test)]

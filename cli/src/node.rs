@@ -6,7 +6,7 @@ mod renewal;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -20,6 +20,7 @@ use trireme_daemon::Directory;
 use trireme_identity::{Credential, certificate_request};
 use trireme_image::{CredentialProviders, Registries};
 use trireme_proto::v1::{JoinRequest, join_request};
+use trireme_secret::Secret;
 
 use crate::hello;
 use crate::host::{self, ClusterCidrs, check_address, host_name};
@@ -30,6 +31,7 @@ use crate::notify;
 use crate::shim;
 use renewal::Renewal;
 
+const DEFAULT_DATA: &str = "/var/lib/trireme/node";
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
@@ -40,7 +42,7 @@ pub struct Options {
     join: Vec<String>,
     /// Join token, as printed by `trireme token` on a server
     #[arg(long, env = "TRIREME_TOKEN", hide_env_values = true)]
-    token: Option<String>,
+    token: Option<Secret>,
     /// File that contains the join token
     #[arg(long, conflicts_with = "token")]
     token_file: Option<PathBuf>,
@@ -52,7 +54,7 @@ pub struct Options {
     #[arg(long, value_delimiter = ',')]
     address: Vec<IpAddr>,
     /// Data directory for pods, images and credentials
-    #[arg(long, default_value = "/var/lib/trireme/node")]
+    #[arg(long, default_value = DEFAULT_DATA)]
     data: PathBuf,
     /// Directory of static pod manifests, one pod per file. Static pods run even if no server is reachable [default:
     /// `manifests` in the data directory]
@@ -167,6 +169,8 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
         stay_removed(&directory, &shutdown).await;
         return Ok(());
     }
+    let _claim = trireme_agent::claim_data_plane(&options.data)
+        .with_context(|| format!("failed to prepare {}", options.data.display()))?;
     let Ok(_lock) = lock(&options.data) else {
         bail!(
             "another node is already running with data directory {}",
@@ -180,6 +184,10 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
             if address.is_some() && record.second != secondary {
                 record.second = secondary;
                 record.save(&directory)?;
+            }
+            // The address may only be missing yet, so the node starts anyway.
+            if let Err(error) = check_address(record.address) {
+                tracing::warn!("{error}; other machines cannot reach this node or its pods");
             }
             record
         }
@@ -247,6 +255,10 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
         set.map_err(|why| anyhow::anyhow!("--eviction-hard: {why}"))?;
     }
 
+    config.has_standby = true;
+    // Nodes that share a machine have their own cgroup root and their own data directory.
+    config.owns_kubelet_directory =
+        options.cgroup_root.is_none() || options.data == Path::new(DEFAULT_DATA);
     if let Some(root) = options.cgroup_root {
         if !root.starts_with('/') {
             bail!(
@@ -340,7 +352,7 @@ async fn first_start(
         let Some(server) = local_server::address(address) else {
             bail!("--join HOST:PORT is required: the address of any server of the cluster");
         };
-        options.token = Some(local_server::create_token().await?);
+        options.token = Some(local_server::create_token().await?.into());
         options.join = vec![server];
     }
     let token = read_token(options.token.take(), options.token_file.take(), false)?

@@ -32,6 +32,17 @@ pub fn start_logging(daemon: bool) {
         .init();
 }
 
+/// Formats an error with its causes. A cause is left out if the preceding message already ends with it.
+pub fn describe(error: &anyhow::Error) -> String {
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1).map(ToString::to_string) {
+        if !text.ends_with(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
+}
+
 /// Cancels `shutdown` on the first SIGTERM or SIGINT; a second signal exits immediately. The handlers are installed
 /// before this function returns, not when the spawned task first runs. Otherwise an early signal would terminate the
 /// process before it could clean up the resources that the command has created.

@@ -19,6 +19,8 @@ use trireme_model::cidr::IpRange;
 use trireme_model::components::Component;
 use trireme_model::heartbeat::GRACE_PERIOD;
 use trireme_model::pod_network::{BACKEND_ANNOTATION, MTU_ANNOTATION};
+use trireme_network::segment;
+use trireme_secret::Secret;
 
 use crate::audit::Audit;
 use crate::host::{self, ClusterCidrs, host_name};
@@ -55,7 +57,7 @@ pub struct Options {
     zone: Option<String>,
     /// Join token, as printed by `trireme token` on a server
     #[arg(long, env = "TRIREME_TOKEN", hide_env_values = true)]
-    token: Option<String>,
+    token: Option<Secret>,
     /// File that contains the join token
     #[arg(long, conflicts_with = "token")]
     token_file: Option<PathBuf>,
@@ -182,6 +184,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     if options.bootstrap && start.token.is_none() && !has_joined {
         options.check_cidrs_of_new_cluster()?;
     }
+    options.warn_about_addresses();
 
     let endpoint = StableEndpoint {
         virtual_ip: options.virtual_ip,
@@ -306,7 +309,26 @@ impl Options {
         })
     }
 
-    /// Fails if the pod or the Service CIDRs contain the server's address or the virtual IP.
+    /// Warns about addresses that work only with a special setup of the site's network.
+    fn warn_about_addresses(&self) {
+        if let Some(address) = self.address.filter(|address| !address.is_loopback())
+            && let Err(error) = host::check_address(address)
+        {
+            tracing::warn!(
+                "{error}; other machines reach this server only if a NAT gateway forwards that address to it"
+            );
+        }
+        if let Some(address) = self.virtual_ip
+            && segment::links_to([address]).is_ok_and(|links| links.is_empty())
+        {
+            tracing::warn!(
+                "--virtual-ip {address} is in none of this machine's subnets; it is unreachable until a BGPPeer lets the \
+                 cluster advertise it to a router"
+            );
+        }
+    }
+
+    /// Fails if the pod and the Service CIDRs overlap, or contain the server's address or the virtual IP.
     fn check_cidrs_of_new_cluster(&self) -> Result<()> {
         let pods = self.cluster_cidr.as_deref();
         let services = self.service_cidr.as_deref();
@@ -314,6 +336,8 @@ impl Options {
             pods: pods.unwrap_or(host::DEFAULT_CLUSTER_CIDR),
             services: services.unwrap_or(host::DEFAULT_SERVICE_CIDR),
         };
+
+        cidrs.check_disjoint()?;
 
         let addresses = [self.address, self.virtual_ip.map(IpAddr::V4)];
         for address in addresses.into_iter().flatten() {

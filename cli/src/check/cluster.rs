@@ -67,7 +67,9 @@ fn report_node_conditions(node: &Value, report: &mut Report) {
         let value = condition["status"].as_str().unwrap_or_default();
         let is_problem = match name {
             "Ready" => value != "True",
-            pod_network::DEGRADED | pod_network::UNAVAILABLE => value == "True",
+            pod_network::DEGRADED | pod_network::HOST_DEGRADED | pod_network::UNAVAILABLE => {
+                value == "True"
+            }
             _ => false,
         };
 
