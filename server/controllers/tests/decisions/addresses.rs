@@ -162,6 +162,22 @@ fn new_pool_serves_only_pending_services() {
 }
 
 #[test]
+fn a_servers_address_is_never_allocated() {
+    let mut world = World::new(3);
+    let servers = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
+        "metadata": {"name": "kubernetes", "namespace": "default", "labels": {"kubernetes.io/service-name": "kubernetes"}},
+        "addressType": "IPv4", "endpoints": [{"addresses": ["192.168.7.9"]}]});
+    world.create(kinds::ENDPOINT_SLICE, servers).unwrap();
+    let range = pool("192.168.7.9-192.168.7.10");
+    world.create(kinds::IP_ADDRESS_POOL, range).unwrap();
+    let service = service("web", "LoadBalancer");
+    world.create(kinds::SERVICE, service).unwrap();
+
+    world.settle();
+    assert_eq!(addresses(&world, "web"), ["192.168.7.10"]);
+}
+
+#[test]
 fn concurrent_services_get_distinct_ips() {
     for seed in 0..40 {
         let mut world = World::new(seed);

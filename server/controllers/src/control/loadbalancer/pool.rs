@@ -164,7 +164,7 @@ fn free_addresses<'a, 'b>(
     all.filter(move |(address, _)| !in_use.contains_key(&IpAddr::V4(*address)))
 }
 
-/// Returns the IPs in use by other Services and by nodes, each with a description of its owner.
+/// Returns the IPs in use by other Services, servers and nodes, each with a description of its owner.
 fn addresses_in_use(view: &View, key: &ObjectKey) -> BTreeMap<IpAddr, String> {
     let mut in_use = BTreeMap::new();
     for (other, service) in &view.objects.services {
@@ -172,7 +172,23 @@ fn addresses_in_use(view: &View, key: &ObjectKey) -> BTreeMap<IpAddr, String> {
             let allocated = metallb::allocated_ips_typed(service).into_iter();
             in_use.extend(allocated.map(|address| (address, format!("service {other}"))));
         }
+        let cluster_ips = service
+            .spec
+            .iter()
+            .flat_map(|spec| spec.cluster_ips.iter().flatten());
+        let cluster_ips = cluster_ips.filter_map(|address| address.parse::<IpAddr>().ok());
+        in_use.extend(cluster_ips.map(|address| (address, format!("service {other}"))));
     }
+
+    // Nodes would redirect their own API connections to the Service, and could never learn of its deletion.
+    let api = ObjectKey::new("default", "kubernetes");
+    let servers = view
+        .slices_of(&api)
+        .flat_map(|slice| slice.endpoints.iter().flatten());
+    let servers = servers.flat_map(|endpoint| &endpoint.addresses);
+    let servers = servers.filter_map(|address| address.parse::<IpAddr>().ok());
+    in_use.extend(servers.map(|address| (address, "an API server".to_owned())));
+
     for node in view.nodes() {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let addresses = node.status.iter();
