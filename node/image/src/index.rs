@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
@@ -16,6 +17,8 @@ use crate::layer::{Layers, lock};
 use crate::staging::flock_exclusive;
 
 const FILE: &str = "images.json";
+/// The access to the images that are not open. It is a separate file, because release 0.2.0 would drop it from the index.
+const ACCESS_FILE: &str = "access.json";
 
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
 pub(crate) struct Index {
@@ -34,7 +37,7 @@ pub(crate) struct Record {
     /// layers (blobs).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifest: Option<String>,
-    #[serde(default, skip_serializing_if = "Access::is_open")]
+    #[serde(skip)]
     pub access: Access,
 }
 
@@ -47,6 +50,11 @@ pub(crate) struct Name {
 impl Index {
     pub fn is_named(&self, id: &str) -> bool {
         self.names.values().any(|name| name.id == id)
+    }
+
+    fn restrictions(&self) -> BTreeMap<&String, &Access> {
+        let access = self.images.iter().map(|(id, record)| (id, &record.access));
+        access.filter(|(_, access)| !access.is_open()).collect()
     }
 }
 
@@ -102,12 +110,13 @@ impl IndexFile {
         if stamp == cached.stamp {
             return Ok(());
         }
-        let mut index = match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice::<Index>(&bytes)
-                .map_err(|e| ImageError::io("decode", &path, e))?,
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Index::default(),
-            Err(e) => return Err(ImageError::io("read", &path, e)),
-        };
+        let mut index: Index = read_or_default(&path)?;
+        let mut restrictions: BTreeMap<String, Access> =
+            read_or_default(&self.root.join(ACCESS_FILE))?;
+        for (id, record) in &mut index.images {
+            record.access = restrictions.remove(id).unwrap_or_default();
+        }
+
         // Ignore an image if any of its layers is missing from the layer store.
         index
             .images
@@ -136,8 +145,9 @@ impl IndexFile {
             serde_json::to_vec(index).map_err(|e| ImageError::io("encode", &path, e))
         };
         let new = text(&next)?;
-        // Skip the disk write if nothing changed.
-        if cached.stamp.is_some() && new == text(&cached.index)? {
+        if next.restrictions() != cached.index.restrictions() {
+            self.write_restrictions(&cached.index, &next)?;
+        } else if cached.stamp.is_some() && new == text(&cached.index)? {
             return Ok(changed);
         }
         trireme_atomic_file::replace(&path, &new).map_err(|e| ImageError::io("write", &path, e))?;
@@ -146,6 +156,26 @@ impl IndexFile {
             index: next,
         };
         Ok(changed)
+    }
+
+    /// Must be called before the index is written. Images that are being removed stay restricted, in case that fails.
+    fn write_restrictions(&self, current: &Index, next: &Index) -> Result<(), ImageError> {
+        let mut restrictions = current.restrictions();
+        restrictions.retain(|id, _| !next.images.contains_key(*id));
+        restrictions.extend(next.restrictions());
+
+        let path = self.root.join(ACCESS_FILE);
+        let text =
+            serde_json::to_vec(&restrictions).map_err(|e| ImageError::io("encode", &path, e))?;
+        trireme_atomic_file::replace(&path, &text).map_err(|e| ImageError::io("write", &path, e))
+    }
+}
+
+fn read_or_default<T: Default + DeserializeOwned>(path: &Path) -> Result<T, ImageError> {
+    match fs::read(path) {
+        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| ImageError::io("decode", path, e)),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(T::default()),
+        Err(e) => Err(ImageError::io("read", path, e)),
     }
 }
 
@@ -158,5 +188,39 @@ fn stamp(path: &Path) -> Result<Option<Stamp>, ImageError> {
         })),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(ImageError::io("stat", path, e)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::staging::StagingDir;
+
+    #[test]
+    fn a_restriction_survives_a_release_that_rewrites_the_index() {
+        let root = tempfile::tempdir().unwrap();
+        let staging = StagingDir::new(root.path()).unwrap();
+        let layers = Layers::open(root.path().join("layers"), staging).unwrap();
+        let record = Record {
+            config: ImageConfig::default(),
+            layers: Vec::new(),
+            kept: false,
+            manifest: None,
+            access: Access::Restricted(vec!["fingerprint".to_owned()]),
+        };
+        let add = |index: &mut Index| Ok(index.images.insert("id".to_owned(), record.clone()));
+        IndexFile::new(root.path()).change(&layers, add).unwrap();
+
+        // Release 0.2.0 writes back only the fields that it knows.
+        let known =
+            r#"{"images": {"id": {"config": CONFIG, "layers": [], "kept": false}}, "names": {}}"#;
+        let config = serde_json::to_string(&record.config).unwrap();
+        fs::write(root.path().join(FILE), known.replace("CONFIG", &config)).unwrap();
+
+        let reopened = IndexFile::new(root.path());
+        assert_eq!(
+            reopened.read(&layers).unwrap().images["id"].access,
+            record.access
+        );
     }
 }
