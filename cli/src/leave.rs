@@ -98,6 +98,7 @@ pub fn run(options: Options) -> Result<()> {
         let root = options.cgroup_root;
         remove_containers(&root.unwrap_or_else(|| format!("/trireme/{name}")))?;
         trireme_network::teardown::clear(&data.join("netns"))?;
+        trireme_agent::release_dns_address(&data)?;
         trireme_agent::remove_pod_logs(&data).context("failed to remove the container logs")?;
         trireme_agent::remove_kubelet_link(&data)
             .context("failed to remove the link /var/lib/kubelet")?;

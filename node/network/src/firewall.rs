@@ -21,7 +21,7 @@ const INET_FAMILY: &str = "inet";
 /// The UDP port on which nodes probe the pod network.
 pub const PROBE_PORT: u16 = 10256;
 
-/// An nftables base chain of the host firewall that drops packets by default.
+/// An nftables base chain of the host firewall that filters incoming or forwarded packets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Chain {
     family: &'static str,
@@ -29,6 +29,34 @@ struct Chain {
     name: String,
     /// True for the `input` hook, false for the `forward` hook.
     input: bool,
+    has_drop_policy: bool,
+}
+
+impl Chain {
+    /// Returns the output of `nft list chain`, with the handles of the rules.
+    fn rules(&self) -> Result<String, NetworkError> {
+        list(&["chain", self.family, &self.table, &self.name])
+    }
+
+    /// Returns true if the chain blocks the packets that none of its rules accepts. firewalld does that in other chains.
+    fn blocks_by_default(&self, rules: &str) -> bool {
+        self.has_drop_policy || self.table == "firewalld" || rules.lines().any(blocks_everything)
+    }
+}
+
+/// Returns true if a rule, as `nft list` prints it, drops or rejects without matching anything.
+fn blocks_everything(rule: &str) -> bool {
+    let words: Vec<&str> = rule.split_whitespace().collect();
+    let statement = match words.as_slice() {
+        ["counter", "packets", _, "bytes", _, rest @ ..] => rest,
+        all => all,
+    };
+    matches!(
+        statement,
+        ["drop" | "reject", ..]
+            | ["xt", "target", "\"REJECT\"" | "REJECT", ..]
+            | ["#", "xt_REJECT", ..]
+    )
 }
 
 /// Inserts rules into the host firewall that accept pod traffic and queries to cluster DNS. Returns the names of the
@@ -58,7 +86,12 @@ fn insert_accept_rules<A: Address>(
     let mut changed = legacy::admit(comment, pods, dns)?;
     let mut failure = None;
     for family in [A::NFT_FAMILY, INET_FAMILY] {
-        for chain in dropping_chains(family, &list(&["chains", family])?) {
+        for chain in filter_chains(family, &list(&["chains", family])?) {
+            let existing = chain.rules()?;
+            if !chain.blocks_by_default(&existing) {
+                continue;
+            }
+
             let Chain { table, name, .. } = &chain;
             let source = format!("ip saddr {} ", pods.subnet());
             // Each rule is a list of matches, written as `nft list` prints them.
@@ -73,7 +106,6 @@ fn insert_accept_rules<A: Address>(
             for part in missing.iter_mut().flatten() {
                 *part = A::translate_rules(std::mem::take(part));
             }
-            let existing = list(&["chain", family, table, name])?;
             let own_rules = || existing.lines().filter(|rule| rule.contains(comment));
             missing.retain(|parts| {
                 !own_rules().any(|rule| parts.iter().all(|part| rule.contains(part)))
@@ -123,14 +155,13 @@ pub fn input_filters() -> Result<Vec<String>, NetworkError> {
     let text = list(&["chains"])?;
     let chains = [Ipv4Addr::NFT_FAMILY, Ipv6Addr::NFT_FAMILY, INET_FAMILY]
         .into_iter()
-        .flat_map(|family| dropping_chains(family, &text));
+        .flat_map(|family| filter_chains(family, &text));
     let names = chains
-        .filter(|chain| chain.input)
+        .filter(|chain| chain.input && chain.blocks_by_default(&chain.rules().unwrap_or_default()))
         .map(|chain| format!("{} {} {}", chain.family, chain.table, chain.name));
     Ok(names
         .chain(
-            legacy::rules::<Ipv4Addr>()
-                .contains("-P INPUT DROP")
+            legacy::blocks_by_default(&legacy::rules::<Ipv4Addr>(), "INPUT")
                 .then(|| "iptables-legacy INPUT".to_owned()),
         )
         .collect())
@@ -147,9 +178,9 @@ pub fn withdraw_as(comment: &str) -> Result<(), NetworkError> {
     legacy::withdraw::<Ipv4Addr>(comment)?;
     legacy::withdraw::<Ipv6Addr>(comment)?;
     for family in [Ipv4Addr::NFT_FAMILY, Ipv6Addr::NFT_FAMILY, INET_FAMILY] {
-        for chain in dropping_chains(family, &list(&["chains", family])?) {
+        for chain in filter_chains(family, &list(&["chains", family])?) {
             let Chain { table, name, .. } = &chain;
-            let text = list(&["chain", family, table, name, "-a"])?;
+            let text = chain.rules()?;
             let matching = text.lines().filter(|line| line.contains(comment));
             let handles = matching.filter_map(|line| line.rsplit_once("# handle "));
             let rules: String = handles
@@ -164,34 +195,36 @@ pub fn withdraw_as(comment: &str) -> Result<(), NetworkError> {
 }
 
 fn list(selector: &[&str]) -> Result<String, NetworkError> {
-    let output = Command::new("nft").arg("list").args(selector).output();
+    let output = Command::new("nft")
+        .args(["--handle", "list"])
+        .args(selector)
+        .output();
     let output = output.map_err(|source| NetworkError::NftMissing { source })?;
     // Ignore the exit status, because a table may be deleted while it is being listed.
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Parses the output of `nft list chains` and returns the host firewall chains that block traffic by default. These are
-/// the non-Trireme chains with a drop policy, and firewalld's chains, which end with a reject rule instead.
-fn dropping_chains(family: &'static str, text: &str) -> Vec<Chain> {
+/// Parses the output of `nft list chains` and returns the base chains of other programs that filter pod traffic.
+fn filter_chains(family: &'static str, text: &str) -> Vec<Chain> {
     let mut found = Vec::new();
     let mut table = "";
     let mut chain = "";
     for line in text.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
         match words[..] {
-            ["table", table_family, name, "{"] if table_family == family => table = name,
+            ["table", table_family, name, "{", ..] if table_family == family => table = name,
             ["table", ..] => table = "",
-            ["chain", name, "{"] => chain = name,
-            ["type", "filter", "hook", hook @ ("forward" | "input"), ..] => {
-                let drops = line.contains("policy drop") || table == "firewalld";
-                if drops && !table.is_empty() && !table.starts_with("trireme") {
-                    found.push(Chain {
-                        family,
-                        table: table.to_owned(),
-                        name: chain.to_owned(),
-                        input: hook == "input",
-                    });
-                }
+            ["chain", name, "{", ..] => chain = name,
+            ["type", "filter", "hook", hook @ ("forward" | "input"), ..]
+                if !table.is_empty() && !table.starts_with("trireme") =>
+            {
+                found.push(Chain {
+                    family,
+                    table: table.to_owned(),
+                    name: chain.to_owned(),
+                    input: hook == "input",
+                    has_drop_policy: line.contains("policy drop"),
+                });
             }
             _ => {}
         }
@@ -221,9 +254,27 @@ table ip trireme {
 	}
 }
 ";
-        let found = dropping_chains("ip", text);
+        let mut found = filter_chains("ip", text);
+        found.retain(|chain| chain.blocks_by_default(""));
         let names: Vec<_> = found.iter().map(|chain| &*chain.name).collect();
         assert_eq!(names, ["FORWARD"]);
         assert!(!found[0].input);
+    }
+
+    #[test]
+    fn only_a_rule_without_a_match_blocks_everything() {
+        for (rule, expected) in [
+            ("drop # handle 4", true),
+            (
+                "counter packets 7 bytes 420 reject with icmp host-prohibited",
+                true,
+            ),
+            ("counter packets 0 bytes 0 xt target \"REJECT\"", true),
+            ("ct state invalid drop", false),
+            ("ip saddr 192.0.2.1 counter packets 0 bytes 0 drop", false),
+            ("counter packets 0 bytes 0 jump DOCKER", false),
+        ] {
+            assert_eq!(blocks_everything(rule), expected, "{rule}");
+        }
     }
 }

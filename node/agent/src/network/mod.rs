@@ -3,6 +3,7 @@
 mod backend;
 mod checkpoint;
 pub(crate) mod data_plane;
+pub(crate) mod dns_address;
 mod firewall;
 pub(crate) mod host;
 pub(crate) mod ipam;

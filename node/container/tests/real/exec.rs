@@ -164,15 +164,17 @@ async fn exec_probe_times_out_and_kills() {
 async fn exec_outlives_its_client() {
     let fixture = fixture_with_sleeper().await;
     for tty in [false, true] {
-        // The command writes more than a pipe holds, and then reports to the container's log.
-        let script = format!("sleep 1; seq 1 100000 && echo finished-{tty} > /proc/1/fd/1");
+        // The command writes more than a pipe holds.
+        let script = format!("sleep 1; seq 1 100000 && : > /dev/shm/{tty}");
         let spec = ExecSpec {
             tty,
             outlives_client: true,
             ..command(&["/bin/sh", "-c", &script])
         };
         drop(fixture.runtime.exec("main", &spec).await.expect("exec"));
-        wait_for_log(&fixture, "main", &format!("finished-{tty}")).await;
+        while !fixture.sandbox().shm.join(tty.to_string()).exists() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     }
     fixture.finish().await;
 }

@@ -95,6 +95,11 @@ pub(super) fn resolve(
             };
         };
 
+        if snapshot.is_unknown {
+            let failure = (ResponseCode::ServFail, Vec::new(), Vec::new());
+            return authoritative_reply(snapshot, aliases, failure);
+        }
+
         let found = find(snapshot, relative);
         if let Lookup::Service(ServiceRecord {
             address: ServiceAddress::ExternalName(target),

@@ -17,6 +17,8 @@ pub struct Snapshot {
     services: BTreeMap<String, BTreeMap<String, ServiceRecord>>,
     /// The DNS names of each Service IP and endpoint IP, for reverse (PTR) lookups.
     names: BTreeMap<IpAddr, Names>,
+    /// True if the Services are not known yet, as opposed to there being none.
+    pub(super) is_unknown: bool,
 }
 
 /// The PTR names of an address, as labels relative to the cluster domain.
@@ -126,6 +128,14 @@ impl Snapshot {
             in_namespace.insert(service.name.clone(), service);
         }
         snapshot
+    }
+
+    /// Returns a snapshot that answers names in the cluster domain with SERVFAIL, which clients do not take as absence.
+    pub fn unknown(domain: &str) -> Snapshot {
+        Snapshot {
+            is_unknown: true,
+            ..Snapshot::new(domain, [])
+        }
     }
 
     pub fn domain(&self) -> &[String] {

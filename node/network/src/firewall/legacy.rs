@@ -26,7 +26,17 @@ fn change<A: Address>(action: &str, rule: &str, comment: &str) -> Result<(), Net
     command::run(&program::<A>(), &arguments.collect::<Vec<_>>(), "").map(drop)
 }
 
-/// Accepts pod traffic in the chains whose policy is `DROP`. Returns the changed chains.
+/// Returns true if a chain has the policy `DROP`, or a rule that drops or rejects every packet.
+pub(super) fn blocks_by_default(rules: &str, chain: &str) -> bool {
+    let blocking = [
+        format!("-P {chain} DROP"),
+        format!("-A {chain} -j DROP"),
+        format!("-A {chain} -j REJECT"),
+    ];
+    blocking.iter().any(|rule| rules.contains(rule))
+}
+
+/// Accepts pod traffic in the chains that block it by default. Returns the changed chains.
 pub(super) fn admit<A: Address>(
     comment: &str,
     pods: Cidr<A>,
@@ -46,7 +56,7 @@ pub(super) fn admit<A: Address>(
     wanted.extend(dns.map(|dns| ("INPUT", format!("-s {pods} -d {dns}/{}", A::BITS))));
     for (chain, selector) in wanted {
         let rule = format!("{chain} {selector}");
-        if existing.contains(&format!("-P {chain} DROP"))
+        if blocks_by_default(&existing, chain)
             && !existing.contains(&format!("-A {rule} -m comment"))
         {
             change::<A>("-I", &rule, comment)?;

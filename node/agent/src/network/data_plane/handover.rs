@@ -19,7 +19,7 @@ use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Read, Seek, Write};
 use std::mem::MaybeUninit;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -109,7 +109,6 @@ impl Handover {
             state: self.state,
             sessions,
         })?)?;
-        file.rewind()?;
 
         let mut descriptors = vec![
             file.as_fd(),
@@ -118,16 +117,7 @@ impl Handover {
             self.dns.udp.as_fd(),
         ];
         descriptors.extend(session_sockets);
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(&descriptors));
-        sendmsg(
-            socket,
-            &[IoSlice::new(&[0])],
-            &mut control,
-            SendFlags::NOSIGNAL | SendFlags::DONTWAIT,
-        )?;
-        Ok(())
+        send(socket, &descriptors)
     }
 
     pub fn decode(descriptors: Vec<OwnedFd>) -> io::Result<Handover> {
@@ -138,7 +128,9 @@ impl Handover {
                 .ok_or_else(|| io::Error::other("the handover is incomplete"))
         };
         let mut json = Vec::new();
-        File::from(next()?).read_to_end(&mut json)?;
+        let mut file = File::from(next()?);
+        file.rewind()?;
+        file.read_to_end(&mut json)?;
         let content: Content = serde_json::from_slice(&json)
             .map_err(|error| io::Error::other(trireme_secret::redact_parse_error(&error)))?;
 
@@ -159,6 +151,20 @@ impl Handover {
             connections,
         })
     }
+}
+
+/// Sends descriptors as one message.
+pub(super) fn send(socket: &UnixStream, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(descriptors));
+    sendmsg(
+        socket,
+        &[IoSlice::new(&[0])],
+        &mut control,
+        SendFlags::NOSIGNAL | SendFlags::DONTWAIT,
+    )?;
+    Ok(())
 }
 
 /// Receives the descriptors of the next message. Returns `None` if the other end has been closed.

@@ -31,8 +31,8 @@ use trireme_network::{PodNetwork, PodNetworkConfig};
 
 /// How often the host's resolver configuration is read again.
 const RESOLVER_INTERVAL: Duration = Duration::from_secs(5);
-/// How long DNS queries wait for the first list of Services if there is no checkpoint. An immediate answer would claim
-/// that no Service exists. Resolvers wait for 5 s.
+/// How long DNS queries wait for the first list of Services if there is no checkpoint. Until it arrives, cluster
+/// names then fail with SERVFAIL. Resolvers wait for 5 s.
 const FIRST_NAMES_TIMEOUT: Duration = Duration::from_secs(2);
 /// Capacity of each queue of [`Notices`]. It is large enough for this node to start announcing every address of a pool while
 /// the API server is unreachable.
@@ -276,7 +276,7 @@ async fn serve_dns(
     if stop.run_until_cancelled(first_names).await.is_none() {
         return;
     }
-    let none = || Arc::new(Snapshot::new(&settings.cluster_domain, []));
+    let none = || Arc::new(Snapshot::unknown(&settings.cluster_domain));
     let (served, snapshot) = watch::channel(names.borrow_and_update().clone().unwrap_or_else(none));
     let server = match dns::Server::on_sockets(&sockets, upstreams(&settings), snapshot) {
         Ok(server) => server,

@@ -64,9 +64,6 @@ async fn run(mut handover: Handover) -> Result<(), AgentError> {
             }
         };
         let (next_agent, draining) = data_plane.serve(drop, next_agent).await?;
-        let Some(next_agent) = next_agent else {
-            return Ok(());
-        };
 
         let mut offered = data_plane.handover();
         offered.state.repairs.clone_from(&repairs);
@@ -88,19 +85,20 @@ fn listen(handover: &Handover) -> io::Result<UnixListener> {
     UnixListener::from_std(listener)
 }
 
-/// Returns the connection of the next agent, or `None` if the process must end without a handover.
-async fn wait_for_next_agent(listener: &UnixListener, data: &Path) -> Option<UnixStream> {
+/// Returns the connection of the next agent. Exits if the process must end without a handover.
+async fn wait_for_next_agent(listener: &UnixListener, data: &Path) -> UnixStream {
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted.and_then(|(stream, _)| stream.into_std()) {
-                Ok(stream) => return Some(stream),
+                Ok(stream) => return stream,
                 Err(error) => tracing::warn!(%error, "failed to accept the next agent"),
             },
             reason = successor::wait_until_superseded(data) => {
                 tracing::info!("{reason}; exiting");
                 // The checkpoints would be outdated by the time that an agent of this release starts again.
                 Checkpoints::open(data).discard();
-                return None;
+                // An earlier release fails unless the DNS port is free within milliseconds, so nothing is shut down in order.
+                std::process::exit(0);
             }
         }
         tokio::time::sleep(Duration::from_secs(1)).await;

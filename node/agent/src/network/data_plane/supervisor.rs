@@ -8,9 +8,10 @@ use super::{DataPlane, Inputs, Notices};
 use crate::config::AgentConfig;
 use crate::error::AgentError;
 use crate::host::drift::Outcome;
+use crate::network::dns_address;
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::Stdio;
@@ -20,7 +21,7 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 use trireme_container::Cgroup;
-use trireme_network::dns::{self, Sockets};
+use trireme_network::dns::Sockets;
 
 /// How long the agent waits for the standby process to hand over, before it kills that process.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,8 +64,20 @@ impl Supervisor {
             "{}/standby",
             config.cgroup_root.trim_end_matches('/')
         ));
+        // The new standby waits before the old one hands over, so that there is one whenever this process is killed. A failure
+        // to start it is reported when it is retried.
+        let mut mailbox =
+            Mailbox::new().map_err(|error| AgentError::io("creating a socket pair", error))?;
+        let standby = config
+            .has_standby
+            .then(|| spawn_standby(&settings.data, &mailbox.reader))
+            .and_then(Result::ok);
+
         let of_standby = cgroup.clone();
-        let mut handover = tokio::task::spawn_blocking(move || take_over(settings, &of_standby))
+        let take = move || {
+            take_over(settings, &of_standby, &mut mailbox).map(|handover| (handover, mailbox))
+        };
+        let (mut handover, mailbox) = tokio::task::spawn_blocking(take)
             .await
             .map_err(|error| AgentError::io("taking over the data plane", error.into()))??;
         let _ = outcomes.try_send(Outcome {
@@ -78,7 +91,7 @@ impl Supervisor {
         let (stop, stopped) = oneshot::channel();
         let cgroup = config.has_standby.then_some(cgroup);
         let task = tokio::spawn(async move {
-            if let Err(error) = run(data_plane, cgroup, stopped).await {
+            if let Err(error) = run(data_plane, mailbox, standby, cgroup, stopped).await {
                 tracing::error!(%error, "the data plane failed");
             }
         });
@@ -93,9 +106,13 @@ impl Supervisor {
 }
 
 /// Returns the state and the sockets of the standby process, or new ones if it has none to give. Blocks.
-fn take_over(settings: Settings, standby: &Cgroup) -> Result<Handover, AgentError> {
-    dns::claim_address(settings.dns_address.ip())?;
-    let inherited = request_handover(&settings.data).inspect_err(|error| {
+fn take_over(
+    settings: Settings,
+    standby: &Cgroup,
+    mailbox: &mut Mailbox,
+) -> Result<Handover, AgentError> {
+    dns_address::claim(&settings.data, settings.dns_address.ip())?;
+    let inherited = request_handover(&settings.data, mailbox).inspect_err(|error| {
         if !matches!(
             error.kind(),
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
@@ -103,6 +120,16 @@ fn take_over(settings: Settings, standby: &Cgroup) -> Result<Handover, AgentErro
             tracing::warn!(%error, "the standby process did not hand over the data plane");
         }
     });
+    if let Ok(mut handover) = inherited
+        && handover.state.settings.dns_address == settings.dns_address
+    {
+        tracing::info!("took over the data plane from the standby process");
+        handover.state.settings = settings;
+        return Ok(handover);
+    }
+
+    standby.kill();
+    mailbox.clear();
     let listen = |path: &str| {
         let _ = std::fs::remove_file(path);
         UnixListener::bind(path)
@@ -110,18 +137,6 @@ fn take_over(settings: Settings, standby: &Cgroup) -> Result<Handover, AgentErro
     let listener = handover::at_socket(&settings.data, listen)
         .map(Arc::new)
         .map_err(|error| AgentError::io("creating the socket of the standby process", error))?;
-
-    if let Ok(mut handover) = inherited
-        && handover.state.settings.dns_address == settings.dns_address
-    {
-        tracing::info!("took over the data plane from the standby process");
-        handover.state.settings = settings;
-        return Ok(Handover {
-            listener,
-            ..handover
-        });
-    }
-    standby.kill();
     Ok(Handover {
         dns: Arc::new(bind_dns(&settings)?),
         listener,
@@ -136,10 +151,13 @@ fn take_over(settings: Settings, standby: &Cgroup) -> Result<Handover, AgentErro
     })
 }
 
-fn request_handover(data: &Path) -> io::Result<Handover> {
+fn request_handover(data: &Path, mailbox: &mut Mailbox) -> io::Result<Handover> {
     let socket = handover::at_socket(data, |path| UnixStream::connect(path))?;
     socket.set_read_timeout(Some(HANDOVER_TIMEOUT))?;
-    Handover::decode(handover::receive(&socket)?.unwrap_or_default())
+    let descriptors = handover::receive(&socket)?.unwrap_or_default();
+    let borrowed: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
+    mailbox.replace(|writer| handover::send(writer, &borrowed))?;
+    Handover::decode(descriptors)
 }
 
 fn bind_dns(settings: &Settings) -> Result<Sockets, AgentError> {
@@ -159,17 +177,16 @@ fn bind_dns(settings: &Settings) -> Result<Sockets, AgentError> {
 /// Runs the data plane, with a standby process in `cgroup` if that is set.
 async fn run(
     mut data_plane: DataPlane,
+    mut mailbox: Mailbox,
+    mut standby: Option<Standby>,
     cgroup: Option<Cgroup>,
     stopped: oneshot::Receiver<Succession>,
 ) -> Result<(), AgentError> {
-    let mut mailbox =
-        Mailbox::new().map_err(|error| AgentError::io("creating a socket pair", error))?;
     let reader = mailbox.reader.clone();
     let data = data_plane.settings.data.clone();
-    let mut standby = None;
 
-    let publish = |handover| {
-        if let Err(error) = mailbox.replace(handover) {
+    let publish = |handover: Handover| {
+        if let Err(error) = mailbox.replace(|writer| handover.send(writer)) {
             tracing::warn!(%error, "failed to pass the data plane's state to the standby process");
         }
     };
@@ -208,12 +225,19 @@ impl Mailbox {
     }
 
     /// Adds the new message before it removes the old one, so that there is one whenever the agent is killed.
-    fn replace(&mut self, handover: Handover) -> io::Result<()> {
-        handover.send(&self.writer)?;
+    fn replace(&mut self, send: impl FnOnce(&UnixStream) -> io::Result<()>) -> io::Result<()> {
+        send(&self.writer)?;
         if std::mem::replace(&mut self.has_message, true) {
             handover::receive(&self.reader)?;
         }
         Ok(())
+    }
+
+    /// Discards the message, which closes its sockets.
+    fn clear(&mut self) {
+        if std::mem::take(&mut self.has_message) {
+            let _ = handover::receive(&self.reader);
+        }
     }
 }
 
@@ -235,7 +259,10 @@ async fn keep_standby(
     let mut delay = RESPAWN_DELAY;
     loop {
         let waited = async {
-            let standby = standby.insert(spawn_standby(data, mailbox)?);
+            let waiting = standby
+                .take()
+                .map_or_else(|| spawn_standby(data, mailbox), Ok)?;
+            let standby = standby.insert(waiting);
             protect(&standby.process, cgroup).await;
             standby.process.wait().await
         };
@@ -248,6 +275,7 @@ async fn keep_standby(
                 delay = (delay * 2).min(crate::host::drift::POLL_INTERVAL);
             }
         }
+        *standby = None;
         tokio::time::sleep(delay).await;
     }
 }
