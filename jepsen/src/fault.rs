@@ -177,6 +177,12 @@ pub const ALL: &[Fault] = &[
         node::kill_agent,
     ),
     fault(
+        "host-drift",
+        "remove or alter a node's nftables rules, routes, addresses, links and sysctls",
+        true,
+        node::host_drift,
+    ),
+    fault(
         "lose-node",
         "simulate a power failure on a node, then restart it",
         true,

@@ -49,7 +49,7 @@ const EXCLUSIVE: [&str; 15] = [
     "lose-witness",
 ];
 /// The faults that do not count as a failed server, because they affect no server, or all servers alike.
-const WITHOUT_VICTIM: [&str; 9] = [
+const WITHOUT_VICTIM: [&str; 10] = [
     "none",
     "clone",
     "kill-all",
@@ -57,6 +57,7 @@ const WITHOUT_VICTIM: [&str; 9] = [
     "slow-links",
     "lossy-links",
     "kill-agent",
+    "host-drift",
     "lose-node",
     "cut-off-node",
 ];

@@ -1,11 +1,23 @@
-//! Node faults: killing the node agent, or everything that runs on the node.
+//! Node faults: killing the node agent or everything that runs on the node, and changing the node's network.
+
+use std::time::Duration;
 
 use anyhow::{Context, Result};
+use e2e::drift::{Inventory, shell};
+use e2e::eventually;
 use nix::sys::signal::Signal;
+use rand::seq::IteratorRandom;
 use rand_chacha::ChaCha8Rng;
 
 use super::{ActiveFault, random_machine};
 use crate::cluster::Machines;
+use crate::workload::Verdict;
+
+/// The number of changes in one `host-drift` fault, and the pause after each.
+const DRIFT_COUNT: usize = 20;
+const DRIFT_INTERVAL: Duration = Duration::from_millis(200);
+/// The manual's limit for restoring any resource.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn kill_agent(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     let name = random_machine(&machines.nodes, random)?;
@@ -35,4 +47,38 @@ pub fn lose(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Activ
             .start_machine(&name, program, &args)
             .map(drop)
     })))
+}
+
+/// Changes the network of a node faster than it is restored. The node must end up as it was, apart from its pods.
+pub fn host_drift(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    let name = random_machine(&machines.nodes, random)?;
+    let namespace = machines.namespace(&name)?;
+    let before = Inventory::of_network(&namespace)?;
+
+    let mut applied = 0;
+    for drift in before
+        .drifts()
+        .into_iter()
+        .choose_multiple(random, DRIFT_COUNT)
+    {
+        // The resource may be gone, because of an earlier change or with its pod.
+        applied += usize::from(shell(&namespace, &drift.command).is_ok());
+        std::thread::sleep(DRIFT_INTERVAL);
+    }
+
+    let expected = before.without_pods();
+    let check = move || {
+        let restored = eventually("the node restores its network", REPAIR_TIMEOUT, || {
+            Inventory::of_network(&namespace)?
+                .without_pods()
+                .ensure_equals(&expected)
+        });
+        match restored {
+            Ok(_) => Verdict::Valid(format!("the network was restored after {applied} changes")),
+            Err(error) => Verdict::Invalid(format!("{error:#}")),
+        }
+    };
+    let mut fault = ActiveFault::new(name, |_| Ok(()));
+    fault.check = Some(("restored", Box::new(check)));
+    Ok(Some(fault))
 }

@@ -8,6 +8,7 @@
 
 pub mod certificate;
 pub mod cluster;
+pub mod drift;
 pub mod external_host;
 pub mod http;
 pub mod isolation;

@@ -91,6 +91,25 @@ pub fn package(directory: &Path) -> Result<PathBuf> {
         .context("scripts/package.sh produced no .deb file")
 }
 
+/// Downloads Debian packages and their missing dependencies, for installation on test machines rather than on the host.
+pub fn download_packages(directory: &Path, names: &[&str]) -> Result<Vec<PathBuf>> {
+    fs::create_dir_all(directory.join("partial"))?;
+    let archives = format!("Dir::Cache::archives={}", directory.display());
+    let install = [
+        "install",
+        "--yes",
+        "--download-only",
+        "--no-install-recommends",
+    ];
+    let options = ["-o", &archives, "-o", "APT::Sandbox::User=root"];
+    run("apt-get", &[&install, &options, names].concat())?;
+
+    let paths = fs::read_dir(directory)?.filter_map(|entry| Some(entry.ok()?.path()));
+    Ok(paths
+        .filter(|path| path.extension().is_some_and(|it| it == "deb"))
+        .collect())
+}
+
 impl Rack {
     pub fn new() -> Result<Rack> {
         let scratch = tempfile::Builder::new()

@@ -2,12 +2,11 @@
 //! hosts. The test adds no firewall rules for pod traffic, so the node agent must add them itself.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::isolation::in_private_network;
-use e2e::machine::{Rack, package};
+use e2e::machine::{Rack, download_packages, package};
 use e2e::{Kubectl, Registry, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,40 +23,12 @@ for port in 10250/tcp 10250/udp 8472/udp; do firewall-cmd --permanent --add-port
 firewall-cmd --reload
 firewall-cmd --state";
 
-/// Downloads the firewall packages and their dependencies. They are installed on the test machines, not on the host.
-fn download_firewalls(directory: &Path) -> Result<Vec<PathBuf>> {
-    let archives = format!("Dir::Cache::archives={}", directory.display());
-    std::fs::create_dir_all(directory.join("partial"))?;
-    let output = Command::new("apt-get")
-        .args([
-            "install",
-            "--yes",
-            "--download-only",
-            "--no-install-recommends",
-        ])
-        .args([
-            "-o",
-            &archives,
-            "-o",
-            "APT::Sandbox::User=root",
-            "ufw",
-            "firewalld",
-        ])
-        .output()?;
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "apt-get failed: {stderr}");
-    let paths = std::fs::read_dir(directory)?.filter_map(|entry| Some(entry.ok()?.path()));
-    Ok(paths
-        .filter(|path| path.extension().is_some_and(|it| it == "deb"))
-        .collect())
-}
-
 #[test]
 #[ignore = "installs ufw and firewalld in test machines; scripts/test.sh long runs it"]
 fn pod_networking_works_with_host_firewalls() -> Result<()> {
     let scratch = tempfile::tempdir_in("/var/tmp")?;
     let product = package(scratch.path())?;
-    let mut packages = download_firewalls(&scratch.path().join("firewalls"))?;
+    let mut packages = download_packages(&scratch.path().join("firewalls"), &["ufw", "firewalld"])?;
     packages.push(product);
     let packages: Vec<&Path> = packages.iter().map(PathBuf::as_path).collect();
     in_private_network(|| {

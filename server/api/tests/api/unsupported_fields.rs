@@ -255,10 +255,11 @@ async fn node_can_create_mirror_pods() {
     let cluster = Cluster::start().await;
     let node = Identity::new("system:node:n1", [NODES]);
     let node_object = json!({"metadata": {"name": "n1"}});
-    cluster
+    let registered = cluster
         .as_user(&node, "POST", NODES_PATH, node_object)
         .await
         .ok();
+    let uid = &registered["metadata"]["uid"];
 
     let mut mirror = pod("web-n1");
     mirror["spec"]["nodeName"] = "n1".into();
@@ -267,7 +268,7 @@ async fn node_can_create_mirror_pods() {
     rejected.assert_error(403, "Forbidden", "can only create mirror pods");
     mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "hash"});
     mirror["metadata"]["ownerReferences"] =
-        json!([{"apiVersion": "v1", "kind": "Node", "name": "n1", "uid": "u", "controller": true}]);
+        json!([{"apiVersion": "v1", "kind": "Node", "name": "n1", "uid": uid, "controller": true}]);
 
     let created = create(&mirror).await.ok();
     let spec = &created["spec"];
