@@ -32,8 +32,9 @@ const STATE_DIRECTORIES: [&str; 10] = [
     "volume-records",
 ];
 /// Files that contain the agent's state.
-const STATE_FILES: [&str; 8] = [
+const STATE_FILES: [&str; 9] = [
     "apparmor.profile",
+    node_record::CGROUP_ROOT_FILE,
     "device-drivers.json",
     "devices.json",
     "ipv6.json",
@@ -51,7 +52,7 @@ pub struct Options {
     /// Data directory of the node
     #[arg(long, default_value = "/var/lib/trireme/node")]
     data: PathBuf,
-    /// The --cgroup-root that was passed to `trireme node` [default: /trireme/NAME]
+    /// The --cgroup-root that was passed to `trireme node` [default: the one that the node last used]
     #[arg(long)]
     cgroup_root: Option<String>,
     /// Also delete the data of local volumes in the data directory. This cannot be undone. You can also use this flag
@@ -95,7 +96,9 @@ pub fn run(options: Options) -> Result<()> {
         );
     };
     if let Some(name) = name {
-        let root = options.cgroup_root;
+        let root = options
+            .cgroup_root
+            .or_else(|| node_record::cgroup_root_in(&data));
         remove_containers(&root.unwrap_or_else(|| format!("/trireme/{name}")))?;
         trireme_network::teardown::clear(&data.join("netns"))?;
         trireme_agent::release_dns_address(&data)?;

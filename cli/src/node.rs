@@ -267,6 +267,7 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
         }
         config.cgroup_root = root;
     }
+    node_record::save_cgroup_root(&config.data, &config.cgroup_root)?;
 
     config.builtin_images = vec![hello::image()?];
     let executable =

@@ -13,6 +13,8 @@ use trireme_daemon::Directory;
 pub use servers::SavedServers;
 
 pub const FILE: &str = "node.json";
+/// The cgroup root of the last agent, which `trireme leave` needs to stop the containers.
+pub const CGROUP_ROOT_FILE: &str = "cgroup-root";
 
 /// The contents of `node.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -55,6 +57,21 @@ pub fn name_in(data: &Path) -> Result<Option<String>> {
     }
     let record = NodeRecord::load(&Directory::open(data)?)?;
     Ok(record.map(|record| record.name))
+}
+
+pub fn save_cgroup_root(data: &Path, root: &str) -> Result<()> {
+    let path = data.join(CGROUP_ROOT_FILE);
+    // An unchanged file is not written, so that the agent starts on a full disk.
+    if cgroup_root_in(data).as_deref() != Some(root) {
+        trireme_atomic_file::replace(&path, root.as_bytes())
+            .with_context(|| format!("failed to write {}", path.display()))?;
+    }
+    Ok(())
+}
+
+/// Returns `None` if the last agent was of release 0.2.0 or earlier.
+pub fn cgroup_root_in(data: &Path) -> Option<String> {
+    std::fs::read_to_string(data.join(CGROUP_ROOT_FILE)).ok()
 }
 
 #[cfg(test)]

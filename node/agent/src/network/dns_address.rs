@@ -9,13 +9,17 @@ use trireme_network::{NetworkError, dns};
 const FILE: &str = "dns-address";
 
 pub(super) fn claim(data: &Path, address: IpAddr) -> Result<(), NetworkError> {
-    let record = || -> io::Result<()> {
+    record(data, address);
+    dns::claim_address(address).map(drop)
+}
+
+pub(super) fn record(data: &Path, address: IpAddr) {
+    let write = || -> io::Result<()> {
         std::fs::write(checkpoint::directory(data)?.join(FILE), address.to_string())
     };
-    if let Err(error) = record() {
+    if let Err(error) = write() {
         tracing::warn!(%error, "failed to record the DNS address; `trireme leave` will not remove it");
     }
-    dns::claim_address(address).map(drop)
 }
 
 /// Removes the address that the node with this data directory has last used.

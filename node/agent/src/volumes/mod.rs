@@ -25,7 +25,7 @@ use crate::host::checkpoint::PodDirectory;
 use crate::host::huge_pages::{self, PageSizeError};
 use crate::host::kubelet_dir;
 use futures_util::future::join_all;
-use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod, Volume};
+use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource, Pod, Volume};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use payload::Sources;
 use remote::Remote;
@@ -274,51 +274,90 @@ async fn set_up_local(
         .map_err(SetUpError::Io);
     }
 
-    if let Some(source) = &volume.empty_dir {
-        let memory = match source.medium.as_deref().unwrap_or_default() {
-            "" => false,
-            "Memory" => true,
-            medium if medium.starts_with("HugePages") => {
-                let options = format!(
-                    "mode=0777,pagesize={}",
-                    huge_pages::page_size(sources.pod, medium)?
-                );
-                return blocking(move || {
-                    std::fs::create_dir_all(&path)?;
-                    mount_once(&path, "hugetlbfs", &options)
-                })
-                .await
-                .map_err(SetUpError::Io);
-            }
-            other => return Err(SetUpError::UnsupportedMedium(other.to_owned())),
-        };
-        let limit = match &source.size_limit {
-            Some(quantity) => {
-                let parsed = Quantity::parse(&quantity.0)?;
-                u64::try_from(parsed.value())
-                    .ok()
-                    .filter(|bytes| *bytes > 0)
-            }
-            None => None,
-        };
-        let group = fs_group(sources.pod);
-        return blocking(move || {
-            std::fs::create_dir_all(&path)?;
-            if memory {
-                mount_tmpfs(&path, limit)?;
-            }
-            // Keep the sticky bit that a tmpfs has by default.
-            let mut mode = if memory { 0o1777 } else { 0o777 };
-            if let Some(group) = group {
-                chown(&path, None, Some(group))?;
-                mode |= 0o2000;
-            }
-            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode))
-        })
-        .await
-        .map_err(SetUpError::Io);
+    match &volume.empty_dir {
+        Some(source) => set_up_empty_dir(sources.pod, source, path).await,
+        None => Err(SetUpError::UnsupportedType),
     }
-    Err(SetUpError::UnsupportedType)
+}
+
+async fn set_up_empty_dir(
+    pod: &Pod,
+    source: &EmptyDirVolumeSource,
+    path: PathBuf,
+) -> Result<(), SetUpError> {
+    let memory = match source.medium.as_deref().unwrap_or_default() {
+        "" => false,
+        "Memory" => true,
+        medium if medium.starts_with("HugePages") => {
+            let options = format!("mode=0777,pagesize={}", huge_pages::page_size(pod, medium)?);
+            return blocking(move || {
+                std::fs::create_dir_all(&path)?;
+                mount_once(&path, "hugetlbfs", &options)
+            })
+            .await
+            .map_err(SetUpError::Io);
+        }
+        other => return Err(SetUpError::UnsupportedMedium(other.to_owned())),
+    };
+    let limit = match &source.size_limit {
+        Some(quantity) => {
+            let parsed = Quantity::parse(&quantity.0)?;
+            u64::try_from(parsed.value())
+                .ok()
+                .filter(|bytes| *bytes > 0)
+        }
+        None => None,
+    };
+    let group = fs_group(pod);
+    blocking(move || {
+        std::fs::create_dir_all(&path)?;
+        if memory {
+            mount_tmpfs(&path, limit)?;
+        }
+        // Keep the sticky bit that a tmpfs has by default.
+        let mut mode = if memory { 0o1777 } else { 0o777 };
+        if let Some(group) = group {
+            chown(&path, None, Some(group))?;
+            mode |= 0o2000;
+        }
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode))
+    })
+    .await
+    .map_err(SetUpError::Io)
+}
+
+/// Replaces the volumes in memory that were unmounted while no agent was running, so that nothing meant for memory is
+/// written to disk. Returns one message for each.
+pub(crate) async fn replace_unmounted(directory: &PodDirectory, pod: &Pod) -> Vec<String> {
+    let mut messages = Vec::new();
+    for volume in volumes(pod) {
+        let empty_dir = volume.empty_dir.as_ref();
+        let in_memory = empty_dir.filter(|source| {
+            source
+                .medium
+                .as_ref()
+                .is_some_and(|medium| !medium.is_empty())
+        });
+        let path = host_path(directory, volume);
+        if !(in_memory.is_some() || payload::is_secret(volume))
+            || is_mount_point(&path).unwrap_or(true)
+        {
+            continue;
+        }
+
+        // The next refresh mounts a Secret.
+        if let Some(source) = in_memory
+            && let Err(cause) = set_up_empty_dir(pod, source, path).await
+        {
+            messages.push(cause.event_message(volume));
+        }
+        messages.push(format!(
+            "Volume {:?} was unmounted while the node agent was not running. Running containers keep its old content without \
+             updates, and restarted containers get a new volume.",
+            volume.name
+        ));
+    }
+    messages
 }
 
 async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use e2e::cluster::trireme;
 use e2e::drift::shell;
 use e2e::eventually;
@@ -143,7 +143,9 @@ fn restart_agents_without_servers(application: &Application) -> Result<()> {
 fn the_standby_restores_the_network_until_the_node_leaves() -> Result<()> {
     Application::start(&["--servers", "1"])?.run(|application| {
         std::thread::sleep(DWELL_TIME);
-        let arguments = application.cluster.stop_machine(NODE, Signal::SIGKILL)?;
+        // The agent writes its checkpoints again before it exits.
+        std::fs::remove_dir_all(application.cluster.data().join(NODE).join("network"))?;
+        application.cluster.stop_machine(NODE, Signal::SIGTERM)?;
         let namespace = application.namespace_of(NODE)?;
         let tables = shell(&namespace, "nft list tables | sort")?;
 
@@ -159,16 +161,9 @@ fn the_standby_restores_the_network_until_the_node_leaves() -> Result<()> {
             application.client.check()
         })?;
 
-        let mut after_flag = arguments
-            .iter()
-            .skip_while(|argument| *argument != "--cgroup-root");
-        let cgroup_root = after_flag.nth(1).context("the node has no --cgroup-root")?;
         let program = trireme()?.display().to_string();
         let data = application.cluster.data().join(NODE).display().to_string();
-        shell(
-            &namespace,
-            &format!("{program} leave --data {data} --cgroup-root {cgroup_root}"),
-        )?;
+        shell(&namespace, &format!("{program} leave --data {data}"))?;
         let left = shell(&namespace, "nft list ruleset; ip address")?;
         ensure!(
             !left.contains("trireme: pods") && !left.contains("169.254."),

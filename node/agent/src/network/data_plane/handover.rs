@@ -186,6 +186,14 @@ pub(super) fn receive(socket: &UnixStream) -> io::Result<Option<Vec<OwnedFd>>> {
     Ok((received.bytes > 0).then_some(descriptors))
 }
 
+/// Creates the socket at which the next agent asks the standby process for a handover.
+pub(super) fn listen(data: &Path) -> io::Result<Arc<UnixListener>> {
+    at_socket(data, |path| {
+        let _ = std::fs::remove_file(path);
+        UnixListener::bind(path).map(Arc::new)
+    })
+}
+
 /// Calls `operation` with the address of the standby process's socket.
 pub(super) fn at_socket<T>(
     data: &Path,

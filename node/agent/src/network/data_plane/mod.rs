@@ -9,12 +9,13 @@ pub(crate) mod standby;
 mod successor;
 pub(crate) mod supervisor;
 
-use super::checkpoint::Checkpoints;
+use super::checkpoint::{Checkpoint, Checkpoints};
+use super::dns_address;
 use super::host::HostNetwork;
 use super::loadbalancer::bgp::{PeerRoutes, Speaker};
 use super::loadbalancer::{Announcer, AnnouncerEvent, Assignments, virtual_ip};
 use crate::error::AgentError;
-use crate::host::drift::Outcome;
+use crate::host::drift::{Outcome, POLL_INTERVAL, Repair, Resource};
 use handover::{Handover, Settings, State};
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -64,6 +65,8 @@ pub(crate) struct DataPlane {
     held: watch::Sender<BTreeSet<Ipv4Addr>>,
     announcer_events: mpsc::Sender<AnnouncerEvent>,
     outcomes: mpsc::Sender<Outcome>,
+    /// False in the standby process, which could not write the checkpoints again.
+    restores_directory: bool,
 }
 
 impl DataPlane {
@@ -104,6 +107,7 @@ impl DataPlane {
             held: watch::Sender::new(held),
             announcer_events,
             outcomes,
+            restores_directory: false,
         };
         Ok((
             data_plane,
@@ -163,12 +167,14 @@ impl DataPlane {
         tasks.spawn(follow_routes(routes.clone(), advertise));
 
         let mut stop = std::pin::pin!(stop);
+        let mut directory_checks = tokio::time::interval(POLL_INTERVAL);
         let stopped = loop {
             publish(self.handover());
             tokio::select! {
                 stopped = &mut stop => break stopped,
                 Some(desired) = advertised.recv() => self.speaker.advertise(desired),
                 Ok(()) = assignments.changed() => drop(announced.send_replace(assignments.borrow().clone())),
+                _ = directory_checks.tick() => self.restore_directory(),
                 Ok(()) = routes.changed() => {}
                 Ok(()) = held.changed() => {}
                 Ok(()) = connections.changed() => {}
@@ -176,6 +182,7 @@ impl DataPlane {
         };
 
         tasks.shutdown().await;
+        self.restore_directory();
         self.inputs.host.clone().write_checkpoints().await;
         // Dropping the sender stops the thread, which releases its port.
         drop(announced);
@@ -184,6 +191,37 @@ impl DataPlane {
         stop_dns.cancel();
         publish(self.handover());
         Ok((stopped, dns))
+    }
+
+    /// Creates the directory `network` and its content again if it has been deleted.
+    fn restore_directory(&mut self) {
+        let data = &self.settings.data;
+        // A data directory without a key belongs to a node that has left.
+        let has_socket = || handover::at_socket(data, |path| std::fs::exists(path)).unwrap_or(true);
+        if !self.restores_directory || !data.join("tls").exists() || has_socket() {
+            return;
+        }
+
+        let mut outcome = Outcome {
+            check: "the directory of the standby process",
+            repairs: Vec::new(),
+            failure: None,
+        };
+        match handover::listen(data) {
+            Ok(listener) => {
+                self.listener = listener;
+                let subject = "the checkpoints and the socket of the standby process".to_owned();
+                outcome
+                    .repairs
+                    .push(Repair::new(Resource::Directory, subject));
+            }
+            Err(error) => outcome.failure = Some(error.to_string()),
+        }
+        dns_address::record(data, self.settings.dns_address.ip());
+        for checkpoint in Checkpoint::ALL {
+            self.inputs.host.changed(checkpoint);
+        }
+        let _ = self.outcomes.try_send(outcome);
     }
 
     fn start_announcer(

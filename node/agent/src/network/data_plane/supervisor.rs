@@ -12,7 +12,7 @@ use crate::network::dns_address;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -86,7 +86,8 @@ impl Supervisor {
             failure: None,
         });
 
-        let (data_plane, notices) = DataPlane::open(handover, outcomes).await?;
+        let (mut data_plane, notices) = DataPlane::open(handover, outcomes).await?;
+        data_plane.restores_directory = true;
         let inputs = data_plane.inputs.clone();
         let (stop, stopped) = oneshot::channel();
         let cgroup = config.has_standby.then_some(cgroup);
@@ -130,12 +131,7 @@ fn take_over(
 
     standby.kill();
     mailbox.clear();
-    let listen = |path: &str| {
-        let _ = std::fs::remove_file(path);
-        UnixListener::bind(path)
-    };
-    let listener = handover::at_socket(&settings.data, listen)
-        .map(Arc::new)
+    let listener = handover::listen(&settings.data)
         .map_err(|error| AgentError::io("creating the socket of the standby process", error))?;
     Ok(Handover {
         dns: Arc::new(bind_dns(&settings)?),

@@ -27,7 +27,9 @@ use std::sync::Arc;
 use tokio::task::JoinHandle;
 use trireme_chaos::Fault;
 use trireme_container::{ContainerState, PodSandbox};
-use trireme_node_lifecycle::{Action, Instance, PodRuntime, Report, SandboxState, VolumeState};
+use trireme_node_lifecycle::{
+    Action, EventRecord, Instance, PodRuntime, Report, SandboxState, VolumeState,
+};
 use volume_refresh::VolumeRefresh;
 
 pub(crate) struct LinuxPod {
@@ -77,6 +79,13 @@ impl PodBackend for LinuxPod {
         // The cache of service account tokens does not survive an agent restart.
         self.refresh.due_at = Some(trireme_client::now());
         Box::pin(async move {
+            if has_live_containers && state.runtime.volumes == VolumeState::Ready {
+                for message in volumes::replace_unmounted(&self.directory, &state.pod).await {
+                    let event = EventRecord::warning("FailedMount", message, None);
+                    self.manager.context.events.pod(&state.pod, event);
+                }
+            }
+
             let SandboxState::Ready { ip } = &state.runtime.sandbox else {
                 return false;
             };
