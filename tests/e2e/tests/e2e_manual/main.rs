@@ -288,11 +288,18 @@ fn check_recovery_procedures(runner: &mut ManualRunner, page: &Page) -> Result<(
     run(runner, "Rejoin a server", 3)?;
     run(runner, "Rename a machine", 3)?;
     run(runner, "Change a server's address", 3)?;
-    let members = runner.rack.run("s1", "trireme member list")?;
-    ensure!(
-        members.contains("rack-b-1") && members.contains("192.0.2.32"),
-        "{members}"
-    );
+    eventually(
+        "the membership has the new name and address",
+        TIMEOUT,
+        || {
+            let members = runner.rack.run("s1", "trireme member list")?;
+            ensure!(
+                members.contains("rack-b-1") && members.contains("192.0.2.32"),
+                "{members}"
+            );
+            Ok(())
+        },
+    )?;
 
     runner.rack.cut_power("s2")?;
     runner.rack.cut_power("s3")?;

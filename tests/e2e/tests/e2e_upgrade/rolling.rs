@@ -8,6 +8,8 @@ use anyhow::{Context, Result, ensure};
 use e2e::stream::{self, Acknowledged, Watch, Writer};
 use e2e::{Kubectl, eventually};
 use nix::sys::signal::Signal;
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::Pid;
 use serde_json::Value;
 use trireme_check::{durability, watch};
 
@@ -23,6 +25,8 @@ const ORDERS: [[usize; 3]; 6] = [
     [2, 0, 1],
     [2, 1, 0],
 ];
+/// The time within which a node agent has either bound its ports or exited.
+const AGENT_START_TIME: Duration = Duration::from_secs(2);
 const NAMESPACE: &str = "stream";
 /// Names of the clients that write during the upgrade. There are two, so that writes run concurrently.
 const WRITERS: [&str; 2] = ["a", "b"];
@@ -190,7 +194,15 @@ impl MixedCluster<'_> {
     fn replace_agent(&self, running: &str, next: &str, program: &Path) -> Result<()> {
         let begin = Instant::now();
         self.pod(&format!("by-{running}"))?;
-        self.cluster.replace("node-1", program, Signal::SIGTERM)?;
+        let arguments = self.cluster.stop_machine("node-1", Signal::SIGTERM)?;
+        // A released agent exits if the standby process still has the DNS port. Start it again, as systemd does.
+        eventually("the node agent keeps running", TIMEOUT, || {
+            let pid = self.cluster.start_machine("node-1", program, &arguments)?;
+            std::thread::sleep(AGENT_START_TIME);
+            let status = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG))?;
+            ensure!(status == WaitStatus::StillAlive, "{status:?}");
+            Ok(())
+        })?;
         self.pod(&format!("after-{running}"))?;
         println!(
             "node agent: the {running} version started a pod against servers of the other version, then the {next} \
