@@ -109,7 +109,7 @@ pub(crate) async fn serve(manager: Arc<DeviceManager>, shutdown: CancellationTok
 }
 
 impl DeviceManager {
-    /// Creates the registration socket again if it has been deleted, and then returns true. The plugins register anew, as
+    /// Creates the registration socket again if it has been deleted, and then returns true. The plugins register again, as
     /// after a restart of the agent.
     pub fn restore_registration_socket(&self) -> bool {
         let socket = self.context.config.data.join(DIRECTORY).join(SOCKET);

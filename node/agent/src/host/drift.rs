@@ -71,7 +71,7 @@ impl Repair {
 
 /// The result of a check that has restored something, has failed, or has succeeded after a failure.
 pub(crate) struct Outcome {
-    /// What the check covers, as in `the routes`.
+    /// The name of the checked resources, as in `the routes`.
     pub check: &'static str,
     pub repairs: Vec<Repair>,
     pub failure: Option<String>,

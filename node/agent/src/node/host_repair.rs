@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use trireme_model::pod_network::{DEGRADED, HOST_DEGRADED};
 use trireme_node_lifecycle::{EventType, Instance};
 
-/// What the agent could set up when it started. Only that is kept in place, because it has warned about the rest.
+/// The resources that the agent created at start-up. Only these are restored; a failure to create one was logged.
 #[derive(Clone, Default)]
 pub(crate) struct Prepared {
     is_shared: bool,

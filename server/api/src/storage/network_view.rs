@@ -1,4 +1,4 @@
-//! What a node may know about other Nodes, and about the pods of other nodes.
+//! The fields of other Nodes and their pods that a node may read.
 //!
 //! A kubelet may read neither. A Trireme node also does the work of the CNI plugin, so it needs the other Nodes for its
 //! routes, and the other pods for NetworkPolicy peers. It gets the fields for those two purposes and no others, so that a

@@ -1,4 +1,4 @@
-//! What a node's certificate gives access to, beyond the objects of its own pods.
+//! Tests a node's access to objects that its own pods do not reference.
 
 use serde_json::{Value, json};
 use trireme_api::{Identity, NODES};

@@ -4,7 +4,7 @@
 //! before it has decided. The store and its encryption key are checked later, when the store is opened.
 //! `startup/tests.rs` tests the decision for every combination of its inputs, which it reads from real files.
 
-/// What a server finds in a file. A stale file, or one from another cluster, is valid, but has other contents.
+/// The state of a file at start-up. A stale file, or one from another cluster, is valid, but has other contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum File<T> {
     Missing,
@@ -17,7 +17,7 @@ pub enum File<T> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyId(pub u64);
 
-/// What `server.json`, or its copy, says about the keys.
+/// The key information in `server.json` or its copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// A witness has no keys.

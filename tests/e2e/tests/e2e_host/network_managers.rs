@@ -37,7 +37,7 @@ nmcli connection add type ethernet con-name uplink ifname eth0 ip4 192.0.2.42/24
 nmcli device set eth0 managed yes
 nmcli --wait 30 connection up uplink";
 
-/// What an administrator does, and on which machine.
+/// An administrator's commands, each with the machine that it runs on.
 const OPERATIONS: [(&str, &str); 7] = [
     (NODE, "systemctl restart systemd-networkd"),
     (NODE, "networkctl reconfigure eth0"),

@@ -71,7 +71,7 @@ pub(super) struct State {
     /// The assigned addresses that this node announces.
     pub held: BTreeSet<Ipv4Addr>,
     pub routes: Vec<(Peer, Routes)>,
-    /// What the standby process has restored, for the agent to report.
+    /// The repairs that the standby process has made, for the agent to report.
     pub repairs: Vec<Repair>,
 }
 

@@ -39,7 +39,7 @@ const OOM_SCORE: &str = "-998";
 const WAITING_SCRIPT: &str =
     r#"exec 3<&2 2>/dev/null; read _; command exec 2>>"$1"; exec /proc/self/fd/3 standby"#;
 
-/// What becomes of the data plane when the agent stops.
+/// Selects whether a standby process runs the data plane after the agent stops.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Succession {
     Standby,
