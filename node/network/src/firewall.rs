@@ -4,6 +4,7 @@
 //! is not enough, because a packet that one table accepts can still be dropped by another table. Like kube-proxy, this
 //! module therefore inserts accept rules for pod traffic into the tables of those firewalls.
 
+mod catch_all;
 mod legacy;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -35,28 +36,28 @@ struct Chain {
 impl Chain {
     /// Returns the output of `nft list chain`, with the handles of the rules.
     fn rules(&self) -> Result<String, NetworkError> {
-        list(&["chain", self.family, &self.table, &self.name])
+        self.rules_of(&self.name)
+    }
+
+    /// Returns the rules of a chain in the same table.
+    fn rules_of(&self, name: &str) -> Result<String, NetworkError> {
+        list(&["chain", self.family, &self.table, name])
     }
 
     /// Returns true if the chain blocks the packets that none of its rules accepts. firewalld does that in other chains.
     fn blocks_by_default(&self, rules: &str) -> bool {
-        self.has_drop_policy || self.table == "firewalld" || rules.lines().any(blocks_everything)
+        let verdicts_of = |name: &str| {
+            let rules = match name == self.name {
+                true => rules.to_owned(),
+                false => self.rules_of(name).unwrap_or_default(),
+            };
+            let verdicts = rules.lines().filter_map(catch_all::nftables_verdict);
+            verdicts.collect()
+        };
+        self.has_drop_policy
+            || self.table == "firewalld"
+            || catch_all::blocks(&self.name, verdicts_of)
     }
-}
-
-/// Returns true if a rule, as `nft list` prints it, drops or rejects without matching anything.
-fn blocks_everything(rule: &str) -> bool {
-    let words: Vec<&str> = rule.split_whitespace().collect();
-    let statement = match words.as_slice() {
-        ["counter", "packets", _, "bytes", _, rest @ ..] => rest,
-        all => all,
-    };
-    matches!(
-        statement,
-        ["drop" | "reject", ..]
-            | ["xt", "target", "\"REJECT\"" | "REJECT", ..]
-            | ["#", "xt_REJECT", ..]
-    )
 }
 
 /// Inserts rules into the host firewall that accept pod traffic and queries to cluster DNS. Returns the names of the
@@ -259,22 +260,5 @@ table ip trireme {
         let names: Vec<_> = found.iter().map(|chain| &*chain.name).collect();
         assert_eq!(names, ["FORWARD"]);
         assert!(!found[0].input);
-    }
-
-    #[test]
-    fn only_a_rule_without_a_match_blocks_everything() {
-        for (rule, expected) in [
-            ("drop # handle 4", true),
-            (
-                "counter packets 7 bytes 420 reject with icmp host-prohibited",
-                true,
-            ),
-            ("counter packets 0 bytes 0 xt target \"REJECT\"", true),
-            ("ct state invalid drop", false),
-            ("ip saddr 192.0.2.1 counter packets 0 bytes 0 drop", false),
-            ("counter packets 0 bytes 0 jump DOCKER", false),
-        ] {
-            assert_eq!(blocks_everything(rule), expected, "{rule}");
-        }
     }
 }

@@ -1,5 +1,6 @@
 //! Host firewalls in iptables-legacy, whose rules nftables does not show.
 
+use super::catch_all;
 use crate::{Address, Cidr, NetworkError, command};
 
 fn program<A: Address>() -> String {
@@ -26,14 +27,15 @@ fn change<A: Address>(action: &str, rule: &str, comment: &str) -> Result<(), Net
     command::run(&program::<A>(), &arguments.collect::<Vec<_>>(), "").map(drop)
 }
 
-/// Returns true if a chain has the policy `DROP`, or a rule that drops or rejects every packet.
+/// Returns true if a chain has the policy `DROP`, or a catch-all rule that drops or rejects.
 pub(super) fn blocks_by_default(rules: &str, chain: &str) -> bool {
-    let blocking = [
-        format!("-P {chain} DROP"),
-        format!("-A {chain} -j DROP"),
-        format!("-A {chain} -j REJECT"),
-    ];
-    blocking.iter().any(|rule| rules.contains(rule))
+    let verdicts_of = |name: &str| {
+        let lines = rules.lines();
+        lines
+            .filter_map(|rule| catch_all::iptables_verdict(name, rule))
+            .collect()
+    };
+    rules.contains(&format!("-P {chain} DROP")) || catch_all::blocks(chain, verdicts_of)
 }
 
 /// Accepts pod traffic in the chains that block it by default. Returns the changed chains.
