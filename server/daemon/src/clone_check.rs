@@ -3,11 +3,14 @@
 //! Both have the same files and flags. A copy is recognized because its original still responds, or because the machine
 //! or the data directory is no longer the one in which the server last had a quorum.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
+use serde::{Deserialize, Serialize};
 use trireme_raft::Replica;
 
 use crate::credentials::Credentials;
@@ -17,10 +20,13 @@ use crate::peers::Peers;
 use crate::repair::known_members;
 use crate::set_aside::rejoin_advice;
 
-/// The file with the [`fingerprint`]. Release 0.2.0 and earlier do not write it.
+/// The file with the [`Fingerprint`]. Release 0.2.0 and earlier do not write it.
 const MACHINE_FILE: &str = "machine-id";
 /// The files that identify a machine. Hypervisors give a cloned VM a new UUID, even if it keeps its machine ID.
 const MACHINE_IDS: [&str; 2] = ["/etc/machine-id", "/sys/class/dmi/id/product_uuid"];
+const INTERFACES: &str = "/sys/class/net";
+/// The value of `addr_assign_type` for a MAC address that the hardware has supplied.
+const PERMANENT_ADDRESS: &str = "0";
 /// Interval between attempts to reach a quorum.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -63,28 +69,85 @@ fn check_machine(directory: &Directory, stored: &Identity) -> Result<()> {
 }
 
 fn is_copy(directory: &Directory) -> bool {
-    let recorded = directory.read(MACHINE_FILE).ok().flatten();
-    recorded.is_some_and(|recorded| recorded.trim() != fingerprint(directory))
+    let recorded = Fingerprint::recorded(directory);
+    recorded.is_some_and(|recorded| !recorded.matches(&Fingerprint::of(directory)))
 }
 
 /// Records the machine once this server has reached a quorum. A copy that was first started without a network, at its
 /// original's address, therefore remains recognizable.
 pub async fn record_machine(directory: Directory, replica: Arc<Replica>) {
-    let current = fingerprint(&directory);
-    if directory.read(MACHINE_FILE).ok().flatten().as_ref() == Some(&current) {
+    let current = Fingerprint::of(&directory);
+    if Fingerprint::recorded(&directory).as_ref() == Some(&current) {
         return;
     }
     while replica.read_barrier().await.is_err() {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    if let Err(error) = directory.write(MACHINE_FILE, &current) {
+    if let Err(error) = current.record(&directory) {
         tracing::warn!(%error, "failed to record the machine's ID");
+    }
+}
+
+/// The machine and the data directory in which a server runs.
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Fingerprint {
+    digest: String,
+    /// They tell machines apart whose disks were copied block by block, and whose boards have the same DMI UUID or none.
+    mac_addresses: BTreeSet<String>,
+}
+
+impl Fingerprint {
+    fn of(directory: &Directory) -> Fingerprint {
+        let interfaces = std::fs::read_dir(INTERFACES)
+            .into_iter()
+            .flatten()
+            .flatten();
+        Fingerprint {
+            digest: digest(directory),
+            mac_addresses: interfaces
+                .filter_map(|interface| hardware_address(&interface.path()))
+                .collect(),
+        }
+    }
+
+    /// An unreadable record matches no machine.
+    fn recorded(directory: &Directory) -> Option<Fingerprint> {
+        let text = directory.read(MACHINE_FILE).ok().flatten()?;
+        Some(serde_json::from_str(&text).unwrap_or_default())
+    }
+
+    fn record(&self, directory: &Directory) -> Result<()> {
+        directory.write(MACHINE_FILE, &serde_json::to_string(self)?)?;
+        Ok(())
+    }
+
+    /// Adding, removing or replacing some of the network cards does not make a machine another one.
+    fn matches(&self, other: &Fingerprint) -> bool {
+        let has_other_cards = !self.mac_addresses.is_empty()
+            && !other.mac_addresses.is_empty()
+            && self.mac_addresses.is_disjoint(&other.mac_addresses);
+        self.digest == other.digest && !has_other_cards
+    }
+}
+
+/// Returns the permanent MAC address of an interface in sysfs, if the interface is a network card.
+fn hardware_address(interface: &Path) -> Option<String> {
+    let read = |name| {
+        let text = std::fs::read_to_string(interface.join(name)).ok()?;
+        Some(text.trim().to_owned())
+    };
+    if !interface.join("device").exists() {
+        return None;
+    }
+    match read("addr_assign_type")? == PERMANENT_ADDRESS {
+        true => read("address"),
+        false => read("bonding_slave/perm_hwaddr"),
     }
 }
 
 /// Returns a digest that changes if the directory's files are copied, or if its disk is used in another machine. It omits
 /// the device number, which can change at a reboot.
-fn fingerprint(directory: &Directory) -> String {
+fn digest(directory: &Directory) -> String {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let mut facts = Vec::from(MACHINE_IDS.map(read));
     if let Ok(metadata) = directory.root().metadata() {
@@ -127,9 +190,7 @@ mod tests {
         let copy = directory_with_members(&folders[1], &["server-1", "server-2"]);
         let single_copy = directory_with_members(&folders[2], &["server-1"]);
         for directory in [&original, &copy, &single_copy] {
-            directory
-                .write(MACHINE_FILE, &fingerprint(&original))
-                .unwrap();
+            Fingerprint::of(&original).record(directory).unwrap();
         }
 
         check_machine(&original, &identity).unwrap();
@@ -139,5 +200,23 @@ mod tests {
 
         copy.remove(MACHINE_FILE).unwrap();
         check_machine(&copy, &identity).unwrap();
+    }
+
+    #[test]
+    fn a_block_copy_is_recognized_by_its_network_cards() {
+        let machine = |addresses: &[&str]| Fingerprint {
+            digest: "identical".to_owned(),
+            mac_addresses: addresses
+                .iter()
+                .map(|address| (*address).to_owned())
+                .collect(),
+        };
+        let original = machine(&["a", "b"]);
+        assert!(!original.matches(&machine(&["c", "d"])));
+        assert!(
+            original.matches(&machine(&["a", "c"])),
+            "one card was replaced"
+        );
+        assert!(original.matches(&machine(&[])), "no card is visible");
     }
 }
