@@ -2,6 +2,7 @@
 //!
 //! The command line and the environment take precedence over the files.
 
+mod duplicates;
 mod encoding;
 mod k3s;
 
@@ -203,7 +204,8 @@ impl Settings {
 
     /// Adds a file's top-level keys to both roles, and then the keys in each role's own section.
     fn add_file(&mut self, program: &Command, file: &Path) -> Result<()> {
-        let mut top_level = into_mapping(read_yaml(file)?)?;
+        let text = read_text(file)?;
+        let mut top_level = into_mapping(parse_yaml(&text)?)?;
         let sections = Role::ALL.map(|role| (role, top_level.remove(role.name())));
         self.add_keys(program, &Role::ALL, &top_level)?;
 
@@ -213,6 +215,11 @@ impl Settings {
                 format!("{name:?} is a section; to name a server's address, use \"join\"")
             })?;
             self.add_keys(program, &[role], &keys)?;
+        }
+
+        for key in duplicates::find(&text) {
+            let file = file.display();
+            eprintln!("warning: {file} repeats the key {key:?}; only its last value is used");
         }
         Ok(())
     }
@@ -303,8 +310,7 @@ fn is_drop_in(path: &Path) -> bool {
     is_yaml && !is_hidden
 }
 
-/// Reads a YAML file. Scalars stay strings, so that a value such as `007` reaches its flag unchanged.
-fn read_yaml(file: &Path) -> Result<Value> {
+fn read_text(file: &Path) -> Result<String> {
     let mut bytes = Vec::new();
     std::fs::File::open(file)?
         .take(MAX_FILE_BYTES + 1)
@@ -313,9 +319,13 @@ fn read_yaml(file: &Path) -> Result<Value> {
         bytes.len() as u64 <= MAX_FILE_BYTES,
         "the file exceeds 1 MiB"
     );
+    encoding::decode(&bytes)
+}
 
+/// Scalars stay strings, so that a value such as `007` reaches its flag unchanged.
+fn parse_yaml(text: &str) -> Result<Value> {
     // The file can contain a token and the keys of a bucket.
-    trireme_yaml::from_str_with_string_scalars(&encoding::decode(&bytes)?)
+    trireme_yaml::from_str_with_string_scalars(text)
         .map_err(|error| anyhow::anyhow!(trireme_secret::redact_parse_error(&error)))
 }
 
