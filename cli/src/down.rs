@@ -213,7 +213,10 @@ fn stop_machines(state: &State) -> Result<()> {
         terminate_all(processes_in_namespace(&machine.namespace));
     }
     for node in state.nodes() {
-        trireme_container::Cgroup::new(cgroup_root(state, &node.name))
+        let cgroup = trireme_container::Cgroup::new(cgroup_root(state, &node.name));
+        // An agent that was started by hand may have started new processes before it exited.
+        cgroup.kill();
+        cgroup
             .remove()
             .with_context(|| format!("failed to remove the cgroups of {}", node.name))?;
     }

@@ -4,16 +4,18 @@
 //! locally built images and anything else in the data directory, such as a server's state.
 
 use std::io;
+use std::net::IpAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use trireme_daemon::Directory;
 
 use crate::cleanup::{remove_empty_parents, remove_file, remove_tree, unmount, unshare};
 use crate::local_cluster::state::lock;
 use crate::node::removal;
-use crate::node_record;
+use crate::node_record::{self, NodeRecord};
 
 /// The file that identifies a node's data directory. The file is deleted last, so that `trireme leave` can be run again
 /// after an interruption.
@@ -69,11 +71,11 @@ pub fn run(options: Options) -> Result<()> {
     }
 
     let data = &options.data;
-    let name = match data.join(IDENTITY).exists() {
-        true => node_record::name_in(data)?,
+    let record = match data.join(IDENTITY).exists() {
+        true => NodeRecord::load(&Directory::open(data)?)?,
         false => None,
     };
-    if name.is_none() {
+    if record.is_none() {
         match (volumes(data)?.is_empty(), options.delete_volumes) {
             (true, _) => bail!(
                 "{} contains no node; set --data to the node's data directory",
@@ -90,18 +92,25 @@ pub fn run(options: Options) -> Result<()> {
 
     let data = data.canonicalize()?;
     let Ok(_lock) = lock(&data) else {
-        let node = name.map_or("a node".to_owned(), |name| format!("node {name}"));
+        let node = record.map_or("a node".to_owned(), |record| {
+            format!("node {}", record.name)
+        });
         bail!(
             "{node} is still running: stop it first, for example with `systemctl disable --now trireme-node`"
         );
     };
-    if let Some(name) = name {
+    if let Some(NodeRecord {
+        name, cluster_dns, ..
+    }) = record
+    {
         let root = options
             .cgroup_root
             .or_else(|| node_record::cgroup_root_in(&data));
         remove_containers(&root.unwrap_or_else(|| format!("/trireme/{name}")))?;
         trireme_network::teardown::clear(&data.join("netns"))?;
-        trireme_agent::release_dns_address(&data)?;
+        if let Ok(address) = cluster_dns.parse::<IpAddr>() {
+            trireme_network::dns::release_address(address)?;
+        }
         trireme_agent::remove_pod_logs(&data).context("failed to remove the container logs")?;
         trireme_agent::remove_kubelet_link(&data)
             .context("failed to remove the link /var/lib/kubelet")?;

@@ -233,6 +233,10 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
     config.shutdown_grace_period = Duration::from_secs(options.shutdown_grace_seconds);
     config.conntrack_max_per_core = options.conntrack_max_per_core;
     config.maintenance = Some(crate::maintenance::serve);
+    if let Err(error) = std::fs::read(&options.resolv_conf) {
+        let path = options.resolv_conf.display();
+        tracing::warn!(%path, %error, "failed to read --resolv-conf; pods cannot resolve names outside the cluster until it exists");
+    }
     config.resolv_conf = options.resolv_conf;
     config.cluster_dns = joined
         .cluster_dns
@@ -267,7 +271,7 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
         }
         config.cgroup_root = root;
     }
-    node_record::save_cgroup_root(&config.data, &config.cgroup_root)?;
+    node_record::save_cgroup_root(&config.data, &config.cgroup_root);
 
     config.builtin_images = vec![hello::image()?];
     let executable =

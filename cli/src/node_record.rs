@@ -59,14 +59,14 @@ pub fn name_in(data: &Path) -> Result<Option<String>> {
     Ok(record.map(|record| record.name))
 }
 
-pub fn save_cgroup_root(data: &Path, root: &str) -> Result<()> {
+/// A failure is only logged, so that the agent starts on a full disk.
+pub fn save_cgroup_root(data: &Path, root: &str) {
     let path = data.join(CGROUP_ROOT_FILE);
-    // An unchanged file is not written, so that the agent starts on a full disk.
-    if cgroup_root_in(data).as_deref() != Some(root) {
-        trireme_atomic_file::replace(&path, root.as_bytes())
-            .with_context(|| format!("failed to write {}", path.display()))?;
+    if cgroup_root_in(data).as_deref() != Some(root)
+        && let Err(error) = trireme_atomic_file::replace(&path, root.as_bytes())
+    {
+        tracing::warn!(%error, root, "failed to record the cgroup root; pass it to `trireme leave` with --cgroup-root");
     }
-    Ok(())
 }
 
 /// Returns `None` if the last agent was of release 0.2.0 or earlier.

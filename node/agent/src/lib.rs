@@ -75,7 +75,6 @@ pub use host::kubelet_link::remove_kubelet_link;
 pub use host::pod_logs::remove_pod_logs;
 pub use images::builtin::proxy_image;
 pub use network::data_plane::{claim_data_plane, standby::standby_main};
-pub use network::dns_address::release_dns_address;
 pub use network::loadbalancer::virtual_ip::VirtualIp;
 pub use node::reachability::REACHABLE_SERVERS_ANNOTATION;
 use tokio_util::sync::CancellationToken;

@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 use crate::cgroup::{CPU_PERIOD_US, Cgroup, Limits, Qos, shares_to_weight};
-use crate::cpu_weight;
+use crate::cpu_weight::{self, V1_SHARES};
 use crate::error::ContainerError;
 use crate::hierarchy::is_unified;
 use crate::runtime::Runtime;
@@ -13,8 +13,6 @@ use crate::state::{ContainerState, read_json};
 
 /// The kernel rounds a memory limit down to whole pages, which have at most this size.
 const MAX_PAGE_BYTES: u64 = 64 << 10;
-/// The range of `cpu.shares` in cgroup v1.
-const SHARES: (u64, u64) = (2, 262_144);
 
 /// Keeps a restoration from undoing a resize whose new limits are in the cgroup, but not yet in the state file.
 static LIMITS: RwLock<()> = RwLock::new(());
@@ -55,7 +53,7 @@ impl Cgroup {
         } else {
             let shares = limits
                 .cpu_shares
-                .map(|shares| shares.clamp(SHARES.0, SHARES.1));
+                .map(|shares| shares.clamp(V1_SHARES.min, V1_SHARES.max));
             files.push(("cpu", "cpu.cfs_quota_us", text(limits.cpu_quota_us)));
             files.push((
                 "cpu",

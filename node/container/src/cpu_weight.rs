@@ -10,10 +10,23 @@ use crate::cgroup::{Cgroup, Qos};
 use crate::error::ContainerError;
 use crate::hierarchy::is_unified;
 
-/// The cgroup file that sets the CPU weight, as (file name, minimum value, maximum value). The first constant is for
-/// cgroup v2 and the second for v1.
-const V2_WEIGHT: (&str, u64, u64) = ("cpu.weight", 1, 10_000);
-const V1_SHARES: (&str, u64, u64) = ("cpu.shares", 2, 262_144);
+/// A cgroup file that sets the CPU weight, with the range of its values.
+pub(crate) struct WeightFile {
+    pub name: &'static str,
+    pub min: u64,
+    pub max: u64,
+}
+
+const V2_WEIGHT: WeightFile = WeightFile {
+    name: "cpu.weight",
+    min: 1,
+    max: 10_000,
+};
+pub(crate) const V1_SHARES: WeightFile = WeightFile {
+    name: "cpu.shares",
+    min: 2,
+    max: 262_144,
+};
 
 /// Serializes updates of the QoS cgroups' CPU weights, so that the last update accounts for every pod that was created
 /// before it.
@@ -23,7 +36,11 @@ static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 /// pods' weights, and BestEffort gets the minimum. Does nothing for Guaranteed pods, which have no such cgroup.
 /// Returns true if the weight was different.
 pub(crate) fn update_qos_weight(parent: &Cgroup, class: Qos) -> Result<bool, ContainerError> {
-    let (file, min, max) = if is_unified() { V2_WEIGHT } else { V1_SHARES };
+    let WeightFile {
+        name: file,
+        min,
+        max,
+    } = if is_unified() { V2_WEIGHT } else { V1_SHARES };
     let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let weight = match class {
         Qos::Guaranteed => return Ok(false),

@@ -43,6 +43,12 @@ impl PodDirectory {
         }
     }
 
+    /// Returns the UID of the pod whose directory contains `path`.
+    pub fn uid_of_path<'a>(data: &Path, path: &'a Path) -> Option<&'a str> {
+        let relative = path.strip_prefix(data.join("pods")).ok()?;
+        relative.iter().next()?.to_str()
+    }
+
     /// Returns the node's data directory.
     pub fn data(&self) -> &Path {
         &self.data

@@ -4,9 +4,15 @@
 //! periodically for resources whose changes the kernel does not report. Each check has its own task, so that a slow one
 //! delays no other.
 
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -21,6 +27,10 @@ const PAUSE_FACTOR: u32 = 4;
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The number of outcomes that can wait for their report. A check waits while the queue is full.
 const OUTCOME_QUEUE_CAPACITY: usize = 64;
+/// The events that show that a directory has lost an entry, or has a new one that may need a watch too.
+pub(crate) const ENTRY_CHANGES: WatchFlags = WatchFlags::DELETE
+    .union(WatchFlags::MOVED_FROM)
+    .union(WatchFlags::CREATE);
 
 /// A kind of resource on the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -197,6 +207,29 @@ impl Outcome {
             tracing::error!(error, "failed to restore {}; retrying", self.check);
         }
     }
+}
+
+/// Triggers a check whenever one of the directories has one of its events. A missing directory is watched from the next event
+/// on. Returns only if it fails.
+pub(crate) async fn watch_directories(
+    watched: &[(PathBuf, WatchFlags)],
+    trigger: &Notify,
+) -> io::Error {
+    let watch = async {
+        let events: OwnedFd = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+        // SAFETY: an `OwnedFd` keeps the same descriptor open for its lifetime.
+        let events = unsafe { AsyncFd::register(events)? };
+        loop {
+            for (directory, flags) in watched {
+                let _ = inotify::add_watch(events.get_ref(), directory, *flags);
+            }
+            let read = |events: &OwnedFd| Ok(rustix::io::read(events, &mut [0_u8; 4096])?);
+            events.async_io(Interest::READABLE, read).await?;
+            trigger.notify_one();
+        }
+    };
+    let Err::<std::convert::Infallible, io::Error>(error) = watch.await;
+    error
 }
 
 #[cfg(test)]

@@ -50,6 +50,7 @@ fn ensure_at(link: &Path, data: &Path) -> io::Result<bool> {
         {
             return occupied("contains the state of a kubelet");
         }
+        check_no_conflict(link, data)?;
         move_content(link, data)?;
     }
 
@@ -62,7 +63,27 @@ fn has_content(path: &Path) -> bool {
     path.is_file() || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some())
 }
 
-/// Moves the content of a directory into another one, and removes the directory. Nothing is overwritten.
+/// Fails unless everything at `source` is either absent from `target` or identical there.
+fn check_no_conflict(source: &Path, target: &Path) -> io::Result<()> {
+    if target.symlink_metadata().is_err() {
+        return Ok(());
+    }
+    if source.symlink_metadata()?.is_dir() && target.is_dir() {
+        for entry in fs::read_dir(source)? {
+            let entry = entry?;
+            check_no_conflict(&entry.path(), &target.join(entry.file_name()))?;
+        }
+        return Ok(());
+    }
+
+    if source.is_file() && target.is_file() && fs::read(source)? == fs::read(target)? {
+        return Ok(());
+    }
+    let message = format!("{} and {} differ", source.display(), target.display());
+    Err(io::Error::other(message))
+}
+
+/// Moves the content of a directory into another one that has no conflicting files, and removes the directory.
 fn move_content(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
@@ -73,11 +94,9 @@ fn move_content(from: &Path, to: &Path) -> io::Result<()> {
             move_content(&source, &target)?;
         } else if target.symlink_metadata().is_err() {
             move_file(&source, &target)?;
-        } else if target.is_file() && source.is_file() && fs::read(&source)? == fs::read(&target)? {
-            fs::remove_file(&source)?;
         } else {
-            let message = format!("{} and {} differ", source.display(), target.display());
-            return Err(io::Error::other(message));
+            check_no_conflict(&source, &target)?;
+            fs::remove_file(&source)?;
         }
     }
     fs::remove_dir(from)
@@ -133,7 +152,13 @@ mod tests {
     fn nothing_is_overwritten_or_taken_from_a_kubelet() {
         for files in [
             &["lib/kubelet/pods/1/etc-hosts"][..],
-            &["lib/kubelet/seccomp/a.json", "data/seccomp/a.json"],
+            &["lib/kubelet/a", "lib/kubelet/m", "lib/kubelet/z", "data/m"],
+            &[
+                "lib/kubelet/a",
+                "lib/kubelet/m/file",
+                "lib/kubelet/z",
+                "data/m",
+            ],
         ] {
             let (root, link, data) = machine(files);
             assert!(ensure_at(&link, &data).is_err());

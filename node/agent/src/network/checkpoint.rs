@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-const DIRECTORY: &str = "network";
+pub(crate) const DIRECTORY: &str = "network";
 /// The ID of the boot in which the other files were written.
 const BOOT_FILE: &str = "boot-id";
 
@@ -29,7 +29,7 @@ impl Checkpoint {
         Checkpoint::Firewall,
     ];
 
-    fn file_name(self) -> &'static str {
+    pub fn file_name(self) -> &'static str {
         match self {
             Checkpoint::Dns => "dns.json",
             Checkpoint::Services => "services.nft",
@@ -84,6 +84,11 @@ impl Checkpoints {
         {
             let _ = std::fs::remove_file(self.path(name));
         }
+    }
+
+    /// Returns true if the next process would find the checkpoint.
+    pub fn exists(&self, checkpoint: Checkpoint) -> bool {
+        self.path(BOOT_FILE).exists() && self.path(checkpoint.file_name()).exists()
     }
 
     pub fn read(&self, checkpoint: Checkpoint) -> Option<String> {

@@ -9,7 +9,8 @@ use super::firewall::FirewallPlan;
 use super::routes::RoutePlan;
 use crate::host::drift::{Check, CheckError, Outcome, POLL_INTERVAL, Repair, Resource};
 use crate::host::sync::lock;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -84,8 +85,10 @@ pub(crate) struct HostNetwork {
     checkpoints: Checkpoints,
     outdated: Mutex<BTreeSet<Checkpoint>>,
     has_outdated: Notify,
-    /// Held while checkpoints are written.
-    writing: Mutex<()>,
+    /// The checkpoints that should be on disk. The lock is held while checkpoints are written.
+    written: Mutex<BTreeSet<Checkpoint>>,
+    /// The nftables scripts of the previous process, until this one has its own.
+    inherited_scripts: Mutex<BTreeMap<Checkpoint, String>>,
 }
 
 impl HostNetwork {
@@ -101,6 +104,13 @@ impl HostNetwork {
         }
         let records: Option<Vec<dns::ServiceRecord>> = checkpoints.read_json(Checkpoint::Dns);
         let firewall: Option<FirewallPlan> = checkpoints.read_json(Checkpoint::Firewall);
+        let inherited_scripts = [Checkpoint::Services, Checkpoint::Policies]
+            .into_iter()
+            .filter_map(|checkpoint| Some((checkpoint, checkpoints.read(checkpoint)?)))
+            .collect();
+        let mut written = BTreeSet::from(Checkpoint::ALL);
+        written.retain(|checkpoint| checkpoints.exists(*checkpoint));
+
         HostNetwork {
             pods,
             services: Mutex::default(),
@@ -117,7 +127,8 @@ impl HostNetwork {
             checkpoints,
             outdated: Mutex::default(),
             has_outdated: Notify::new(),
-            writing: Mutex::default(),
+            written: Mutex::new(written),
+            inherited_scripts: Mutex::new(inherited_scripts),
         }
     }
 
@@ -149,18 +160,37 @@ impl HostNetwork {
 
     pub async fn write_checkpoints(self: Arc<Self>) {
         let write = move || {
-            let _writing = lock(&self.writing);
+            let mut written = lock(&self.written);
             let outdated = std::mem::take(&mut *lock(&self.outdated));
             for checkpoint in outdated {
-                if let Some(content) = self.content_of(checkpoint)
-                    && let Err(error) = self.checkpoints.write(checkpoint, &content)
-                {
+                let Some(content) = self.content_of(checkpoint) else {
+                    continue;
+                };
+                if let Err(error) = self.checkpoints.write(checkpoint, &content) {
                     tracing::warn!(%error, "failed to checkpoint the network state");
                     lock(&self.outdated).insert(checkpoint);
+                    continue;
                 }
+                written.insert(checkpoint);
             }
         };
         let _ = tokio::task::spawn_blocking(write).await;
+    }
+
+    /// Writes the checkpoints again that another program has deleted. Blocks.
+    pub fn restore_checkpoints(&self, repairs: &mut Vec<Repair>) -> io::Result<()> {
+        let written = lock(&self.written);
+        let mut missing = written.clone();
+        missing.retain(|checkpoint| !self.checkpoints.exists(*checkpoint));
+
+        for checkpoint in missing {
+            if let Some(content) = self.content_of(checkpoint) {
+                self.checkpoints.write(checkpoint, &content)?;
+                let subject = format!("the checkpoint {}", checkpoint.file_name());
+                repairs.push(Repair::new(Resource::Directory, subject));
+            }
+        }
+        Ok(())
     }
 
     fn content_of(&self, checkpoint: Checkpoint) -> Option<String> {
@@ -169,11 +199,21 @@ impl HostNetwork {
                 let names = self.names.borrow().clone()?;
                 serde_json::to_string(&names.services().collect::<Vec<_>>()).ok()
             }
-            Checkpoint::Services => lock(&self.services).script(),
-            Checkpoint::Policies => lock(&self.policies).script(),
+            Checkpoint::Services => self.latest_script(checkpoint, lock(&self.services).script()),
+            Checkpoint::Policies => self.latest_script(checkpoint, lock(&self.policies).script()),
             Checkpoint::Routes => serde_json::to_string(lock(&self.routes).as_ref()?).ok(),
             Checkpoint::Firewall => serde_json::to_string(lock(&self.firewall).as_ref()?).ok(),
         }
+    }
+
+    /// Returns `own`, which is `None` before the first sync and after a failed one, or else the last script that was applied.
+    fn latest_script(&self, checkpoint: Checkpoint, own: Option<String>) -> Option<String> {
+        let mut inherited = lock(&self.inherited_scripts);
+        if own.is_some() {
+            inherited.remove(&checkpoint);
+        }
+        own.or_else(|| inherited.get(&checkpoint).cloned())
+            .or_else(|| self.checkpoints.read(checkpoint))
     }
 
     /// Restores the network whenever another program changes it. Never returns.
@@ -257,9 +297,7 @@ impl HostNetwork {
 
     fn restore_services(&self, repairs: &mut Vec<Repair>) -> Result<(), CheckError> {
         let tables = lock(&self.services);
-        let script = tables
-            .script()
-            .or_else(|| self.checkpoints.read(Checkpoint::Services));
+        let script = self.latest_script(Checkpoint::Services, tables.script());
         self.restore_table(Table::Services, script, repairs)?;
         if !repairs.is_empty() {
             tables
@@ -276,9 +314,7 @@ impl HostNetwork {
 
     fn restore_policies(&self, repairs: &mut Vec<Repair>) -> Result<(), CheckError> {
         let tables = lock(&self.policies);
-        let script = tables
-            .script()
-            .or_else(|| self.checkpoints.read(Checkpoint::Policies));
+        let script = self.latest_script(Checkpoint::Policies, tables.script());
         self.restore_table(Table::Policies, script, repairs)
     }
 
@@ -314,7 +350,7 @@ impl HostNetwork {
             match is_update {
                 true => tracing::info!(
                     chain,
-                    "added rules that accept pod traffic to a host firewall chain whose default policy is drop"
+                    "added rules that accept pod traffic to a host firewall chain that blocks by default"
                 ),
                 false => repairs.push(Repair::new(
                     Resource::FirewallRule,

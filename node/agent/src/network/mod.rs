@@ -3,7 +3,6 @@
 mod backend;
 mod checkpoint;
 pub(crate) mod data_plane;
-pub(crate) mod dns_address;
 mod firewall;
 pub(crate) mod host;
 pub(crate) mod ipam;

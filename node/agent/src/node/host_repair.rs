@@ -2,6 +2,7 @@
 //! while one fails, in a condition. [`crate::network::host`] restores the network.
 
 use crate::config::AgentConfig;
+use crate::context::mailbox::PodMessage;
 use crate::context::metrics;
 use crate::host::checkpoint::PodDirectory;
 use crate::host::drift::{self, Check, CheckError, Outcome, POLL_INTERVAL, Repair, Resource};
@@ -9,11 +10,9 @@ use crate::host::{conntrack, kubelet_dir, kubelet_link, pod_logs};
 use crate::network::host::FIREWALL_CHECK;
 use crate::pod::PodManager;
 use crate::{devices, plugin_watcher};
-use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::io::Interest;
@@ -129,23 +128,9 @@ async fn watch_directories(data: &Path, prepared: &Prepared, trigger: &Notify) -
     watched.extend(pod_logs::directories(data));
     watched.push(data.join(devices::registration::DIRECTORY));
 
-    let watch = async {
-        let events: OwnedFd = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-        // SAFETY: an `OwnedFd` keeps the same descriptor open for its lifetime.
-        let events = unsafe { AsyncFd::register(events)? };
-        // A creation matters because the new directory needs a watch too.
-        let flags = WatchFlags::DELETE | WatchFlags::MOVED_FROM | WatchFlags::CREATE;
-        loop {
-            for directory in &watched {
-                let _ = inotify::add_watch(events.get_ref(), directory, flags);
-            }
-            let read = |events: &OwnedFd| Ok(rustix::io::read(events, &mut [0_u8; 4096])?);
-            events.async_io(Interest::READABLE, read).await?;
-            trigger.notify_one();
-        }
-    };
-    let Err::<std::convert::Infallible, io::Error>(error) = watch.await;
-    error
+    let with_events = |path| (path, drift::ENTRY_CHANGES);
+    let watched: Vec<_> = watched.into_iter().map(with_events).collect();
+    drift::watch_directories(&watched, trigger).await
 }
 
 fn restore_limits(
@@ -182,8 +167,21 @@ fn restore_mounts(
             repairs.push(Repair::new(Resource::Mount, subject));
         });
     }
-    manager.mounts.restore(repairs)?;
+    manager
+        .mounts
+        .restore(repairs, |path| request_mount(manager, path))?;
     Ok(sharing?)
+}
+
+/// Asks the worker of the pod whose volume was at `path` to mount it again.
+fn request_mount(manager: &PodManager, path: &Path) {
+    let uid = PodDirectory::uid_of_path(&manager.context.config.data, path);
+    if let Some(handle) = uid.and_then(|uid| manager.pods.get(uid)) {
+        // If the mailbox is full, the next attempt of the check sends the message.
+        let _ = handle
+            .mailbox
+            .try_send(PodMessage::Unmounted(path.to_owned()));
+    }
 }
 
 fn restore_directories(

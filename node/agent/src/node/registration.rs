@@ -297,9 +297,24 @@ pub(crate) fn parse_taint(text: &str) -> Option<Value> {
     Some(taint)
 }
 
+fn valid_taints(texts: &[String]) -> Vec<Value> {
+    let mut taints = Vec::new();
+    for text in texts {
+        match parse_taint(text) {
+            Some(taint) => taints.push(taint),
+            None => tracing::warn!(
+                taint = text,
+                "ignoring an invalid --taint: expected KEY=VALUE:EFFECT, with the effect NoSchedule, PreferNoSchedule or NoExecute"
+            ),
+        }
+    }
+    taints
+}
+
 /// Creates the Node or updates the existing one, retrying until it succeeds.
 async fn register(reporter: &StatusReporter, machine: &Machine) -> Value {
     let name = &reporter.context.config.name;
+    let taints = valid_taints(&reporter.context.config.taints);
     loop {
         let result = match reporter.context.client.get(kinds::NODE, "", name).await {
             Ok(node) => {
@@ -324,13 +339,6 @@ async fn register(reporter: &StatusReporter, machine: &Machine) -> Value {
                 }
             }
             Err(error) if error.is_not_found() => {
-                let taints: Vec<Value> = reporter
-                    .context
-                    .config
-                    .taints
-                    .iter()
-                    .filter_map(|text| parse_taint(text))
-                    .collect();
                 let mut node = json!({
                     "apiVersion": "v1",
                     "kind": "Node",
@@ -342,7 +350,7 @@ async fn register(reporter: &StatusReporter, machine: &Machine) -> Value {
                     "spec": {},
                 });
                 if !taints.is_empty() {
-                    node["spec"]["taints"] = taints.into();
+                    node["spec"]["taints"] = taints.clone().into();
                 }
                 reporter.context.client.create(kinds::NODE, "", &node).await
             }

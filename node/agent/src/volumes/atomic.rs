@@ -51,6 +51,8 @@ pub(crate) fn write(directory: &Path, payload: &Payload, group: Option<u32>) -> 
     if let Some(old) = &old
         && matches_payload(&directory.join(old), payload)
     {
+        // Another program may have deleted a link.
+        update_links(directory, payload)?;
         return Ok(false);
     }
 

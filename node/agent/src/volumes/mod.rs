@@ -360,6 +360,20 @@ pub(crate) async fn replace_unmounted(directory: &PodDirectory, pod: &Pod) -> Ve
     messages
 }
 
+/// Returns the paths of the pod's CSI, NFS and disk volumes at which nothing is mounted. That is normal for a CSI driver that
+/// only writes files, but publishing its volume again is harmless.
+pub(crate) fn missing_mounts(directory: &PodDirectory, pod: &Pod) -> Vec<PathBuf> {
+    let entries = remote::Entry::all(directory).into_iter();
+    let remote_paths = entries.map(|(_, entry)| entry.record.remote.target_path(directory));
+    let disk_paths = volumes(pod)
+        .filter_map(|volume| claim::resolved(directory, &volume.name))
+        .filter_map(|resolved| resolved.device.is_some().then_some(resolved.path));
+    remote_paths
+        .chain(disk_paths)
+        .filter(|path| is_mounted(path).is_ok_and(|is_mounted| !is_mounted))
+        .collect()
+}
+
 async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
     tokio::task::spawn_blocking(work)
         .await

@@ -221,6 +221,16 @@ pub(crate) fn in_use(node: &Path) -> BTreeSet<String> {
         .collect()
 }
 
+/// Records that another program has unmounted the volume at `path`, so that [`mount`] mounts it again.
+pub(crate) fn mark_unmounted(directory: &PodDirectory, path: &Path) -> Result<(), FileError> {
+    for (_, mut entry) in Entry::all(directory) {
+        if entry.record.is_mounted() && entry.record.remote.target_path(directory) == path {
+            entry.set_step(Step::Begun)?;
+        }
+    }
+    Ok(())
+}
+
 /// Mounts a volume for a pod and returns its path. Idempotent.
 pub(super) async fn mount(
     manager: &VolumeManager,

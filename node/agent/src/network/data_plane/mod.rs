@@ -4,22 +4,22 @@
 //! The agent runs it. Whenever the agent is not running, a [`standby`] process does, with the last known state. The sockets
 //! pass from one process to the other in a [`handover`], so no DNS query is refused and no BGP session ends.
 
+mod directory;
 mod handover;
 pub(crate) mod standby;
 mod successor;
 pub(crate) mod supervisor;
 
-use super::checkpoint::{Checkpoint, Checkpoints};
-use super::dns_address;
+use super::checkpoint::Checkpoints;
 use super::host::HostNetwork;
 use super::loadbalancer::bgp::{PeerRoutes, Speaker};
 use super::loadbalancer::{Announcer, AnnouncerEvent, Assignments, virtual_ip};
 use crate::error::AgentError;
-use crate::host::drift::{Outcome, POLL_INTERVAL, Repair, Resource};
+use crate::host::drift::Outcome;
+use directory::Directory;
 use handover::{Handover, Settings, State};
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::time::Duration;
 pub use successor::claim_data_plane;
@@ -59,14 +59,12 @@ pub(crate) struct DataPlane {
     pub inputs: Inputs,
     settings: Settings,
     dns_sockets: Arc<Sockets>,
-    listener: Arc<UnixListener>,
+    directory: Directory,
     speaker: Speaker,
     /// The addresses that this node announces with ARP.
     held: watch::Sender<BTreeSet<Ipv4Addr>>,
     announcer_events: mpsc::Sender<AnnouncerEvent>,
     outcomes: mpsc::Sender<Outcome>,
-    /// False in the standby process, which could not write the checkpoints again.
-    restores_directory: bool,
 }
 
 impl DataPlane {
@@ -95,6 +93,11 @@ impl DataPlane {
         }
 
         let data_plane = DataPlane {
+            directory: Directory {
+                data: settings.data.clone(),
+                host: host.clone(),
+                listener: watch::Sender::new(handover.listener),
+            },
             inputs: Inputs {
                 host,
                 assignments: watch::Sender::new(Arc::new(assignments)),
@@ -102,12 +105,10 @@ impl DataPlane {
             },
             settings,
             dns_sockets: handover.dns,
-            listener: handover.listener,
             speaker,
             held: watch::Sender::new(held),
             announcer_events,
             outcomes,
-            restores_directory: false,
         };
         Ok((
             data_plane,
@@ -129,7 +130,7 @@ impl DataPlane {
                 repairs: Vec::new(),
             },
             dns: self.dns_sockets.clone(),
-            listener: self.listener.clone(),
+            listener: self.directory.listener.borrow().clone(),
             connections: self.speaker.connections().borrow().clone(),
         }
     }
@@ -149,6 +150,7 @@ impl DataPlane {
                 .keep_restored(Monitor::open()?, self.outcomes.clone()),
         );
         tasks.spawn(host.clone().keep_checkpointed());
+        tasks.spawn(self.directory.clone().keep_restored(self.outcomes.clone()));
         let stop_dns = tokio_util::sync::CancellationToken::new();
         let _stop_dns_on_drop = stop_dns.clone().drop_guard();
         let dns = tokio::spawn(serve_dns(
@@ -163,18 +165,18 @@ impl DataPlane {
         let mut routes = self.inputs.routes.subscribe();
         let mut held = self.held.subscribe();
         let mut connections = self.speaker.connections();
+        let mut listener = self.directory.listener.subscribe();
         let (advertise, mut advertised) = mpsc::channel(1);
         tasks.spawn(follow_routes(routes.clone(), advertise));
 
         let mut stop = std::pin::pin!(stop);
-        let mut directory_checks = tokio::time::interval(POLL_INTERVAL);
         let stopped = loop {
             publish(self.handover());
             tokio::select! {
                 stopped = &mut stop => break stopped,
                 Some(desired) = advertised.recv() => self.speaker.advertise(desired),
                 Ok(()) = assignments.changed() => drop(announced.send_replace(assignments.borrow().clone())),
-                _ = directory_checks.tick() => self.restore_directory(),
+                Ok(()) = listener.changed() => {}
                 Ok(()) = routes.changed() => {}
                 Ok(()) = held.changed() => {}
                 Ok(()) = connections.changed() => {}
@@ -182,7 +184,9 @@ impl DataPlane {
         };
 
         tasks.shutdown().await;
-        self.restore_directory();
+        // The check may not have run since the last deletion.
+        let directory = self.directory.clone();
+        let _ = tokio::task::spawn_blocking(move || directory.restore(&mut Vec::new())).await;
         self.inputs.host.clone().write_checkpoints().await;
         // Dropping the sender stops the thread, which releases its port.
         drop(announced);
@@ -191,37 +195,6 @@ impl DataPlane {
         stop_dns.cancel();
         publish(self.handover());
         Ok((stopped, dns))
-    }
-
-    /// Creates the directory `network` and its content again if it has been deleted.
-    fn restore_directory(&mut self) {
-        let data = &self.settings.data;
-        // A data directory without a key belongs to a node that has left.
-        let has_socket = || handover::at_socket(data, |path| std::fs::exists(path)).unwrap_or(true);
-        if !self.restores_directory || !data.join("tls").exists() || has_socket() {
-            return;
-        }
-
-        let mut outcome = Outcome {
-            check: "the directory of the standby process",
-            repairs: Vec::new(),
-            failure: None,
-        };
-        match handover::listen(data) {
-            Ok(listener) => {
-                self.listener = listener;
-                let subject = "the checkpoints and the socket of the standby process".to_owned();
-                outcome
-                    .repairs
-                    .push(Repair::new(Resource::Directory, subject));
-            }
-            Err(error) => outcome.failure = Some(error.to_string()),
-        }
-        dns_address::record(data, self.settings.dns_address.ip());
-        for checkpoint in Checkpoint::ALL {
-            self.inputs.host.changed(checkpoint);
-        }
-        let _ = self.outcomes.try_send(outcome);
     }
 
     fn start_announcer(

@@ -10,12 +10,11 @@ use crate::host::drift::{self, Outcome, Repair};
 use crate::network::checkpoint::Checkpoints;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::UnixListener;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use trireme_node_lifecycle::l2_election::RANKS;
 
 /// How long the announcements stay unchanged, so that a restart of the agent moves no connection to another node. The pods of
@@ -23,6 +22,7 @@ use trireme_node_lifecycle::l2_election::RANKS;
 const DEMOTION_DELAY: Duration = Duration::from_secs(15);
 /// The number of repairs that are kept for the next agent to report. All of them are in the log.
 const MAX_REPAIRS: usize = 100;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs `trireme standby`. Its standard output is the socket in which the agent has left its handover.
 pub fn standby_main() -> Result<(), AgentError> {
@@ -48,17 +48,17 @@ fn read_mailbox() -> io::Result<Handover> {
 async fn run(mut handover: Handover) -> Result<(), AgentError> {
     tracing::info!("the agent has exited; taking over the data plane");
     let data = handover.state.settings.data.clone();
-    let listener =
-        listen(&handover).map_err(|error| AgentError::io("listening for the next agent", error))?;
 
     let (sender, mut outcomes) = drift::outcome_channel();
     let mut repairs = Vec::new();
     loop {
         let (mut data_plane, _notices) = DataPlane::open(handover, sender.clone()).await?;
         let inputs = data_plane.inputs.clone();
+        let listener = data_plane.directory.listener.subscribe();
         let next_agent = async {
             tokio::select! {
-                next_agent = wait_for_next_agent(&listener, &data) => next_agent,
+                next_agent = accept_next_agent(listener) => next_agent,
+                never = exit_when_superseded(&data) => match never {},
                 never = demote(&inputs) => match never {},
                 never = collect_repairs(&mut outcomes, &mut repairs) => match never {},
             }
@@ -79,30 +79,38 @@ async fn run(mut handover: Handover) -> Result<(), AgentError> {
     }
 }
 
-fn listen(handover: &Handover) -> io::Result<UnixListener> {
-    let listener = handover.listener.try_clone()?;
-    listener.set_nonblocking(true)?;
-    UnixListener::from_std(listener)
+/// Returns the connection of the next agent. The listener is replaced if its socket is deleted.
+async fn accept_next_agent(mut listener: watch::Receiver<Arc<UnixListener>>) -> UnixStream {
+    loop {
+        let current = listener.borrow_and_update().clone();
+        tokio::select! {
+            accepted = accept(&current) => match accepted {
+                Ok(stream) => return stream,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept the next agent");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            },
+            Ok(()) = listener.changed() => {}
+        }
+    }
 }
 
-/// Returns the connection of the next agent. Exits if the process must end without a handover.
-async fn wait_for_next_agent(listener: &UnixListener, data: &Path) -> UnixStream {
-    loop {
-        tokio::select! {
-            accepted = listener.accept() => match accepted.and_then(|(stream, _)| stream.into_std()) {
-                Ok(stream) => return stream,
-                Err(error) => tracing::warn!(%error, "failed to accept the next agent"),
-            },
-            reason = successor::wait_until_superseded(data) => {
-                tracing::info!("{reason}; exiting");
-                // The checkpoints would be outdated by the time that an agent of this release starts again.
-                Checkpoints::open(data).discard();
-                // An earlier release fails unless the DNS port is free within milliseconds, so nothing is shut down in order.
-                std::process::exit(0);
-            }
-        }
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
+async fn accept(listener: &UnixListener) -> io::Result<UnixStream> {
+    listener.set_nonblocking(true)?;
+    let listener = tokio::net::UnixListener::from_std(listener.try_clone()?)?;
+    let (stream, _) = listener.accept().await?;
+    stream.into_std()
+}
+
+/// Exits when the process must end without a handover.
+async fn exit_when_superseded(data: &Path) -> std::convert::Infallible {
+    let reason = successor::wait_until_superseded(data).await;
+    tracing::info!("{reason}; exiting");
+    // The checkpoints would be outdated by the time that an agent of this release starts again.
+    Checkpoints::open(data).discard();
+    // An earlier release fails unless the DNS port is free within milliseconds, so nothing is shut down in order.
+    std::process::exit(0)
 }
 
 /// After a delay, keeps this node's addresses and routes only for the case that no other node announces them.

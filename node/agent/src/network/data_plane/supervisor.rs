@@ -8,7 +8,6 @@ use super::{DataPlane, Inputs, Notices};
 use crate::config::AgentConfig;
 use crate::error::AgentError;
 use crate::host::drift::Outcome;
-use crate::network::dns_address;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -21,7 +20,7 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 use trireme_container::Cgroup;
-use trireme_network::dns::Sockets;
+use trireme_network::dns::{self, Sockets};
 
 /// How long the agent waits for the standby process to hand over, before it kills that process.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -86,8 +85,7 @@ impl Supervisor {
             failure: None,
         });
 
-        let (mut data_plane, notices) = DataPlane::open(handover, outcomes).await?;
-        data_plane.restores_directory = true;
+        let (data_plane, notices) = DataPlane::open(handover, outcomes).await?;
         let inputs = data_plane.inputs.clone();
         let (stop, stopped) = oneshot::channel();
         let cgroup = config.has_standby.then_some(cgroup);
@@ -112,7 +110,7 @@ fn take_over(
     standby: &Cgroup,
     mailbox: &mut Mailbox,
 ) -> Result<Handover, AgentError> {
-    dns_address::claim(&settings.data, settings.dns_address.ip())?;
+    dns::claim_address(settings.dns_address.ip())?;
     let inherited = request_handover(&settings.data, mailbox).inspect_err(|error| {
         if !matches!(
             error.kind(),

@@ -7,7 +7,7 @@ mod signal;
 mod start;
 pub(crate) mod volume_refresh;
 
-use crate::context::mailbox::Sandboxed;
+use crate::context::mailbox::{PodMessage, Sandboxed};
 use crate::context::object_cache;
 use crate::host::checkpoint::PodDirectory;
 use crate::host::container_id::container_id;
@@ -84,6 +84,9 @@ impl PodBackend for LinuxPod {
                     let event = EventRecord::warning("FailedMount", message, None);
                     self.manager.context.events.pod(&state.pod, event);
                 }
+                for path in volumes::missing_mounts(&self.directory, &state.pod) {
+                    let _ = state.sender.try_send(PodMessage::Unmounted(path));
+                }
             }
 
             let SandboxState::Ready { ip } = &state.runtime.sandbox else {
@@ -151,6 +154,11 @@ impl PodBackend for LinuxPod {
             }
             PodEvent::VolumeSourceChanged => self.refresh_volumes(state),
             PodEvent::VolumesRefreshed(result) => self.finish_refresh(state, result),
+            PodEvent::VolumeUnmounted(path) => {
+                if let Err(error) = volumes::remote::mark_unmounted(&self.directory, path) {
+                    tracing::warn!(uid = state.uid, %error, "failed to record that a volume was unmounted");
+                }
+            }
             PodEvent::SandboxChanged(sandbox) => self.set_sandbox(state, sandbox),
             PodEvent::Published => {
                 let annotations = state.pod.metadata.annotations.as_ref();

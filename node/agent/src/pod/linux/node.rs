@@ -22,7 +22,7 @@ pub(crate) struct LinuxNode {
     containers: BTreeMap<String, ContainerStates>,
     sandboxes: BTreeMap<String, PodSandbox>,
     recovered: BTreeSet<String>,
-    /// The pod directories without a readable checkpoint whose volumes still have to be removed.
+    /// The pod directories without a readable checkpoint, until the API server has listed this node's pods.
     orphaned_dirs: Vec<PodDirectory>,
 }
 
@@ -56,17 +56,15 @@ impl LinuxNode {
         }
     }
 
-    fn remove_directory(&mut self, uid: &str) {
+    /// Keeps the volumes of a pod whose checkpoint is lost, as after a power failure, because the pod may still exist.
+    fn keep_directory(&mut self, uid: &str) {
         tracing::warn!(
             uid,
-            "removing a pod directory because it has no readable checkpoint"
+            "a pod has no readable checkpoint; if it still exists, its containers are restarted with the same volumes"
         );
         let directory = PodDirectory::new(&self.manager.context.config.data, uid);
         self.manager.device_manager.devices.release(uid, &directory);
-        if let Err(error) = volumes::remove(&directory).and_then(|()| directory.remove()) {
-            tracing::warn!(uid, %error, "failed to remove a pod directory; will retry");
-            self.orphaned_dirs.push(directory);
-        }
+        self.orphaned_dirs.push(directory);
     }
 }
 
@@ -84,7 +82,7 @@ impl NodeBackend for LinuxNode {
         let mut pods = Vec::new();
         for (uid, checkpoint) in take(&mut self.records) {
             let Some((pod, runtime)) = checkpoint else {
-                self.remove_directory(&uid);
+                self.keep_directory(&uid);
                 continue;
             };
             let containers = self.containers.remove(&uid).unwrap_or_default();
@@ -138,9 +136,10 @@ impl NodeBackend for LinuxNode {
         let unused =
             directories.filter(|directory| self.manager.pods.get(directory.uid()).is_none());
         let removals = unused.map(|directory| {
-            let volumes = self.manager.volumes.clone();
+            let manager = self.manager.clone();
             async move {
-                volumes::tear_down(&volumes, None, &directory).await;
+                volumes::tear_down(&manager.volumes, None, &directory).await;
+                manager.users.release(directory.uid());
                 if let Err(error) = directory.remove() {
                     tracing::warn!(uid = directory.uid(), %error, "failed to remove a pod directory");
                 }

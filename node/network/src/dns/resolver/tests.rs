@@ -66,6 +66,19 @@ fn snapshot() -> Snapshot {
     )
 }
 
+#[test]
+fn cluster_names_fail_instead_of_being_absent_until_the_services_are_known() {
+    let unknown = Snapshot::unknown("cluster.local");
+    assert_eq!(
+        query_in(&unknown, "web.shop.svc.cluster.local.", RecordType::A),
+        "ServFail"
+    );
+    assert_eq!(
+        query_in(&unknown, "example.org.", RecordType::A),
+        "elsewhere"
+    );
+}
+
 fn query(name: &str, kind: RecordType) -> String {
     query_in(&snapshot(), name, kind)
 }
