@@ -122,6 +122,7 @@ impl Fixture {
         self.wait_for_drivers("1")?;
         let (node, volume) = self.check_claim()?;
         self.check_agent_restart(&node)?;
+        self.check_remount(&node, &volume)?;
         self.check_expansion("data", &volume)?;
         self.check_data_sources(&node, &volume)?;
         self.check_raw_block_volume()?;
@@ -314,6 +315,31 @@ impl Fixture {
             names.lines().count() == 3,
             "all three pods must share the volume: {names}"
         );
+        Ok(())
+    }
+
+    /// Checks that a volume is published again after another program has unmounted it, with and without a running agent.
+    fn check_remount(&self, node: &str, volume: &str) -> Result<()> {
+        let uid = self
+            .kubectl
+            .ok(&["get", "pod", "first", "-o=jsonpath={.metadata.uid}"])?;
+        let pod = self.cluster.data().join(node).join("pods").join(uid);
+        let target = pod.join(format!("volumes/kubernetes.io~csi/{volume}/mount"));
+        let unmount = || nix::mount::umount2(&target, nix::mount::MntFlags::MNT_DETACH);
+        let wait_for_mount = || {
+            eventually("the volume is mounted again", TIMEOUT, || {
+                Ok(target.join("names").metadata()?)
+            })
+        };
+
+        unmount()?;
+        let (_, time) = wait_for_mount()?;
+        println!("a CSI volume: mounted again after {time:.2?}");
+
+        let arguments = self.cluster.stop_machine(node, Signal::SIGKILL)?;
+        unmount()?;
+        self.cluster.start_machine(node, &trireme()?, &arguments)?;
+        wait_for_mount()?;
         Ok(())
     }
 

@@ -35,6 +35,17 @@ fn every_resource_is_restored_with_direct_routes() -> Result<()> {
 }
 
 #[test]
+#[ignore = "repeats every change for a second IP family; scripts/test.sh long runs it"]
+fn every_resource_is_restored_in_a_dual_stack_cluster() -> Result<()> {
+    let cidrs = [
+        ("TRIREME_CLUSTER_CIDR", "10.42.0.0/16,fd42::/56"),
+        ("TRIREME_SERVICE_CIDR", "10.43.0.0/16,fd43::/112"),
+    ];
+    Application::start_with(&["--servers", "1"], &cidrs)?
+        .run(|application| Node::of(application)?.restores(|_| true))
+}
+
+#[test]
 fn the_tunnel_and_the_rules_in_a_host_firewall_are_restored() -> Result<()> {
     Application::start(&["--servers", "1"])?.run(|application| {
         let node = Node::of(application)?;
@@ -111,7 +122,19 @@ impl<'a> Node<'a> {
     }
 
     fn add_directories(&self, inventory: &mut Inventory) {
-        for name in ["plugins", "plugins_registry", "device-plugins/kubelet.sock"] {
+        let names = [
+            "plugins",
+            "plugins_registry",
+            "device-plugins/kubelet.sock",
+            "network/boot-id",
+            "network/dns.json",
+            "network/firewall.json",
+            "network/policies.nft",
+            "network/routes.json",
+            "network/services.nft",
+            "network/standby.sock",
+        ];
+        for name in names {
             let path = self.data.join(name);
             if path.exists() {
                 let commands = vec![format!("rm -r {}", path.display())];
@@ -139,6 +162,10 @@ impl<'a> Node<'a> {
 
     /// Applies the selected changes, and checks that each is undone and reported.
     fn restores(&self, is_selected: impl Fn(&Drift) -> bool) -> Result<()> {
+        // Checkpoints are written shortly after the rules.
+        eventually("the policies are checkpointed", TIMEOUT, || {
+            Ok(self.data.join("network/policies.nft").metadata()?)
+        })?;
         let expected = self.inventory()?;
         let drifts = expected.drifts().into_iter().filter(is_selected);
         let (notified, polled): (Vec<Drift>, Vec<Drift>) =

@@ -4,6 +4,7 @@ mod drift;
 mod network_managers;
 mod restarts;
 mod traffic;
+mod volumes;
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -79,7 +80,12 @@ fn deploy(kubectl: &Kubectl) -> Result<Client> {
 impl Application {
     /// Starts a cluster with two nodes. `arguments` are added to `trireme up`.
     fn start(arguments: &[&str]) -> Result<Application> {
-        let cluster = Cluster::up(&[&["--nodes", "2", "--no-sample"], arguments].concat())?;
+        Application::start_with(arguments, &[])
+    }
+
+    fn start_with(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Application> {
+        let arguments = [&["--nodes", "2", "--no-sample"], arguments].concat();
+        let cluster = Cluster::up_with(&arguments, environment)?;
         let kubectl = cluster.kubectl("1.37")?;
         let client = deploy(&kubectl)?;
         Ok(Application {

@@ -16,9 +16,10 @@ const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 const NODES: [&str; 2] = [NODE, "node-2"];
 /// How long requests are sent in each state of the machines.
 const DWELL_TIME: Duration = Duration::from_secs(2);
-/// A host firewall that ends in a rule for all packets, instead of having a drop policy.
+/// A host firewall that passes all new connections to a rejecting chain, instead of having a drop policy.
 const REJECTING_FIREWALL: &str = "nft 'table inet host {
-  chain forward { type filter hook forward priority 0; policy accept; counter reject; }
+  chain rejected { counter reject; }
+  chain forward { type filter hook forward priority 0; policy accept; ct state new jump rejected; }
 }'";
 
 #[test]
@@ -144,7 +145,8 @@ fn the_standby_restores_the_network_until_the_node_leaves() -> Result<()> {
     Application::start(&["--servers", "1"])?.run(|application| {
         std::thread::sleep(DWELL_TIME);
         // The agent writes its checkpoints again before it exits.
-        std::fs::remove_dir_all(application.cluster.data().join(NODE).join("network"))?;
+        let directory = application.cluster.data().join(NODE).join("network");
+        std::fs::remove_dir_all(&directory)?;
         application.cluster.stop_machine(NODE, Signal::SIGTERM)?;
         let namespace = application.namespace_of(NODE)?;
         let tables = shell(&namespace, "nft list tables | sort")?;
@@ -154,6 +156,12 @@ fn the_standby_restores_the_network_until_the_node_leaves() -> Result<()> {
             let restored = shell(&namespace, "nft list tables | sort")?;
             ensure!(restored == tables, "{restored}");
             application.client.check()
+        })?;
+
+        std::fs::remove_dir_all(&directory)?;
+        eventually("the standby restores its directory", TIMEOUT, || {
+            directory.join("standby.sock").metadata()?;
+            Ok(directory.join("policies.nft").metadata()?)
         })?;
 
         shell(&namespace, REJECTING_FIREWALL)?;

@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::eventually;
@@ -137,6 +137,16 @@ impl Machine {
         let output_text =
             output_text.with_context(|| format!("{script}\nfailed with {response}"))?;
         Ok(output_text.trim().to_owned())
+    }
+
+    /// Runs the script `change`, and prints how long the node takes to make the command `is_restored` succeed.
+    pub fn time_repair(&self, change: &str, is_restored: &str) -> Result<()> {
+        let start = Instant::now();
+        self.run(&format!(
+            "{change}\nuntil {is_restored}; do sleep 0.2; done"
+        ))?;
+        println!("{change}: restored after {:.2?}", start.elapsed());
+        Ok(())
     }
 
     pub fn console(&self) -> String {

@@ -51,6 +51,7 @@ fn with_wireguard_and_quotas() -> Result<()> {
             ("huge pages", resources::huge_pages),
             ("block I/O", resources::block_io),
             ("volume sizes", resources::volume_sizes),
+            ("conntrack limit", resources::conntrack_limit),
             ("NetworkChaos", netem::check_all),
             ("WireGuard", wireguard::check_all),
         ],

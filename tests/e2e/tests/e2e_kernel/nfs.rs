@@ -69,6 +69,10 @@ fn shared(fixture: &Fixture) -> Result<()> {
     expect_mount_count(fixture, 3)?;
     fixture.delete(&["claimed", "reader"])?;
     expect_mount_count(fixture, 1)?;
+    fixture.machine.time_repair(
+        "umount -l $(grep kubernetes.io~nfs /proc/mounts | cut -d ' ' -f 2)",
+        "grep -q kubernetes.io~nfs /proc/mounts",
+    )?;
     let content = fixture.machine.run("cat /srv/shared/*")?;
     ensure!(content == "one\ntwo", "{content}");
     Ok(())

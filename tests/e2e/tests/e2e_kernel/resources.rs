@@ -139,3 +139,12 @@ pub fn block_io(fixture: &Fixture) -> Result<()> {
     })
     .map(drop)
 }
+
+/// Only a node in the machine's own network namespace can set the limit.
+pub fn conntrack_limit(fixture: &Fixture) -> Result<()> {
+    let file = "/proc/sys/net/netfilter/nf_conntrack_max";
+    let lower = format!("echo 10000 > {file}");
+    fixture
+        .machine
+        .time_repair(&lower, &format!("grep -qx 131072 {file}"))
+}

@@ -57,8 +57,15 @@ pub fn check_all(fixture: &Fixture) -> Result<()> {
     let port = kubectl("get service web -o jsonpath={..nodePort}")?;
     output(Command::new("curl").args(["-fsS", "-m", "20", &format!("http://{ADDRESS}:{port}/")]))
         .with_context(state)?;
-    fixture
-        .machine
-        .run("wg | grep 'latest handshake'")
-        .map(drop)
+    fixture.machine.run("wg | grep 'latest handshake'")?;
+
+    for change in [
+        "wg set trireme-wg peer $(wg show trireme-wg peers) remove",
+        "ip link delete trireme-wg",
+    ] {
+        let has_peer = "wg show trireme-wg peers | grep -q .";
+        fixture.machine.time_repair(change, has_peer)?;
+        eventually(change, TIMEOUT, || kubectl(&large)).with_context(state)?;
+    }
+    Ok(())
 }
