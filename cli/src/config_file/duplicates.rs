@@ -9,7 +9,7 @@ use super::Role;
 
 /// Returns the keys that are repeated at the top level or within a section of a valid file.
 pub fn find(text: &str) -> BTreeSet<String> {
-    let found: Option<Duplicates> = serde_yaml_ng::from_str(text).unwrap_or_default();
+    let found: Option<Duplicates> = trireme_yaml::from_str(text).unwrap_or_default();
     found.unwrap_or_default().0
 }
 
