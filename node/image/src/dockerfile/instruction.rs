@@ -369,9 +369,15 @@ fn json(text: &str) -> Result<Option<Vec<String>>, ArgumentError> {
     };
     match serde_json::from_str::<Vec<String>>(text) {
         Ok(list) => Ok(Some(list)),
-        // Text that starts with `[` and whitespace but is not valid JSON is the shell's `[` test command, so treat it
-        // as the shell form.
-        Err(_) if inner.starts_with(char::is_whitespace) => Ok(None),
+        // Text that starts with `[` or `[[` and whitespace but is not valid JSON is one of the shell's test commands.
+        Err(_)
+            if inner
+                .strip_prefix('[')
+                .unwrap_or(inner)
+                .starts_with(char::is_whitespace) =>
+        {
+            Ok(None)
+        }
         Err(_) if text.contains(['“', '”', '„', '‘', '’', '«', '»']) => {
             Err(ArgumentError::TypographicQuotes(text.to_owned()))
         }

@@ -206,6 +206,10 @@ fn shell_test_bracket_is_not_exec_form() {
         parse_kinds("FROM a\nRUN [ \"$B\" = \"c\" ]")[1],
         run("[ \"$B\" = \"c\" ]")
     );
+    assert_eq!(
+        parse_kinds("FROM a\nRUN [[ -d /bin ]]")[1],
+        run("[[ -d /bin ]]")
+    );
 }
 
 #[test]
