@@ -1,6 +1,6 @@
 //! Downward API: renders a pod's fields and container resources as strings.
 
-use k8s_openapi::api::core::v1::{Container, ObjectFieldSelector, Pod, ResourceFieldSelector};
+use k8s_openapi::api::core::v1::{ObjectFieldSelector, Pod, ResourceFieldSelector};
 use std::collections::BTreeMap;
 use std::iter;
 use trireme_model::quantity::{Quantity, QuantityError};
@@ -112,9 +112,10 @@ pub(crate) fn field(
     }
 }
 
-/// Returns the selected resource request or limit, divided by the divisor and rounded up.
+/// Returns the selected resource request or limit, divided by the divisor and rounded up. A container without a limit has
+/// that of its pod, or else the node's allocatable amount.
 pub(crate) fn resource(
-    containers: &[Container],
+    pod: &Pod,
     default_container: Option<&str>,
     values: &DownwardValues,
     selector: &ResourceFieldSelector,
@@ -124,15 +125,16 @@ pub(crate) fn resource(
         .as_deref()
         .filter(|name| !name.is_empty())
         .or(default_container);
-    let container = containers
-        .iter()
-        .find(|c| Some(c.name.as_str()) == name)
+    let container = trireme_node_lifecycle::containers(pod)
+        .into_iter()
+        .map(|found| found.container)
+        .find(|container| Some(container.name.as_str()) == name)
         .ok_or_else(|| DownwardApiError::ContainerNotFound(name.unwrap_or_default().to_owned()))?;
     let (table, resource) = selector
         .resource
         .split_once('.')
         .ok_or_else(|| DownwardApiError::UnsupportedResource(selector.resource.clone()))?;
-    let resources = container.resources.clone().unwrap_or_default();
+    let resources = container.resources.unwrap_or_default();
     let limits = resources.limits.unwrap_or_default();
     let requests = resources.requests.unwrap_or_default();
     let milli = |map: &BTreeMap<String, _>| -> Option<i128> {
@@ -147,8 +149,14 @@ pub(crate) fn resource(
         _ => 0,
     };
 
+    let pod_limits = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.resources.as_ref()?.limits.as_ref());
+    let mut set_limits = iter::once(&limits).chain(pod_limits).filter_map(milli);
+
     let value = match table {
-        "limits" => milli(&limits).unwrap_or(node),
+        "limits" => set_limits.find(|limit| *limit > 0).unwrap_or(node),
         "requests" => milli(&requests).or_else(|| milli(&limits)).unwrap_or(0),
         _ => {
             return Err(DownwardApiError::UnsupportedResource(
@@ -205,10 +213,9 @@ mod tests {
         assert_eq!(of("status.hostIPs").unwrap(), "192.168.1.2");
         assert!(of("spec.nosuch").is_err());
 
-        let containers = pod.spec.as_ref().unwrap().containers.clone();
         let amount = |value: serde_json::Value| {
             let selector = serde_json::from_value(value).unwrap();
-            resource(&containers, Some("app"), &values, &selector)
+            resource(&pod, Some("app"), &values, &selector)
         };
         assert_eq!(amount(json!({"resource": "limits.cpu"})).unwrap(), "2");
         assert_eq!(
@@ -220,5 +227,26 @@ mod tests {
             "64"
         );
         assert!(amount(json!({"resource": "limits.memory", "containerName": "x"})).is_err());
+    }
+
+    #[test]
+    fn a_container_without_a_limit_has_that_of_its_pod_or_its_node() {
+        let pod: Pod = serde_json::from_value(json!({"metadata": {}, "spec": {
+            "resources": {"limits": {"memory": "64"}},
+            "containers": [{"name": "app", "resources": {"limits": {"cpu": "0"}}}],
+        }}))
+        .unwrap();
+        let values = DownwardValues {
+            node_cpu_milli: 8000,
+            node_memory_bytes: 1 << 30,
+            ..DownwardValues::default()
+        };
+        for (name, expected) in [("limits.memory", "64"), ("limits.cpu", "8")] {
+            let selector = serde_json::from_value(json!({"resource": name})).unwrap();
+            assert_eq!(
+                resource(&pod, Some("app"), &values, &selector).unwrap(),
+                expected
+            );
+        }
     }
 }

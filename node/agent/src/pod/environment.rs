@@ -237,12 +237,8 @@ async fn from_source(
     }
 
     if let Some(selector) = &source.resource_field_ref {
-        let all: Vec<Container> = trireme_node_lifecycle::containers(pod)
-            .into_iter()
-            .map(|found| found.container)
-            .collect();
         let value = downward_api::resource(
-            &all,
+            pod,
             Some(&container.name),
             sources.downward_values,
             selector,

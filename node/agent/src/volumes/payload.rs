@@ -4,9 +4,7 @@ use crate::context::downward_api::{self, DownwardApiError, DownwardValues};
 use crate::context::object_cache::{self, ObjectCache, ObjectReadError, Reference, ReferenceKind};
 use crate::context::token::{TokenError, Tokens};
 use crate::volumes::atomic::{File, InvalidPath, Payload, check_path};
-use k8s_openapi::api::core::v1::{
-    Container, DownwardAPIVolumeFile, KeyToPath, Pod, Volume, VolumeProjection,
-};
+use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume, VolumeProjection};
 
 /// The file mode if `defaultMode` is not set.
 const DEFAULT_MODE: u32 = 0o644;
@@ -263,16 +261,12 @@ fn downward_files(
     default: u32,
     sources: &Sources<'_>,
 ) -> Result<(), PayloadError> {
-    let containers: Vec<Container> = trireme_node_lifecycle::containers(sources.pod)
-        .into_iter()
-        .map(|found| found.container)
-        .collect();
     for item in items.into_iter().flatten() {
         let path = check_path(&item.path)?;
         let text = if let Some(selector) = &item.field_ref {
             downward_api::field(sources.pod, sources.downward_values, selector)?
         } else if let Some(selector) = &item.resource_field_ref {
-            downward_api::resource(&containers, None, sources.downward_values, selector)?
+            downward_api::resource(sources.pod, None, sources.downward_values, selector)?
         } else {
             String::new()
         };
