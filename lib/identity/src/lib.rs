@@ -20,6 +20,7 @@ mod encryption_at_rest;
 mod integrity;
 mod reloadable;
 mod renewal_proof;
+mod sec1;
 mod trust;
 mod untrusted_clients;
 mod validity;
@@ -43,6 +44,7 @@ pub use reloadable::ReloadableCertificate;
 #[allow(deprecated)]
 pub use renewal_proof::Proof;
 pub use renewal_proof::{ProofError, RenewalProof};
+pub use sec1::to_sec1;
 #[allow(deprecated)]
 pub use trust::Trust;
 pub use trust::TrustStore;

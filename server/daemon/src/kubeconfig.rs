@@ -57,7 +57,7 @@ pub(crate) fn with_endpoint(
             "name": "kubernetes-admin",
             "user": {
                 "client-certificate-data": STANDARD.encode(&credential.certificate_pem),
-                "client-key-data": STANDARD.encode(&credential.key_pem),
+                "client-key-data": STANDARD.encode(trireme_identity::to_sec1(&credential.key_pem)),
             },
         }],
         "contexts": contexts,
