@@ -10,6 +10,7 @@ mod stream_proxy;
 pub(crate) mod streaming;
 mod transform;
 mod watch_body;
+pub(crate) mod websocket;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -12,6 +12,7 @@ use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
 use crate::egress::node_client::{self, NodeClient};
+use crate::endpoints::websocket::Framing;
 use crate::registry::subresource;
 use crate::registry::verb::Caller;
 use crate::request::params::Params;
@@ -48,6 +49,9 @@ pub(crate) async fn connect(
         response
             .headers_mut()
             .insert(header::CONTENT_TYPE, content_type.clone());
+    }
+    if target.subresource_name() == "log" {
+        response.extensions_mut().insert(Framing::Log);
     }
     Ok(response)
 }

@@ -9,6 +9,7 @@ use trireme_rules::table::write;
 
 use crate::endpoints::streaming::Streaming;
 use crate::endpoints::transform;
+use crate::endpoints::websocket::Framing;
 use crate::registry::verb::watch::{EventType, Item, Watcher, frame, line, partial_frame};
 use crate::request::clock;
 use crate::request::respond::{Accepted, Body, BodyError, Encoding, Shape};
@@ -66,6 +67,10 @@ pub(crate) fn respond(
             _ => "application/json",
         }),
     );
+    response.extensions_mut().insert(match encoding {
+        Encoding::Protobuf => Framing::Protobuf,
+        _ => Framing::JsonLines,
+    });
     Ok(response)
 }
 

@@ -9,11 +9,11 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::{Request, Response, Version, header};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
@@ -32,6 +32,7 @@ use crate::auth::authenticate;
 use crate::endpoints::grpc;
 use crate::endpoints::grpc::GrpcServices;
 use crate::endpoints::streaming::CloseConnection;
+use crate::endpoints::websocket::Handshake;
 use crate::filters::audit::{self, Impersonator, Peer};
 use crate::request::errors;
 use crate::request::identity::Identity;
@@ -292,8 +293,11 @@ impl Port {
         let failover = Failover::new(move || replica.has_lost_quorum());
         let close = failover.close.clone();
         let stalled = CancellationToken::new();
+        // A WebSocket continues in this task, so that it counts towards the connection limit and ends at shutdown.
+        let websocket = Arc::new(Mutex::new(None));
         let service = {
             let api = api.clone();
+            let websocket = websocket.clone();
             let first_request = first_request.clone();
             let stalled = CloseConnection(stalled.clone());
             hyper::service::service_fn(move |mut request: Request<Incoming>| {
@@ -309,10 +313,17 @@ impl Port {
                 let identity = identity.clone();
                 let failover = failover.clone();
                 let xds = Failover::is_passive_xds(&request);
+                let upgrade = Handshake::of(&request)
+                    .map(|handshake| Box::new((handshake, websocket.clone())));
                 let handling =
                     handle_request(api.clone(), services, pages.clone(), identity, request);
                 async move {
-                    let response = api.handler.registry.store.offloader().run(handling).await;
+                    let mut response = api.handler.registry.store.offloader().run(handling).await;
+                    if let Some((handshake, websocket)) = upgrade.map(|boxed| *boxed) {
+                        let session;
+                        (response, session) = handshake.complete(response);
+                        *websocket.lock().unwrap_or_else(PoisonError::into_inner) = session;
+                    }
                     Ok::<_, Infallible>(failover.apply(xds, response))
                 }
             })
@@ -340,11 +351,22 @@ impl Port {
         // every wakeup of the connection.
         let mut early_end = FuturesUnordered::from_iter([early_end]);
         tokio::select! {
-            result = connection.as_mut() => return result,
-            Some(end) = early_end.next() => end?,
+            result = connection.as_mut() => result?,
+            Some(end) = early_end.next() => {
+                end?;
+                connection.as_mut().graceful_shutdown();
+                return connection.await;
+            }
         }
-        connection.as_mut().graceful_shutdown();
-        connection.await
+
+        let session = websocket
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+        if let Some(session) = session {
+            session.run(Box::pin(early_end.next().map(drop))).await;
+        }
+        Ok(())
     }
 }
 

@@ -38,3 +38,4 @@ mod transport;
 mod unsupported_fields;
 mod watches;
 mod webhook_server;
+mod websockets;

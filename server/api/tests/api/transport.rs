@@ -73,7 +73,7 @@ pub struct TestServer {
     pub cluster: Cluster,
     pub ca: TestCa,
     address: SocketAddr,
-    shutdown: CancellationToken,
+    pub shutdown: CancellationToken,
     server: tokio::task::JoinHandle<()>,
 }
 
@@ -165,7 +165,7 @@ impl TestServer {
         (code, serde_json::from_slice(&bytes).unwrap_or(Value::Null))
     }
 
-    async fn dial(
+    pub async fn dial(
         &self,
         client: Option<&Pair>,
         http2: bool,
