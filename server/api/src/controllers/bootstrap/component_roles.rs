@@ -123,7 +123,16 @@ pub(super) const ROLES: &[(&str, &[Rule])] = &[
         &[
             EVENTS,
             ("create", "coordination.k8s.io", "leases"),
-            ("get update", "coordination.k8s.io", "leases=kube-scheduler"),
+            (
+                "get list update watch",
+                "coordination.k8s.io",
+                "leases=kube-scheduler",
+            ),
+            (
+                "create delete deletecollection get list patch update watch",
+                "coordination.k8s.io",
+                "leasecandidates",
+            ),
             (
                 READ,
                 "core",
@@ -131,6 +140,7 @@ pub(super) const ROLES: &[(&str, &[Rule])] = &[
             ),
             ("delete get list watch", "core", "pods"),
             ("create", "core", "bindings pods/binding"),
+            ("update", "core", "pods/finalizers"),
             ("patch update", "core", "pods/status"),
             (READ, "apps extensions", "replicasets"),
             (READ, "apps", "statefulsets"),
@@ -141,10 +151,12 @@ pub(super) const ROLES: &[(&str, &[Rule])] = &[
                 "resource.k8s.io",
                 "resourceclaims resourceclaims/status",
             ),
+            ("create delete", "resource.k8s.io", "resourceclaims"),
+            ("patch update", "resource.k8s.io", "resourceclaims/binding"),
             (
                 READ,
                 "storage.k8s.io",
-                "csidrivers csinodes csistoragecapacities",
+                "csidrivers csinodes csistoragecapacities volumeattachments",
             ),
             TOKEN_REVIEWS,
             ACCESS_REVIEWS,
@@ -183,7 +195,7 @@ pub(super) const ROLES: &[(&str, &[Rule])] = &[
             ("create", "core", "pods/eviction"),
             (READ, "core", "configmaps secrets"),
             ("get", "core", "persistentvolumeclaims persistentvolumes"),
-            ("get", "core", "endpoints"),
+            ("get", "core", "endpoints serviceaccounts"),
             ("create get list watch", "certificates.k8s.io", REQUESTS),
             (
                 "create delete get patch update",
@@ -223,6 +235,7 @@ pub(super) const ROLES: &[(&str, &[Rule])] = &[
             (READ, "core", "nodes"),
             EVENTS,
             ("list watch", "discovery.k8s.io", "endpointslices"),
+            ("list watch", "networking.k8s.io", "servicecidrs"),
         ],
     ),
     (

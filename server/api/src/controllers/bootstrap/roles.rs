@@ -13,6 +13,26 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 const READ: &[&str] = &["get", "list", "watch"];
 const WRITE: &[&str] = &["create", "delete", "deletecollection", "patch", "update"];
 const ALL: &[&str] = &["*"];
+const EVENTS_GROUP: &str = "events.k8s.io";
+/// This group is no longer served, but many charts still name it in their Roles. A user can only create a Role with
+/// permissions that the user has.
+const LEGACY_GROUP: &str = "extensions";
+const LEGACY_RESOURCES: &[&str] = &[
+    "daemonsets",
+    "deployments",
+    "deployments/scale",
+    "ingresses",
+    "networkpolicies",
+    "replicasets",
+    "replicasets/scale",
+    "replicationcontrollers/scale",
+];
+const LEGACY_STATUSES: &[&str] = &[
+    "daemonsets/status",
+    "deployments/status",
+    "ingresses/status",
+    "replicasets/status",
+];
 
 fn rule(verbs: &[&str], groups: &[&str], resources: &[&str]) -> Value {
     json!({ "verbs": verbs, "apiGroups": groups, "resources": resources })
@@ -108,7 +128,17 @@ fn rules_per_group(
 /// Returns the rules of the `view` ClusterRole, which can read everything in a namespace except Secrets and RBAC
 /// objects.
 fn view_rules() -> Vec<Value> {
-    rules_per_group(READ, |grants| grants.view)
+    let mut rules = rules_per_group(READ, |grants| grants.view);
+    rules.extend([
+        rule(READ, &[""], &["bindings", "namespaces/status"]),
+        rule(READ, &[EVENTS_GROUP], &["events"]),
+        rule(
+            READ,
+            &[LEGACY_GROUP],
+            &[LEGACY_RESOURCES, LEGACY_STATUSES].concat(),
+        ),
+    ]);
+    rules
 }
 
 fn edit_rules() -> Vec<Value> {
@@ -116,6 +146,14 @@ fn edit_rules() -> Vec<Value> {
     rules.push(rule(&["impersonate"], &[""], &["serviceaccounts"]));
     rules.extend(rules_per_group(&["create"], |grants| grants.edit_creates));
     rules.extend(rules_per_group(WRITE, |grants| grants.edit));
+    rules.extend([
+        rule(WRITE, &[EVENTS_GROUP], &["events"]),
+        rule(
+            WRITE,
+            &[LEGACY_GROUP],
+            &[LEGACY_RESOURCES, &["deployments/rollback"]].concat(),
+        ),
+    ]);
     rules
 }
 
@@ -127,6 +165,37 @@ fn admin_rules() -> Vec<Value> {
         &["localsubjectaccessreviews"],
     ));
     rules
+}
+
+/// Returns the Role and the RoleBinding in `kube-system` with which a component elects its leader under any Lease name.
+fn leader_locking(component: &str, service_accounts: &[&str]) -> [Value; 2] {
+    let name = format!("system::leader-locking-{component}");
+    let mut metadata = metadata(&name);
+    metadata["namespace"] = "kube-system".into();
+
+    let leases = rule(
+        &["create", "get", "list", "update", "watch"],
+        &["coordination.k8s.io"],
+        &["leasecandidates", "leases"],
+    );
+    let mut subjects =
+        vec![json!({ "apiGroup": GROUP, "kind": "User", "name": format!("system:{component}") })];
+    for account in service_accounts {
+        subjects
+            .push(json!({ "kind": "ServiceAccount", "name": account, "namespace": "kube-system" }));
+    }
+
+    let api_version = format!("{GROUP}/v1");
+    [
+        json!({ "apiVersion": api_version, "kind": "Role", "metadata": metadata, "rules": [leases] }),
+        json!({
+            "apiVersion": api_version,
+            "kind": "RoleBinding",
+            "metadata": metadata,
+            "roleRef": { "apiGroup": GROUP, "kind": "Role", "name": name },
+            "subjects": subjects,
+        }),
+    ]
 }
 
 pub(super) fn objects() -> Vec<Value> {
@@ -162,19 +231,24 @@ pub(super) fn objects() -> Vec<Value> {
         cluster_role("system:public-info-viewer", vec![paths(&["get"], &public)]),
         cluster_role(
             "system:monitoring",
-            vec![paths(
-                &["get"],
-                &[
-                    "/metrics",
-                    "/metrics/slis",
-                    "/livez",
-                    "/readyz",
-                    "/healthz",
-                    "/livez/*",
-                    "/readyz/*",
-                    "/healthz/*",
-                ],
-            )],
+            vec![
+                rule(&["get"], &[""], &["nodes/metrics"]),
+                paths(
+                    &["get"],
+                    &[
+                        "/flagz",
+                        "/statusz",
+                        "/metrics",
+                        "/metrics/slis",
+                        "/livez",
+                        "/readyz",
+                        "/healthz",
+                        "/livez/*",
+                        "/readyz/*",
+                        "/healthz/*",
+                    ],
+                ),
+            ],
         ),
         cluster_role(
             "system:service-account-issuer-discovery",
@@ -254,5 +328,10 @@ pub(super) fn objects() -> Vec<Value> {
             rules.iter().map(component_roles::to_policy_rule).collect(),
         )
     }));
+    all.extend(leader_locking("kube-scheduler", &["kube-scheduler"]));
+    all.extend(leader_locking(
+        "kube-controller-manager",
+        &["kube-controller-manager", "leader-election-controller"],
+    ));
     all
 }
