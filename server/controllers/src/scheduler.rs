@@ -33,6 +33,7 @@ mod suggestions;
 mod tally;
 mod volume_binding;
 mod volume_limits;
+mod volume_zone;
 mod what_if;
 
 use std::sync::Arc;

@@ -170,14 +170,19 @@ pub(crate) fn is_accessible_from(volume: &PersistentVolume, node: &Node) -> bool
     })
 }
 
-/// Checks that the PV has the size, volume mode and access modes that the PVC needs. The errors are worded as in
-/// Kubernetes.
+/// Checks that the PV has the size, VolumeAttributesClass, volume mode and access modes that the PVC needs. The errors
+/// are worded as in Kubernetes.
 fn fits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), &'static str> {
     let Some((volume_spec, claim_spec)) = volume.spec.as_ref().zip(claim.spec.as_ref()) else {
         return Err("the volume or the claim has no spec");
     };
     if size(capacity(volume)) < size(requested(claim)) {
         return Err("requested PV is too small");
+    }
+    let offered_class = volume_spec.volume_attributes_class_name.as_deref();
+    let requested_class = claim_spec.volume_attributes_class_name.as_deref();
+    if offered_class.unwrap_or_default() != requested_class.unwrap_or_default() {
+        return Err("volumeAttributesClassName does not match");
     }
     let mode = |mode: &Option<String>| mode.clone().unwrap_or_else(|| "Filesystem".to_owned());
     if mode(&volume_spec.volume_mode) != mode(&claim_spec.volume_mode) {
@@ -191,8 +196,7 @@ fn fits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), 
     Ok(())
 }
 
-/// Checks that a PV can be bound to a PVC. In addition to the size, volume mode and access mode checks of [`fits`],
-/// their storage classes must match.
+/// Checks that a PV can be bound to a PVC. In addition to the checks of [`fits`], their storage classes must match.
 pub(crate) fn satisfies(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,

@@ -271,6 +271,7 @@ fn reasons_of(
         Rejection::Claim(_)
         | Rejection::ClaimInUse
         | Rejection::TooManyVolumes
+        | Rejection::VolumeZone
         | Rejection::Unschedulable => String::new(),
         Rejection::Taint(taint) => format!("{}, which the pod does not tolerate", taint.effect),
         Rejection::AddedAffinity => format!(

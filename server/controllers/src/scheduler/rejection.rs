@@ -26,6 +26,8 @@ pub(super) enum Rejection<'a> {
     /// The node has reached a CSI driver's volume limit.
     TooManyVolumes,
     Volumes(Conflicts),
+    /// The labels of a PV name other zones or regions than the node's.
+    VolumeZone,
     /// The node lacks the topology key label of a topology spread constraint. The value is the index of that
     /// constraint. Likewise, the next four variants hold the index of the violated constraint or affinity term.
     SpreadLabel(usize),
@@ -48,6 +50,7 @@ impl Rejection<'_> {
             Rejection::ClaimInUse => "VolumeRestrictions",
             Rejection::TooManyVolumes => "NodeVolumeLimits",
             Rejection::Claim(_) | Rejection::Volumes(_) => "VolumeBinding",
+            Rejection::VolumeZone => "VolumeZone",
             Rejection::SpreadLabel(_) | Rejection::Spread(_) => "PodTopologySpread",
             Rejection::PodAffinity(_)
             | Rejection::PodAntiAffinity(_)
@@ -85,6 +88,7 @@ impl Rejection<'_> {
             ),
             Rejection::TooManyVolumes => one("node(s) exceed max volume count"),
             Rejection::Volumes(conflicts) => conflicts.reasons(),
+            Rejection::VolumeZone => one("node(s) had no available volume zone"),
             Rejection::Unschedulable => one("node(s) were unschedulable"),
             Rejection::Taint(taint) => {
                 let value = taint.value.as_deref().unwrap_or_default();
@@ -127,6 +131,7 @@ impl Rejection<'_> {
             | Rejection::ExistingAntiAffinity(_) => true,
             Rejection::Claim(_)
             | Rejection::Volumes(_)
+            | Rejection::VolumeZone
             | Rejection::Unschedulable
             | Rejection::Taint(_)
             | Rejection::AddedAffinity

@@ -11,9 +11,9 @@ use trireme_model::kinds;
 use trireme_model::volumes::SELECTED_NODE;
 use trireme_reconcile::{Action, Intent, ObjectKey, Subresource};
 
-use super::SCHEDULER_NAME;
 use super::cluster::Cluster;
 use super::rejection::{Conflicts, Rejection};
+use super::{SCHEDULER_NAME, volume_zone};
 use crate::labels::selects;
 use crate::pod::{is_finished, node_of};
 use crate::references::claims_of;
@@ -228,9 +228,16 @@ impl PodVolumes {
             no_capacity: has_capacity == Some(false),
             lost: self.lost,
         };
-        match conflicts == Conflicts::default() {
+        if conflicts != Conflicts::default() {
+            return Err(Rejection::Volumes(conflicts));
+        }
+        match self
+            .bound
+            .iter()
+            .all(|volume| volume_zone::matches(volume, node))
+        {
             true => Ok(()),
-            false => Err(Rejection::Volumes(conflicts)),
+            false => Err(Rejection::VolumeZone),
         }
     }
 

@@ -216,6 +216,11 @@ fn status(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut P
     status.phase = Some("Bound".to_owned());
     let spec = volume.spec.as_ref();
     status.access_modes = spec.and_then(|spec| spec.access_modes.clone());
+    // Later changes of the class are reported by the CSI driver's resizer.
+    if !was_bound {
+        status.current_volume_attributes_class_name =
+            spec.and_then(|spec| spec.volume_attributes_class_name.clone());
+    }
     // Copy the PV's capacity to the PVC only on first binding or for local-path volumes. When a CSI volume is expanded,
     // it is the node that updates the PVC's capacity, after the node has resized the file system.
     if !was_bound || annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH) {
