@@ -115,10 +115,11 @@ impl<'a> Tally<'a> {
     }
 }
 
-/// Returns true if the quota's scopes match the object. Scoped quotas match only pods.
+/// Returns true if the quota's scopes match the object. Scoped quotas match only pods and claims.
 pub fn selects(spec: &ResourceQuotaSpec, subject: Subject<'_>) -> bool {
     match subject {
         Subject::Pod(pod) => scope::matches_pod(spec, pod),
+        Subject::Claim(claim) => scope::matches_claim(spec, claim),
         _ => !scope::has_any(spec),
     }
 }
@@ -371,7 +372,13 @@ fn max_assign(total: &mut Amounts, other: &Amounts) {
 /// that the quota limits. Returns the Kubernetes error message if a request or limit is missing.
 pub fn missing_requirements<'a>(pod: &Pod, names: impl Iterator<Item = &'a str>) -> Option<String> {
     let spec = pod.spec.as_ref()?;
-    if spec.resources.is_some() {
+    let has_amounts = |resources: &ResourceRequirements| {
+        let mut lists = requests_of(resources)
+            .into_iter()
+            .chain(limits_of(resources));
+        lists.any(|list| !list.is_empty())
+    };
+    if spec.resources.as_ref().is_some_and(has_amounts) {
         return None;
     }
     let mut errors = Vec::new();

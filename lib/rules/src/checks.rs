@@ -14,6 +14,7 @@ pub(crate) mod pod_status;
 mod probe;
 pub(crate) mod resources;
 pub(crate) mod service;
+pub(crate) mod unsupported_volumes;
 pub(crate) mod volume;
 pub(crate) mod webhook;
 pub(crate) mod workload;

@@ -1,6 +1,7 @@
 //! Building blocks for the defaults of each kind, and the defaults of pod specs.
 
 pub(crate) mod pod;
+pub(crate) mod pod_resources;
 
 use serde_json::{Map, Value};
 use trireme_model::meta::map_mut;

@@ -2,10 +2,11 @@
 //! generation). They also ensure that a request changes only the spec or only the status.
 
 pub mod dual_stack;
+mod label_keys;
 
 use serde_json::{Map, Value, json};
 use trireme_model::json::restore_field;
-use trireme_model::kinds::Kind;
+use trireme_model::kinds::{Kind, POD};
 use trireme_model::meta::{self, map_mut, metadata_mut};
 
 use crate::kinds::KindRules;
@@ -75,6 +76,13 @@ pub fn prepare_create(kind: &Kind, object: &mut Value, uid: &str, now: jiff::Tim
         };
     }
     rules.prepare_create(object);
+}
+
+/// Sets the fields of a new object that depend on the result of mutating admission.
+pub fn finish_create(kind: &Kind, object: &mut Value) {
+    if kind == POD {
+        label_keys::merge(object);
+    }
 }
 
 /// Prepares an update of the main resource. Keeps the stored status and server-managed metadata, and increments the

@@ -47,7 +47,8 @@ pub fn with_warnings(
             kind.rules().validate_create(new, &mut errors);
         }
     }
-    let warnings = kind.rules().validate_with_warnings(new, old, &mut errors);
+    let mut warnings = kind.rules().validate_with_warnings(new, old, &mut errors);
+    warnings.extend(crate::checks::unsupported_volumes::warnings(kind, new));
     check_field_formats(kind, false, new, &mut errors);
     // Ignore errors that the stored object already has (ratcheting). Validation may have become stricter since the
     // object was stored, and it must still be possible to scale, label and delete the object. Custom resources do their

@@ -1,20 +1,22 @@
-//! ResourceQuota scopes, which select the pods that a quota applies to.
+//! ResourceQuota scopes, which select the pods or claims that a quota applies to.
 
 use k8s_openapi::api::core::v1::{
-    Container, Pod, PodAffinityTerm, PodSpec, ResourceQuotaSpec,
+    Container, PersistentVolumeClaim, Pod, PodAffinityTerm, PodSpec, ResourceQuotaSpec,
     ScopedResourceSelectorRequirement as Requirement,
 };
 
 use super::read;
 
-/// The supported ResourceQuota scopes. Only `PriorityClass` takes values. The others are boolean conditions on the pod.
-pub const SCOPES: [&str; 6] = [
+/// The supported ResourceQuota scopes. Only `PriorityClass` and `VolumeAttributesClass` take values. The others are
+/// boolean conditions on the pod.
+pub const SCOPES: [&str; 7] = [
     "BestEffort",
     "CrossNamespacePodAffinity",
     "NotBestEffort",
     "NotTerminating",
     "PriorityClass",
     "Terminating",
+    "VolumeAttributesClass",
 ];
 
 pub(super) fn has_any(spec: &ResourceQuotaSpec) -> bool {
@@ -28,17 +30,66 @@ pub(super) fn matches_pod(spec: &ResourceQuotaSpec, pod: &Pod) -> bool {
     let Some(pod_spec) = &pod.spec else {
         return false;
     };
-    let exists = |scope: &String| in_scope(pod_spec, scope, "Exists", &[]);
+    all_requirements(spec, &|scope, operator, values| {
+        in_scope(pod_spec, scope, operator, values)
+    })
+}
+
+/// A claim that is being modified counts towards the quotas of both its old and its new class.
+pub(super) fn matches_claim(spec: &ResourceQuotaSpec, claim: &PersistentVolumeClaim) -> bool {
+    let status = claim.status.as_ref();
+    let classes = [
+        claim
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.volume_attributes_class_name.as_ref()),
+        status.and_then(|status| status.current_volume_attributes_class_name.as_ref()),
+        status.and_then(|status| {
+            status
+                .modify_volume_status
+                .as_ref()?
+                .target_volume_attributes_class_name
+                .as_ref()
+        }),
+    ];
+    let classes: Vec<&String> = classes
+        .into_iter()
+        .flatten()
+        .filter(|class| !class.is_empty())
+        .collect();
+
+    all_requirements(spec, &|scope, operator, values| {
+        let matches = |class| class_matches(class, operator, values);
+        scope == "VolumeAttributesClass"
+            && match classes.is_empty() {
+                true => matches(None),
+                false => classes.iter().any(|class| matches(Some(class))),
+            }
+    })
+}
+
+/// Returns true if `is_met` accepts the scope, the operator and the values of each of the quota's requirements.
+fn all_requirements(
+    spec: &ResourceQuotaSpec,
+    is_met: &dyn Fn(&str, &str, &[String]) -> bool,
+) -> bool {
+    let exists = |scope: &String| is_met(scope, "Exists", &[]);
     spec.scopes.iter().flatten().all(exists)
         && selector_requirements(spec).all(|requirement| {
             let values = requirement.values.as_deref().unwrap_or_default();
-            in_scope(
-                pod_spec,
-                &requirement.scope_name,
-                &requirement.operator,
-                values,
-            )
+            is_met(&requirement.scope_name, &requirement.operator, values)
         })
+}
+
+fn class_matches(class: Option<&String>, operator: &str, values: &[String]) -> bool {
+    let is_listed = class.is_some_and(|class| values.contains(class));
+    match operator {
+        "Exists" => class.is_some(),
+        "DoesNotExist" => class.is_none(),
+        "In" => is_listed,
+        "NotIn" => !is_listed,
+        _ => false,
+    }
 }
 
 fn selector_requirements(spec: &ResourceQuotaSpec) -> impl Iterator<Item = &Requirement> {
@@ -58,15 +109,7 @@ fn in_scope(pod: &PodSpec, scope: &str, operator: &str, values: &[String]) -> bo
         "CrossNamespacePodAffinity" => has_cross_namespace_affinity(pod),
         "PriorityClass" => {
             let class = pod.priority_class_name.as_ref();
-            let class = class.filter(|class| !class.is_empty());
-            let listed = class.is_some_and(|class| values.contains(class));
-            match operator {
-                "Exists" => class.is_some(),
-                "DoesNotExist" => class.is_none(),
-                "In" => listed,
-                "NotIn" => !listed,
-                _ => false,
-            }
+            class_matches(class.filter(|class| !class.is_empty()), operator, values)
         }
         _ => false,
     }

@@ -128,6 +128,28 @@ fn scopes_select_pods() {
 }
 
 #[test]
+fn a_claim_is_in_the_scope_of_its_old_and_its_new_attributes_class() {
+    let claim = json!({
+        "metadata": {},
+        "spec": {"volumeAttributesClassName": "fast"},
+        "status": {"currentVolumeAttributesClassName": "slow"},
+    });
+    let claim = PersistentVolumeClaim::read(claim).unwrap();
+    for (class, expected) in [("fast", true), ("slow", true), ("other", false)] {
+        let requirement =
+            json!({"scopeName": "VolumeAttributesClass", "operator": "In", "values": [class]});
+        let quota =
+            json!({"metadata": {}, "spec": {"scopeSelector": {"matchExpressions": [requirement]}}});
+        let spec = Quota::read(quota).unwrap().spec.unwrap();
+        assert_eq!(selects(&spec, Subject::Claim(&claim)), expected, "{class}");
+        assert!(!selects(
+            &spec,
+            Subject::Claim(&PersistentVolumeClaim::default())
+        ));
+    }
+}
+
+#[test]
 fn containers_must_specify_constrained_resources() {
     let pod =
         Pod::read(json!({"spec": {"containers": [container("a", "1"), {"name": "b"}]}})).unwrap();

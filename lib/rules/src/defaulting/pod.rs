@@ -2,7 +2,6 @@
 
 use serde_json::{Map, Value, json};
 use trireme_model::meta::map_mut;
-use trireme_model::quantity::Quantity;
 
 use super::{child, default, default_text, each, text};
 
@@ -38,41 +37,8 @@ pub fn pod(object: &mut Value) {
             }
         }
     }
-    default_pod_level_requests(spec);
+    super::pod_resources::apply(spec);
     self::spec(spec);
-}
-
-/// Defaults each pod-level resource request to the sum of the containers' requests. If no container requests the
-/// resource, the default is the pod-level limit.
-fn default_pod_level_requests(spec: &mut Map<String, Value>) {
-    let containers: Vec<Value> = each(Some(spec), "containers")
-        .map(|container| container.clone())
-        .collect();
-    let Some(Value::Object(pod_resources)) = spec.get_mut("resources") else {
-        return;
-    };
-    for resource in ["cpu", "memory"] {
-        let requested = |container: &Value| {
-            let amount = container["resources"]["requests"][resource].as_str()?;
-            Quantity::parse(amount)
-                .ok()
-                .map(|quantity| quantity.milli())
-        };
-        let requested: Vec<i128> = containers.iter().filter_map(requested).collect();
-        let limit = pod_resources
-            .get("limits")
-            .and_then(|limits| limits.get(resource));
-        let request = match (requested.is_empty(), limit) {
-            (false, _) => {
-                let sum = i64::try_from(requested.iter().sum::<i128>()).unwrap_or(i64::MAX);
-                Quantity::from_milli(sum).to_string().into()
-            }
-            (true, Some(limit)) => limit.clone(),
-            (true, None) => continue,
-        };
-        let requests = map_mut(pod_resources.entry("requests").or_insert_with(|| json!({})));
-        requests.entry(resource).or_insert(request);
-    }
 }
 
 fn requests_from_limits(container: &mut Map<String, Value>) {

@@ -274,6 +274,7 @@ fn status(
         }
     } else if suspended {
         if set("Suspended", "True", "JobSuspended", "Job suspended") {
+            new.start_time = None;
             event = Some(parent.normal("Suspended", "Job suspended"));
         }
     } else if set("Suspended", "False", "JobResumed", "Job resumed") {

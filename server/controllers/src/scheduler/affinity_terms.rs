@@ -35,9 +35,13 @@ pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
         (&term.match_label_keys, "In"),
         (&term.mismatch_label_keys, "NotIn"),
     ];
+    // The API server merges the keys into the selector, except in static pods and in those of release 0.2.0 and earlier.
     for (keys, operator) in keys {
         for key in keys.iter().flatten() {
-            if let Some(value) = label_value(key) {
+            let is_merged = expressions
+                .iter()
+                .any(|expression| expression.key == *key && expression.operator == operator);
+            if let Some(value) = label_value(key).filter(|_| !is_merged) {
                 expressions.push(LabelSelectorRequirement {
                     key: key.clone(),
                     operator: operator.to_owned(),

@@ -124,7 +124,11 @@ fn scope(pod: &Pod, constraint: &TopologySpreadConstraint) -> Scope {
             .labels
             .as_ref()
             .and_then(|labels| labels.get(key));
-        if let Some(own) = own {
+        // The API server has merged the key into the selector, unless the pod is from release 0.2.0 or earlier.
+        let mut expressions = selector.match_expressions.iter().flatten();
+        let is_merged =
+            expressions.any(|expression| expression.key == *key && expression.operator == "In");
+        if let Some(own) = own.filter(|_| !is_merged) {
             let labels = selector.match_labels.get_or_insert_default();
             labels.entry(key.clone()).or_insert_with(|| own.clone());
         }

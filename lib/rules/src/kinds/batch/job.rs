@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use trireme_model::indexes::Indexes;
-use trireme_model::json::{items, text};
+use trireme_model::json::{items, restore_field, text};
 use trireme_model::meta::{self, map_mut};
 use trireme_model::status::{Errors, FieldError};
 use trireme_model::validate::{FieldFormat, FieldFormats, metadata, name, not_negative, one_of};
@@ -154,11 +154,10 @@ impl Rules for Job {
             check_immutable(new, old, &["spec", field], "field is immutable", errors);
         }
 
-        let scheduling_is_mutable =
-            before["suspend"] == true && old["status"]["startTime"].is_null();
         let mut compared = spec["template"].clone();
-        if scheduling_is_mutable {
+        if is_suspended_without_pods(old) {
             copy_scheduling_directives(&mut compared, &before["template"]);
+            copy_container_resources(&mut compared, &before["template"]);
         }
 
         if compared != before["template"] {
@@ -554,9 +553,26 @@ fn check_success_policy(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
+/// Returns true if the Job's scheduling directives and container resources may change (KEP-5440).
+fn is_suspended_without_pods(job: &Value) -> bool {
+    let status = &job["status"];
+    job["spec"]["suspend"] == true
+        && (status["startTime"].is_null() || conditions::has_condition(status, "Suspended"))
+        && number(status, "active") == 0
+}
+
+/// Copies the containers' resources from a Job's old pod template into `template`.
+fn copy_container_resources(template: &mut Value, old: &Value) {
+    for list in ["containers", "initContainers"] {
+        let containers = each(Some(child(template, "spec")), list);
+        for (container, before) in containers.zip(items(&old["spec"][list])) {
+            restore_field(container, before, "resources");
+        }
+    }
+}
+
 /// Copies the scheduling fields, such as the node selector and tolerations, from a Job's old pod template into
-/// `template`. The check that the template is immutable then ignores changes to those fields. They may change while the
-/// Job is suspended and has never started.
+/// `template`. The check that the template is immutable then ignores changes to those fields.
 fn copy_scheduling_directives(template: &mut Value, old: &Value) {
     let copy_fields = |new: &mut Value, old: &Value, fields: &[&str]| {
         let new = map_mut(new);
@@ -671,6 +687,24 @@ mod tests {
             found,
             ["spec.maxFailedIndexes", "spec.backoffLimitPerIndex"]
         );
+    }
+
+    #[test]
+    fn resources_are_mutable_once_a_suspended_job_has_no_pods() {
+        let mut old = job(json!({"suspend": true, "template": pods()}));
+        let mut new = old.clone();
+        new["spec"]["template"]["spec"]["containers"][0]["resources"] =
+            json!({"requests": {"cpu": "1"}});
+        for (active, expected_errors) in [(0, 0), (1, 1)] {
+            old["status"] = json!({
+                "startTime": "2026-01-01T00:00:00Z",
+                "active": active,
+                "conditions": [{"type": "Suspended", "status": "True"}],
+            });
+            let mut errors = Errors::new();
+            Job.validate_update(&new, &old, &mut errors);
+            assert_eq!(errors.len(), expected_errors);
+        }
     }
 
     #[test]

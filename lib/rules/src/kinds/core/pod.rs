@@ -28,6 +28,10 @@ impl Rules for Pod {
         Some(json!({"phase": "Pending", "qosClass": quality_of_service(object)}))
     }
 
+    fn prepare_update(&self, new: &mut Value, old: &Value) {
+        defaulting::pod_resources::keep_stored(new, old);
+    }
+
     /// Adjusts an update of a pod's status. If the update omits `qosClass`, the stored value is kept. If `podIP` and
     /// `podIPs` disagree, `podIP` takes precedence, because older clients set only that field.
     fn prepare_status(&self, new: &mut Value, old: &Value) {
@@ -61,6 +65,13 @@ impl Rules for Pod {
             errors.push(FieldError::forbidden(
                 "spec.ephemeralContainers",
                 "cannot be set on create",
+            ));
+        }
+        let spec = &object["spec"];
+        if !text(spec, "nodeName").is_empty() && !items(&spec["schedulingGates"]).is_empty() {
+            errors.push(FieldError::forbidden(
+                "spec.nodeName",
+                "cannot be set until all schedulingGates have been cleared",
             ));
         }
         mirror_pod::check_create(object, errors);

@@ -26,6 +26,8 @@ const POD_RESOURCES: [&str; 7] = [
     "requests.cpu",
     "requests.memory",
 ];
+/// The standard resource names that a ResourceQuota with the scope `VolumeAttributesClass` may limit.
+const CLAIM_RESOURCES: [&str; 2] = ["persistentvolumeclaims", "requests.storage"];
 
 pub(in crate::kinds) struct ResourceQuota;
 
@@ -131,20 +133,21 @@ fn check_scopes(
         }
     };
 
-    // Check that the quota's scopes allow the resources in `spec.hard`. All scopes other than `BestEffort` allow the
-    // same resources, so run the check at most twice: once for `BestEffort` and once for the rest.
+    // Check that the quota's scopes allow the resources in `spec.hard`. Most scopes allow the same resources, so run
+    // the check only once for each list of resources.
     let mut checked = BTreeSet::new();
     for scope in scopes {
         if !SCOPES.contains(scope) {
             reject("unsupported scope");
         }
-        if !checked.insert(*scope == "BestEffort") {
-            continue;
-        }
         let limited = match *scope {
             "BestEffort" => &POD_RESOURCES[..1],
+            "VolumeAttributesClass" => &CLAIM_RESOURCES[..],
             _ => &POD_RESOURCES[..],
         };
+        if !checked.insert(limited) {
+            continue;
+        }
         let hard = spec["hard"].as_object().into_iter().flatten();
         for (resource, _) in hard.filter(|(resource, _)| !resource.contains('/')) {
             if !limited.contains(&resource.as_str()) {
@@ -166,7 +169,7 @@ fn check_scopes(
 fn check_requirement(requirement: &Value, path: &str, errors: &mut Errors) {
     let scope = text(requirement, "scopeName");
     let operator = text(requirement, "operator");
-    if scope != "PriorityClass" && operator != "Exists" {
+    if !matches!(scope, "PriorityClass" | "VolumeAttributesClass") && operator != "Exists" {
         let detail = "must be 'Exist' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, \
                       ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or \
                       ResourceQuotaScopeCrossNamespacePodAffinity";

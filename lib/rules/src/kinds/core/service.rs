@@ -119,7 +119,7 @@ impl Rules for Service {
     }
 
     fn validate_name(&self, name: &str) -> Vec<String> {
-        name::label_1035(name)
+        name::label(name)
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {

@@ -238,7 +238,7 @@ fn check_backend(backend: &Value, path: &str, errors: &mut Errors) {
     match text(service, "name") {
         "" => errors.push(FieldError::required(name_path, "")),
         input => {
-            for problem in name::label_1035(input) {
+            for problem in name::label(input) {
                 errors.push(FieldError::invalid(name_path.clone(), input, problem));
             }
         }

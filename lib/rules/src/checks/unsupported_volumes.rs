@@ -1,0 +1,89 @@
+//! Warnings about volumes that the API accepts, but that no node can mount.
+
+use serde_json::Value;
+use trireme_model::json::items;
+use trireme_model::kinds::Kind;
+
+/// The fields of a volume that nodes support.
+const VOLUME_FIELDS: [&str; 12] = [
+    "name",
+    "configMap",
+    "csi",
+    "downwardAPI",
+    "emptyDir",
+    "ephemeral",
+    "hostPath",
+    "image",
+    "nfs",
+    "persistentVolumeClaim",
+    "projected",
+    "secret",
+];
+const PROJECTION_FIELDS: [&str; 4] = ["configMap", "downwardAPI", "secret", "serviceAccountToken"];
+
+/// Returns a warning for each unsupported volume of a pod or a pod template.
+pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
+    let path = match kind.kind() {
+        _ if kind.is_custom() => return Vec::new(),
+        "Pod" => "spec.volumes",
+        "PodTemplate" => "template.spec.volumes",
+        "CronJob" => "spec.jobTemplate.spec.template.spec.volumes",
+        _ => "spec.template.spec.volumes",
+    };
+    let volumes = path.split('.').fold(object, |parent, field| &parent[field]);
+
+    let mut warnings = Vec::new();
+    for (index, volume) in items(volumes).iter().enumerate() {
+        let mut warn = |field: String| {
+            warnings.push(format!(
+                "{path}[{index}].{field}: this volume type is not supported, so the pod will not start"
+            ));
+        };
+        for field in other_fields(volume, &VOLUME_FIELDS) {
+            warn(field.clone());
+        }
+        for (index, source) in items(&volume["projected"]["sources"]).iter().enumerate() {
+            for field in other_fields(source, &PROJECTION_FIELDS) {
+                warn(format!("projected.sources[{index}].{field}"));
+            }
+        }
+    }
+    warnings
+}
+
+fn other_fields<'a>(object: &'a Value, known: &'a [&str]) -> impl Iterator<Item = &'a String> {
+    let fields = object.as_object().into_iter().flatten();
+    fields
+        .filter(|(field, value)| !value.is_null() && !known.contains(&field.as_str()))
+        .map(|(field, _)| field)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use trireme_model::kinds;
+
+    use super::*;
+
+    #[test]
+    fn only_unsupported_sources_are_named() {
+        let volumes = json!([
+            {"name": "a", "emptyDir": {}},
+            {"name": "b", "iscsi": {}},
+            {"name": "c", "projected": {"sources": [{"secret": {}}, {"podCertificate": {}}]}},
+        ]);
+        let deployment = json!({"spec": {"template": {"spec": {"volumes": volumes}}}});
+        let warnings = warnings(kinds::DEPLOYMENT, &deployment);
+        let fields: Vec<_> = warnings
+            .iter()
+            .filter_map(|warning| warning.split(':').next())
+            .collect();
+        assert_eq!(
+            fields,
+            [
+                "spec.template.spec.volumes[1].iscsi",
+                "spec.template.spec.volumes[2].projected.sources[1].podCertificate"
+            ]
+        );
+    }
+}
