@@ -54,7 +54,7 @@ struct PluginInput {
 impl PluginInput {
     fn of(review: &Review<'_>, mutates: bool) -> PluginInput {
         let mut new = review.object.clone();
-        if mutates && review.write.name_generated {
+        if mutates && review.write.generated_name == Some(meta::name(&new)) {
             // As in Kubernetes, hide a name that was generated from `generateName` from mutating plugins. If the name
             // turns out to be in use, the server generates another name, so the plugins' decisions must not depend on
             // the name.
@@ -177,10 +177,11 @@ impl Decisions {
         } = call;
         let mut review = Review::new(write, input.old.as_ref(), input.new.clone());
         let verdict = plugin.admit(&mut review).await;
+        let may_rename = review.creates();
         let (new, _, feedback) = review.into_parts();
         let verdict = verdict
             .and_then(|()| match mutates && !input.new.is_null() {
-                true => mutation(&input.new, &new),
+                true => mutation(&input.new, &new, may_rename),
                 false => Ok(Diff::default()),
             })
             .map_err(|status| plugin.format_rejection(status));
@@ -196,9 +197,10 @@ impl Decisions {
     }
 }
 
-/// Returns the diff that a plugin made. Fails if the plugin changed the name or namespace.
-fn mutation(input: &Value, new: &Value) -> Result<Diff, Status> {
-    if meta::name(input) != meta::name(new) || meta::namespace(input) != meta::namespace(new) {
+/// Returns the diff that a plugin made. Fails if the plugin changed the namespace, or the name unless `may_rename` is set.
+fn mutation(input: &Value, new: &Value, may_rename: bool) -> Result<Diff, Status> {
+    let is_renamed = meta::name(input) != meta::name(new);
+    if is_renamed && !may_rename || meta::namespace(input) != meta::namespace(new) {
         return Err(Status::internal(
             "an admission plugin must not change the object's name or namespace",
         ));

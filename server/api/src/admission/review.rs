@@ -58,8 +58,8 @@ pub(crate) struct Write<'a> {
     pub options: Options<'a>,
     /// The UID of the object being created.
     pub uid: &'a str,
-    /// True if the server generated the name from `generateName`.
-    pub name_generated: bool,
+    /// The name that the server generated from the request's `generateName`.
+    pub generated_name: Option<&'a str>,
 }
 
 impl<'a> Write<'a> {
@@ -78,7 +78,7 @@ impl<'a> Write<'a> {
             operation,
             options,
             uid: "",
-            name_generated: false,
+            generated_name: None,
         }
     }
 
@@ -223,8 +223,8 @@ impl<'a> Review<'a> {
         &self.object
     }
 
-    /// Returns the object for mutation. Plugins must not change its name, namespace, UID or other server-managed
-    /// fields.
+    /// Returns the object for mutation. Plugins must not change its namespace, its UID or other server-managed
+    /// fields, and may change its name only in a create.
     pub fn object_mut(&mut self) -> &mut Value {
         &mut self.object
     }
@@ -285,11 +285,28 @@ impl<'a> Review<'a> {
     ///
     /// Returns false if the request is an update that changes nothing. Such an update is not validated, because the
     /// validation rules may have become stricter since the object was stored.
+    pub(crate) fn admit(&mut self, decisions: &Decisions, track: bool) -> Result<bool, Halt> {
+        self.prepare_and_mutate(decisions, track)?;
+        if self
+            .old
+            .is_some_and(|old| equal_ignoring_version(&self.object, old))
+        {
+            return Ok(false);
+        }
+        self.validate(decisions)?;
+        Ok(true)
+    }
+
+    /// Applies the defaults and runs the mutating plugins.
     ///
     /// If `track` is true, the fields that the client changed are recorded in `managedFields` before the plugins run.
     /// Fields that plugins add therefore have no field manager, and server-side apply can change them without a
     /// conflict.
-    pub(crate) fn admit(&mut self, decisions: &Decisions, track: bool) -> Result<bool, Halt> {
+    pub(crate) fn prepare_and_mutate(
+        &mut self,
+        decisions: &Decisions,
+        track: bool,
+    ) -> Result<(), Halt> {
         self.prepare()?;
         if track && let Options::Write(options) = self.write.options {
             apply::track(
@@ -301,15 +318,7 @@ impl<'a> Review<'a> {
                 self.now,
             );
         }
-        self.mutate(decisions)?;
-        if self
-            .old
-            .is_some_and(|old| equal_ignoring_version(&self.object, old))
-        {
-            return Ok(false);
-        }
-        self.validate(decisions)?;
-        Ok(true)
+        self.mutate(decisions)
     }
 
     /// Applies defaults and the fields that the server sets. Idempotent.

@@ -391,8 +391,8 @@ async fn mutated_object_is_validated() {
         review.object_mut()["metadata"]["labels"]["x"] = "not a label!".into();
         Ok(())
     };
-    let rename: AdmitFn = |review| {
-        review.object_mut()["metadata"]["name"] = "b".into();
+    let change_namespace: AdmitFn = |review| {
+        review.object_mut()["metadata"]["namespace"] = "b".into();
         Ok(())
     };
     for (act, code, reason, message) in [
@@ -403,7 +403,7 @@ async fn mutated_object_is_validated() {
             "metadata.labels: Invalid value: \"not a label!\"",
         ),
         (
-            rename,
+            change_namespace,
             500,
             "InternalError",
             "admission \"one\" denied the request: ",

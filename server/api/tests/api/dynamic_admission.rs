@@ -363,6 +363,50 @@ async fn mutating_policy_patches_the_object() {
     assert_eq!(served["apiVersion"], "admissionregistration.k8s.io/v1beta1");
 }
 
+/// Starts a cluster with a policy that sets a field in the metadata of ConfigMaps.
+async fn cluster_that_sets(field: &str, value: &str) -> Cluster {
+    let cluster = Cluster::start().await;
+    let expression =
+        format!("[JSONPatch{{op: 'add', path: '/metadata/{field}', value: '{value}'}}]");
+    let mutation = json!({"patchType": "JSONPatch", "jsonPatch": {"expression": expression}});
+    let spec = json!({"reinvocationPolicy": "Never", "mutations": [mutation]});
+    policy(
+        &cluster,
+        "MutatingAdmissionPolicy",
+        spec,
+        json!({"policyName": "test"}),
+    )
+    .await;
+    cluster
+}
+
+#[tokio::test]
+async fn mutating_admission_can_name_a_new_object() {
+    let cluster = cluster_that_sets("name", "chosen").await;
+    let unnamed = json!({"metadata": {"generateName": "a-"}});
+    let created = cluster.call("POST", MAPS, unnamed.clone()).await.ok();
+    assert_eq!(cluster.get(&format!("{MAPS}/chosen")).await.ok(), created);
+
+    for object in [unnamed, map("other"), json!({})] {
+        let response = cluster.call("POST", MAPS, object).await;
+        response.assert_error(409, "AlreadyExists", "\"chosen\" already exists");
+    }
+    let applied = cluster
+        .apply(&format!("{MAPS}/other"), "test", false, map("other"))
+        .await;
+    applied.assert_error(400, "BadRequest", "does not match the name on the URL");
+}
+
+#[tokio::test]
+async fn mutating_admission_can_change_the_prefix_of_a_generated_name() {
+    let cluster = cluster_that_sets("generateName", "chosen-").await;
+    let unnamed = json!({"metadata": {"generateName": "a-"}});
+    let created = cluster.call("POST", MAPS, unnamed).await.ok();
+    let name = created["metadata"]["name"].as_str().unwrap();
+    assert!(name.starts_with("chosen-"), "{name}");
+    cluster.get(&format!("{MAPS}/{name}")).await.ok();
+}
+
 #[tokio::test]
 async fn policy_status_reports_type_check_warnings() {
     let cluster = Cluster::start().await;

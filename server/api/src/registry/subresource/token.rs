@@ -46,6 +46,15 @@ pub(crate) async fn request(
         .store
         .read_value(&target.key())?
         .ok_or_else(|| Status::not_found(&target.kind, &target.name))?;
+    let requested_uid = meta::uid(&token_request);
+    if !requested_uid.is_empty() && requested_uid != meta::uid(&account) {
+        let message = format!(
+            "the UID in the token request ({requested_uid}) does not match the UID of the service account ({})",
+            meta::uid(&account)
+        );
+        return Err(Status::conflict(&target.kind, &target.name, &message));
+    }
+
     let spec = token_request.get("spec").cloned().unwrap_or_default();
     let seconds = spec
         .get("expirationSeconds")
@@ -125,6 +134,7 @@ pub(crate) async fn request(
         "metadata": {
             "name": target.name,
             "namespace": target.namespace(),
+            "uid": meta::uid(&account),
             "creationTimestamp": meta::timestamp(now),
         },
         "spec": { "audiences": audiences, "expirationSeconds": seconds, "boundObjectRef": spec.get("boundObjectRef") },

@@ -6,7 +6,7 @@ use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 use trireme_model::{Value, complexity, meta};
 use trireme_rules::kinds::KindRules;
-use trireme_rules::schema;
+use trireme_rules::{schema, strategy};
 use trireme_state::Txn;
 
 use super::attempts::Attempts;
@@ -79,10 +79,8 @@ pub(crate) async fn create_checked(
         ));
     }
     set_request_namespace(&target, &mut object)?;
-    let generated = meta::name(&object).is_empty() && !meta::generate_name(&object).is_empty();
-    if generated {
-        set_generated_name(&mut object);
-    }
+    let is_name_in_path = !target.name.is_empty();
+    let mut naming = Naming::of(&mut object);
     let uid = crate::request::uid::generate();
     // LimitRange is the only kind for which Kubernetes generates a name when none is given.
     if target.kind == *trireme_model::kinds::LIMIT_RANGE && meta::name(&object).is_empty() {
@@ -90,16 +88,29 @@ pub(crate) async fn create_checked(
     }
     let store = &caller.registry.store;
     let mut attempts = Attempts::begin(&caller.registry.admission).await?;
+    target.name = meta::name(&object).to_owned();
     loop {
-        target.name = meta::name(&object).to_owned();
+        let generated = naming.has_generated(&target.name);
+        let generated_name = naming.generated_name.clone();
         let write = Write {
             uid: &uid,
-            name_generated: generated,
+            generated_name: generated_name.as_deref(),
             ..caller.write(&target, Operation::Create, Options::Write(options))
         };
-        let admitted = admit(&write, &attempts.decisions, object.clone(), track);
+        let admitted = admit(&write, &attempts.decisions, object.clone(), track, &naming);
         let (new, extra_txn, feedback) = match admitted {
-            Ok(admitted) => admitted,
+            Ok(Admission::Admitted(parts)) => parts,
+            Ok(Admission::Renamed(name)) if is_name_in_path => {
+                return Err(Status::bad_request(format!(
+                    "the name of the object ({name}) does not match the name on the URL ({})",
+                    target.name
+                )));
+            }
+            // The next attempt reuses the decisions of the mutating plugins.
+            Ok(Admission::Renamed(name)) => {
+                target.name = name;
+                continue;
+            }
             Err(halt) => {
                 if let Err(rejection) = Box::pin(attempts.resume(&write, halt)).await {
                     // A client may retry a server-side apply that created the object but whose response was lost.
@@ -155,7 +166,7 @@ pub(crate) async fn create_checked(
             if !generated {
                 return Err(Status::already_exists(&target.kind, &target.name));
             }
-            set_generated_name(&mut object);
+            naming.renew(&mut object);
         }
         if !attempts.on_conflict().await {
             return Err(conflict_error(&write, generated));
@@ -163,16 +174,71 @@ pub(crate) async fn create_checked(
     }
 }
 
+enum Admission {
+    Admitted((Value, Txn, Feedback)),
+    /// The object has another name than the write's target, and has not been validated.
+    Renamed(String),
+}
+
 fn admit(
     write: &Write<'_>,
     decisions: &Decisions,
     object: Value,
     track: FieldTracking,
-) -> Result<(Value, Txn, Feedback), Halt> {
+    naming: &Naming,
+) -> Result<Admission, Halt> {
     let mut review = Review::new(write, None, object);
-    review.admit(decisions, track == FieldTracking::Update)?;
+    review.prepare_and_mutate(decisions, track == FieldTracking::Update)?;
+    naming.complete(review.object_mut());
+    if review.name() != write.target.name {
+        return Ok(Admission::Renamed(review.name().to_owned()));
+    }
+
+    strategy::finish_create(&write.kind, review.object_mut());
+    review.validate(decisions)?;
     complexity::check_stored_depth(review.object(), None)?;
-    Ok(review.into_parts())
+    Ok(Admission::Admitted(review.into_parts()))
+}
+
+/// Generates the name of a new object from its `generateName`, which mutating admission may still change.
+struct Naming {
+    suffix: String,
+    /// The name that was generated before admission, for the fields that the server derives from the name.
+    generated_name: Option<String>,
+}
+
+impl Naming {
+    /// Generates a name for `object` if it needs one.
+    fn of(object: &mut Value) -> Naming {
+        let mut naming = Naming {
+            suffix: random_suffix(),
+            generated_name: None,
+        };
+        naming.generated_name = naming.complete(object);
+        naming
+    }
+
+    /// Generates and returns the object's name, unless the client or a plugin has chosen one.
+    fn complete(&self, object: &mut Value) -> Option<String> {
+        let name = meta::name(object);
+        let is_chosen = !name.is_empty() && Some(name) != self.generated_name.as_deref();
+        if is_chosen || meta::generate_name(object).is_empty() {
+            return None;
+        }
+        let name = with_suffix(meta::generate_name(object), &self.suffix);
+        meta::set_name(object, &name);
+        Some(name)
+    }
+
+    /// Prepares another attempt after the generated name was found to be in use.
+    fn renew(&mut self, object: &mut Value) {
+        self.suffix = random_suffix();
+        self.generated_name = self.complete(object);
+    }
+
+    fn has_generated(&self, name: &str) -> bool {
+        name.ends_with(&self.suffix)
+    }
 }
 
 /// Returns the error for a create that kept conflicting on a name, IP or port.
@@ -263,24 +329,15 @@ pub(crate) fn not_an_object(value: &Value) -> Status {
     ))
 }
 
-fn set_generated_name(object: &mut Value) {
-    let name = generate_name(meta::generate_name(object));
-    meta::set_name(object, &name);
+fn with_suffix(base: &str, suffix: &str) -> String {
+    let end = base.floor_char_boundary(MAX_BASE_BYTES);
+    format!("{}{suffix}", &base[..end])
 }
 
-fn generate_name(base: &str) -> String {
-    let mut end = base.len().min(MAX_BASE_BYTES);
-    while !base.is_char_boundary(end) {
-        end -= 1;
-    }
-    let mut name = base[..end].to_owned();
+fn random_suffix() -> String {
     let mut random = rand::rng();
-    for _ in 0..SUFFIX_BYTES {
-        name.push(char::from(
-            SUFFIX_ALPHABET[random.random_range(0..SUFFIX_ALPHABET.len())],
-        ));
-    }
-    name
+    let mut pick = || SUFFIX_ALPHABET[random.random_range(0..SUFFIX_ALPHABET.len())];
+    (0..SUFFIX_BYTES).map(|_| char::from(pick())).collect()
 }
 
 /// Creates one of the cluster's built-in objects unless it already exists. Returns true if the object was created.
@@ -318,6 +375,7 @@ mod tests {
 
     #[test]
     fn generated_names_are_dns_labels() {
+        let generate_name = |base: &str| with_suffix(base, &random_suffix());
         let name = generate_name(&"a".repeat(80));
         assert_eq!(name.len(), 63);
         assert!(generate_name("web-").starts_with("web-"));
