@@ -549,6 +549,15 @@ impl Netlink {
 
     /// Returns the routes in `table` that have Trireme's protocol number.
     pub fn own_routes_in<A: Address>(&mut self, table: u8) -> Result<Vec<Route<A>>, NetworkError> {
+        let routes = self.own_routes_with_sources(table)?.into_iter();
+        Ok(routes.map(|(route, _)| route).collect())
+    }
+
+    /// Like [`Netlink::own_routes_in`], with the preferred source address of each route.
+    pub fn own_routes_with_sources<A: Address>(
+        &mut self,
+        table: u8,
+    ) -> Result<Vec<(Route<A>, Option<A>)>, NetworkError> {
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::from(A::FAMILY_NUMBER);
         let replies = self
@@ -556,7 +565,12 @@ impl Netlink {
             .map_err(NetworkError::netlink("list the routes"))?;
         Ok(replies
             .iter()
-            .filter_map(|reply| read_route(reply, Some(table)))
+            .filter_map(|message| {
+                Some((
+                    read_route(message, Some(table))?,
+                    reply::read_route_source(message),
+                ))
+            })
             .collect())
     }
 

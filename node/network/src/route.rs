@@ -303,12 +303,9 @@ impl NodeRoutes {
         }
 
         // List Trireme's existing routes, except the single-address routes to local pods, which `PodNetwork` manages.
-        let present: Vec<Route<A>> = netlink
-            .own_routes()?
-            .into_iter()
-            .filter(|route: &Route<A>| route.destination.prefix() < A::BITS)
-            .collect();
-        for route in &present {
+        let mut present = netlink.own_routes_with_sources::<A>(libc::RT_TABLE_MAIN)?;
+        present.retain(|(route, _)| route.destination.prefix() < A::BITS);
+        for (route, _) in &present {
             if desired
                 .get(&route.destination)
                 .is_none_or(|(desired, _)| desired != route)
@@ -318,8 +315,9 @@ impl NodeRoutes {
             }
         }
 
+        // An IPv6 route loses its source when that address is deleted. Adding the route again replaces it.
         for (route, detail) in desired.values() {
-            if !present.contains(route) {
+            if !present.contains(&(route.clone(), detail.source)) {
                 netlink.add_route(route, *detail)?;
                 report.added += 1;
             }

@@ -24,6 +24,7 @@ pub(crate) enum Entry {
         destination: IpAddr,
         prefix: u8,
         gateway: Option<IpAddr>,
+        source: Option<IpAddr>,
         link: u32,
     },
     /// A routing rule with Trireme's protocol number.
@@ -130,6 +131,7 @@ fn read_entry(reply: &Reply) -> Option<Entry> {
             destination: address(libc::RTA_DST)?,
             prefix: header[1],
             gateway: address(libc::RTA_GATEWAY),
+            source: address(libc::RTA_PREFSRC),
             link: number(attribute(libc::RTA_OIF)?)?,
         }),
         libc::RTM_NEWRULE if attribute(RULE_PROTOCOL)? == [ROUTE_PROTOCOL] => Some(Entry::Rule {

@@ -123,3 +123,10 @@ pub(super) fn read_route<A: Address>(reply: &Reply, own_table: Option<u8>) -> Op
         link,
     })
 }
+
+/// Returns the preferred source address in a route message.
+pub(super) fn read_route_source<A: Address>(reply: &Reply) -> Option<A> {
+    let (_, value) =
+        attributes(reply.body.get(12..)?).find(|(kind, _)| *kind == libc::RTA_PREFSRC)?;
+    A::read(value)
+}

@@ -76,7 +76,7 @@ impl PodInterface {
         if let Some(ip) = self.addresses.ipv4() {
             node.add_neighbour(link, ip, self.pod_mac(), false)?;
             let detail = RouteDetail {
-                source: Some(self.node_ip).filter(|ip| !ip.is_unspecified()),
+                source: self.ipv4_source(),
                 ..RouteDetail::default()
             };
             node.add_route(&host_route(ip, link), detail)?;
@@ -130,12 +130,21 @@ impl PodInterface {
             && link.alias == Some(alias(&self.pod_uid, &self.addresses))
     }
 
+    /// Returns the source address of the node's own IPv4 packets to the pod.
+    fn ipv4_source(&self) -> Option<Ipv4Addr> {
+        Some(self.node_ip).filter(|ip| !ip.is_unspecified())
+    }
+
     fn entries(&self, address: IpAddr, link: u32) -> [Entry; 2] {
         let route = Entry::Route {
             table: libc::RT_TABLE_MAIN,
             destination: address,
             prefix: address.bit_length(),
             gateway: None,
+            source: self
+                .ipv4_source()
+                .filter(|_| address.is_ipv4())
+                .map(IpAddr::V4),
             link,
         };
         let neighbour = Entry::Neighbour {
