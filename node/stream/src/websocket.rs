@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use bytes::Bytes;
-use futures_util::{SinkExt, StreamExt};
+use futures_util::{SinkExt, Stream, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
@@ -198,6 +198,7 @@ impl Multiplexer {
             // EOF after the data that is already queued.
             inputs.clear();
             disconnected.cancel();
+            confirm_close(&mut source).await;
         };
         tokio::pin!(reader);
 
@@ -210,6 +211,11 @@ impl Multiplexer {
             _ = &mut work => liveness.until_idle(reader).await,
         }
     }
+}
+
+/// Responds to the client's close frame, as RFC 6455 requires. tungstenite sends that response with the next read.
+async fn confirm_close(source: &mut (impl Stream + Unpin)) {
+    let _ = source.next().await;
 }
 
 fn split_channel(mut data: Bytes, base64: bool) -> Option<(u8, Bytes)> {
@@ -263,10 +269,12 @@ where
         };
         let liveness = Liveness::default();
         let inward = async {
+            let mut is_closed = false;
             while let Some(Ok(message)) = source.next().await {
                 liveness.record_activity();
                 let Message::Binary(data) = message else {
-                    if message.is_close() {
+                    is_closed = message.is_close();
+                    if is_closed {
                         break;
                     }
                     continue;
@@ -276,6 +284,9 @@ where
                 }
             }
             let _ = to_inner.shutdown().await;
+            if is_closed {
+                confirm_close(&mut source).await;
+            }
         };
         tokio::pin!(inward);
         tokio::select! {

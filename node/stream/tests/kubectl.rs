@@ -684,3 +684,24 @@ fn ports_are_forwarded_over_the_channels_of_a_websocket() {
         assert!(error.contains("400"), "{query}: {error}");
     }
 }
+
+/// The fabric8 client uploads a file in this way, and fails unless the server confirms the close.
+#[test]
+fn a_client_that_closes_its_websocket_gets_a_close_frame() {
+    use tokio_tungstenite::tungstenite::{self, ClientRequestBuilder, Message};
+    let api = Api::start();
+    let url = "ws://x/api/v1/namespaces/default/pods/p/exec?stdin=1&stderr=1&command=cat";
+    let request =
+        ClientRequestBuilder::new(url.parse().unwrap()).with_sub_protocol("v4.channel.k8s.io");
+    let stream = TcpStream::connect(api.address).unwrap();
+    stream
+        .set_read_timeout(Some(Duration::from_secs(60)))
+        .unwrap();
+    let (mut socket, _) = tungstenite::client(request, stream).unwrap();
+
+    socket.send(Message::binary(&b"\x00content"[..])).unwrap();
+    socket.close(None).unwrap();
+    while !socket.read().unwrap().is_close() {}
+    drop(socket);
+    api.wait_for_sessions();
+}
