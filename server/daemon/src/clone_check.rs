@@ -105,7 +105,7 @@ impl Fingerprint {
         Fingerprint {
             digest: digest(directory),
             mac_addresses: interfaces
-                .filter_map(|interface| hardware_address(&interface.path()))
+                .filter_map(|interface| permanent_address(&interface.path()))
                 .collect(),
         }
     }
@@ -131,7 +131,7 @@ impl Fingerprint {
 }
 
 /// Returns the permanent MAC address of an interface in sysfs, if the interface is a network card.
-fn hardware_address(interface: &Path) -> Option<String> {
+fn permanent_address(interface: &Path) -> Option<String> {
     let read = |name| {
         let text = std::fs::read_to_string(interface.join(name)).ok()?;
         Some(text.trim().to_owned())
