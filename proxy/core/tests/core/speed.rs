@@ -23,7 +23,7 @@ use crate::fixtures::{
 /// Number of measurement batches. Only the fastest batch is reported. Each batch takes about a millisecond, which is
 /// short enough that at least one batch runs without being preempted, even on a busy machine.
 const BATCHES: u32 = 50;
-const BATCH: u32 = 1_000;
+const BATCH: u32 = if cfg!(debug_assertions) { 20 } else { 1_000 };
 
 pub fn measure(label: &str, mut work: impl FnMut()) -> f64 {
     let mut batch = || {
