@@ -10,12 +10,13 @@ use tokio::sync::mpsc;
 pub type Reader = Pin<Box<dyn AsyncRead + Send>>;
 pub type Writer = Pin<Box<dyn AsyncWrite + Send>>;
 
-/// A terminal size in characters, in the format that clients send.
+/// A terminal size in characters, in the format that clients send. Kubernetes ignores the case of the field names, and
+/// the JavaScript client sends them in lowercase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub struct TerminalSize {
-    #[serde(rename = "Width")]
+    #[serde(rename = "Width", alias = "width")]
     pub width: u16,
-    #[serde(rename = "Height")]
+    #[serde(rename = "Height", alias = "height")]
     pub height: u16,
 }
 
@@ -71,7 +72,7 @@ pub struct Process {
     pub stdin: Option<Writer>,
     pub stdout: Option<Reader>,
     pub stderr: Option<Reader>,
-    /// Channel for terminal resize events. Events are dropped if the channel is full.
+    /// Channel for terminal resize events.
     pub resize: Option<mpsc::Sender<TerminalSize>>,
     /// Resolves to the exit code. The future can resolve before all output has been read, in which case the session
     /// drains the remaining output.

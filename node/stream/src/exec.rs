@@ -29,9 +29,11 @@ const CHUNK_BYTES: usize = 32 * 1024;
 /// How long to wait for more output after the process has exited, if one of its child processes still holds stdout or
 /// stderr open.
 const OUTPUT_IDLE_AFTER_EXIT: Duration = Duration::from_secs(2);
-/// How long a process may keep reading its input after the client disconnects. After this period, its streams
-/// are closed.
-pub(crate) const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// How long a process or a pod's port has to read the input that the client sent before it disconnected. The session
+/// counts towards the node's limit until then.
+pub(crate) const INPUT_DELIVERY_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long the process's streams stay open after that input has been written, because the backend may still buffer it.
+const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Timeout for the client to open its streams, as in the kubelet.
 const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -84,7 +86,7 @@ pub fn serve_exec<B, E: ExecBackend>(
             let Some(protocol) = negotiate(&offered, websocket::EXEC_PROTOCOLS) else {
                 return reject_protocol(transport, &offered, websocket::EXEC_PROTOCOLS);
             };
-            let response = match accept_websocket(request.headers(), protocol) {
+            let response = match accept_websocket(&request, protocol) {
                 Ok(response) => response,
                 Err(rejection) => return rejection,
             };
@@ -216,6 +218,7 @@ pub(crate) async fn run<E: ExecBackend>(
     let stdin = channels.stdin.take();
     let resize = channels.resize.take();
     let has_stdin = stdin.is_some();
+    let input_delivered = CancellationToken::new();
     let stdout = channels.stdout.take();
     let stderr = channels.stderr.take();
     let outcome = async {
@@ -229,10 +232,11 @@ pub(crate) async fn run<E: ExecBackend>(
         } = process;
         let progress = AtomicU64::new(0);
         let input = async {
-            tokio::join!(
-                copy_stdin(stdin, process_stdin),
-                forward_resizes(resize, sizes)
-            );
+            let delivery = async {
+                copy_stdin(stdin, process_stdin).await;
+                input_delivered.cancel();
+            };
+            tokio::join!(delivery, forward_resizes(resize, sizes));
             std::future::pending::<()>().await;
         };
         let output = async {
@@ -268,10 +272,13 @@ pub(crate) async fn run<E: ExecBackend>(
     let outcome = tokio::select! {
         outcome = &mut outcome => outcome,
         () = disconnected.cancelled() => {
-            // The client has disconnected. Keep the session running for a grace period, so that the process still
-            // receives the stdin data that was already sent, followed by EOF.
+            // The client has disconnected. Keep the session running until the process has received the stdin data
+            // that was already sent, followed by EOF.
             if has_stdin {
-                let _ = timeout(DISCONNECT_GRACE_PERIOD, outcome).await;
+                let delivery = input_delivered.run_until_cancelled(&mut outcome);
+                if let Ok(None) = timeout(INPUT_DELIVERY_TIMEOUT, delivery).await {
+                    let _ = timeout(DISCONNECT_GRACE_PERIOD, outcome).await;
+                }
             }
             return;
         }
@@ -343,8 +350,7 @@ async fn forward_resizes(
         }
 
         if let Some(size) = newest {
-            // If the queue is full, drop this resize event. The next resize event sets the correct terminal size.
-            let _ = to.try_send(size);
+            let _ = to.send(size).await;
         }
     }
 }
@@ -364,10 +370,10 @@ async fn copy_output(from: Option<Reader>, to: Option<&Outgoing>, progress: &Ato
             Ok(read) => progress.fetch_add(read as u64, Ordering::Relaxed),
         };
         let data = buffer.split().freeze();
-        if let Some(to) = to
-            && to.send(data).await.is_err()
-        {
-            return;
+        // Output that the client no longer accepts is discarded. A process that blocks on its output would not read the
+        // rest of its input.
+        if let Some(to) = to {
+            let _ = to.send(data).await;
         }
         progress.fetch_add(1, Ordering::Relaxed);
     }

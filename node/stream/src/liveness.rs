@@ -32,8 +32,8 @@ impl Liveness {
         self.last_ms.store(now_ms, Ordering::Relaxed);
     }
 
-    /// Waits for `end` to complete, or until the peer has been idle for `CLOSE_IDLE_TIMEOUT`.
-    pub async fn until_idle(&self, end: impl Future<Output = ()>) {
+    /// Waits for `end` to complete, or returns `None` once the peer has been idle for `CLOSE_IDLE_TIMEOUT`.
+    pub async fn until_idle<T>(&self, end: impl Future<Output = T>) -> Option<T> {
         self.record_activity();
         let idle = async {
             loop {
@@ -46,8 +46,8 @@ impl Liveness {
             }
         };
         tokio::select! {
-            () = end => {}
-            () = idle => {}
+            output = end => Some(output),
+            () = idle => None,
         }
     }
 }
@@ -65,7 +65,7 @@ mod tests {
                 tokio::time::sleep(CLOSE_IDLE_TIMEOUT / 2).await;
                 liveness.record_activity();
             }
-            std::future::pending().await
+            std::future::pending::<()>().await
         };
         liveness.until_idle(reading).await;
         assert_eq!(start.elapsed().as_secs(), CLOSE_IDLE_TIMEOUT.as_secs() * 6);

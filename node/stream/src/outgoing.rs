@@ -54,6 +54,14 @@ impl Outgoing {
         }
     }
 
+    /// Waits until the client has disconnected or reset the stream.
+    pub async fn closed(&self) {
+        match self {
+            Outgoing::Channel { messages, .. } => messages.closed().await,
+            Outgoing::Spdy(stream) => stream.closed().await,
+        }
+    }
+
     /// Signals the end of the stream. This does nothing for WebSocket channels, which only end with the connection.
     pub async fn finish(&self) {
         if let Outgoing::Spdy(stream) = self {

@@ -11,16 +11,20 @@ use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
-use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role};
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
 use crate::Body;
+use crate::liveness::Liveness;
 use crate::sessions::Sessions;
 use crate::upgrade::{
     self, Transport, accept_websocket, error_response, header_values, negotiate, reject_protocol,
 };
+use crate::websocket::closing::{self, next_payload, send_close};
 
 const BASE64: &str = "base64.binary.k8s.io";
 const PROTOCOLS: &[&str] = &["binary.k8s.io", BASE64, ""];
+/// Clients have nothing to send but pings, so their messages are discarded, and a larger one ends the connection.
+const MAX_INCOMING_BYTES: usize = 4 << 10;
 
 /// Streams container log `chunks` to a WebSocket client. Returns the HTTP upgrade response, and spawns a task in
 /// `sessions` that runs until the log ends or the client disconnects.
@@ -45,7 +49,7 @@ pub fn serve_output<B>(
     let Some(protocol) = negotiate(&offered, PROTOCOLS) else {
         return reject_protocol(transport, &offered, PROTOCOLS);
     };
-    let response = match accept_websocket(request.headers(), protocol) {
+    let response = match accept_websocket(&request, protocol) {
         Ok(response) => response,
         Err(rejection) => return rejection,
     };
@@ -59,14 +63,20 @@ pub fn serve_output<B>(
     response
 }
 
-async fn send<Io>(io: Io, base64: bool, mut chunks: mpsc::Receiver<Bytes>)
+pub(crate) async fn send<Io>(io: Io, base64: bool, mut chunks: mpsc::Receiver<Bytes>)
 where
     Io: AsyncRead + AsyncWrite + Unpin,
 {
-    let socket = WebSocketStream::from_raw_socket(io, Role::Server, None).await;
-    let (mut sink, mut source) = socket.split();
-    let writing = async {
-        while let Some(chunk) = chunks.recv().await {
+    let configuration = WebSocketConfig::default()
+        .read_buffer_size(MAX_INCOMING_BYTES)
+        .max_frame_size(Some(MAX_INCOMING_BYTES))
+        .max_message_size(Some(MAX_INCOMING_BYTES));
+    let mut socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(configuration)).await;
+    let (mut sink, mut source) = (&mut socket).split();
+    let writer = async move {
+        // As in Kubernetes, the first message is empty.
+        let mut next = Some(Bytes::new());
+        while let Some(chunk) = next {
             let message = match base64 {
                 true => Message::text(base64::engine::general_purpose::STANDARD.encode(&chunk)),
                 false => Message::Binary(chunk),
@@ -74,19 +84,20 @@ where
             if sink.send(message).await.is_err() {
                 return;
             }
+            next = chunks.recv().await;
         }
-        let frame = CloseFrame {
-            code: CloseCode::Normal,
-            reason: "".into(),
-        };
-        let _ = sink.send(Message::Close(Some(frame))).await;
+        send_close(&mut sink, CloseCode::Normal).await;
     };
-    // Read from the client only to detect that it has disconnected.
-    let disconnected = async { while let Some(Ok(_)) = source.next().await {} };
-    tokio::select! {
-        () = writing => {}
-        () = disconnected => {}
-    }
+    let liveness = &Liveness::default();
+    let reader = async move {
+        loop {
+            if let Err(ending) = next_payload(&mut source, liveness).await {
+                return ending;
+            }
+        }
+    };
+    let ending = closing::exchange(reader, writer, liveness).await;
+    closing::finish(socket, ending).await;
 }
 
 #[cfg(test)]
@@ -107,9 +118,10 @@ mod tests {
             while let Some(Ok(message)) = socket.next().await {
                 received.push(message);
             }
-            assert_eq!((received.len(), received[0].is_text()), (3, base64));
-            assert_eq!(received[0].clone().into_data(), first);
-            assert!(received[2].is_close());
+            assert_eq!((received.len(), received[0].is_text()), (4, base64));
+            assert!(received[0].is_empty());
+            assert_eq!(received[1].clone().into_data(), first);
+            assert!(received[3].is_close());
         }
     }
 }

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
-use crate::exec::DISCONNECT_GRACE_PERIOD;
+use crate::exec::INPUT_DELIVERY_TIMEOUT;
 use crate::outgoing::Outgoing;
 use crate::sessions::Sessions;
 use crate::upgrade::{
@@ -95,7 +95,7 @@ pub fn serve_port_forward<B, P: PortForwardBackend>(
         }
     };
     let response = match transport {
-        Transport::WebSocket => match accept_websocket(request.headers(), protocol) {
+        Transport::WebSocket => match accept_websocket(&request, protocol) {
             Ok(response) => response,
             Err(rejection) => return rejection,
         },
@@ -186,7 +186,7 @@ async fn serve_channels<Io, P>(
         // After a disconnect, allow time to deliver the data that the client has already sent.
         let grace_expired = async {
             disconnected.cancelled().await;
-            tokio::time::sleep(DISCONNECT_GRACE_PERIOD).await;
+            tokio::time::sleep(INPUT_DELIVERY_TIMEOUT).await;
         };
         tokio::select! {
             _ = join_all(forwards) => {}
@@ -243,7 +243,8 @@ where
                 }
             }
         }
-        forwards.shutdown().await;
+        // The client has disconnected. Allow time to deliver the data that it has already sent.
+        let _ = timeout(INPUT_DELIVERY_TIMEOUT, forwards.join_all()).await;
         connection.close().await;
     };
     tokio::join!(session, driver);
@@ -412,19 +413,22 @@ async fn forward<P: PortForwardBackend>(
                     {
                         break;
                     }
-                    if data.send(buffer.split().freeze()).await.is_err() {
-                        break;
-                    }
+                    // Data that the client no longer accepts is discarded, so that the pod reads the rest of its input.
+                    let _ = data.send(buffer.split().freeze()).await;
                 }
                 data.finish().await;
                 io::Result::Ok(())
             };
             tokio::pin!(inward, outward);
-            // The connection ends when the pod closes it. A half-close from the client does not end it.
+            // The connection ends when the pod closes it, or when the client has left and its data is delivered. A
+            // half-close from the client does not end it.
             let result = tokio::select! {
                 result = &mut outward => result,
                 result = &mut inward => match result {
-                    Ok(()) => outward.await,
+                    Ok(()) => tokio::select! {
+                        result = outward => result,
+                        () = data.closed() => Ok(()),
+                    },
                     Err(error) => Err(error),
                 },
             };

@@ -4,14 +4,15 @@ use base64::Engine as _;
 use bytes::Bytes;
 use http::header::{
     CONNECTION, CONTENT_TYPE, HeaderName, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
-    SEC_WEBSOCKET_PROTOCOL, UPGRADE,
+    SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
 };
-use http::{HeaderMap, Response, StatusCode};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
 use crate::Body;
 
+const WEBSOCKET_VERSION: &str = "13";
 pub(crate) const STREAM_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 const ACCEPTED_PROTOCOLS: HeaderName =
     HeaderName::from_static("x-accepted-stream-protocol-versions");
@@ -66,10 +67,19 @@ pub(crate) fn negotiate<'k>(offered: &[&str], supported: &[&'k str]) -> Option<&
         .find_map(|offer| supported.iter().copied().find(|name| name == offer))
 }
 
-pub(crate) fn accept_websocket(
-    headers: &HeaderMap,
+/// Validates a WebSocket handshake (RFC 6455, section 4.2.1), and returns the response that accepts or rejects it.
+pub(crate) fn accept_websocket<B>(
+    request: &Request<B>,
     protocol: &str,
 ) -> Result<Response<Body>, Response<Body>> {
+    if request.method() != Method::GET {
+        return Err(error_response(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "MethodNotAllowed",
+            "a WebSocket handshake must use the method GET",
+        ));
+    }
+    let headers = request.headers();
     let key = headers
         .get(SEC_WEBSOCKET_KEY)
         .map(HeaderValue::as_bytes)
@@ -85,6 +95,15 @@ pub(crate) fn accept_websocket(
             "Sec-WebSocket-Key is missing or not 16 bytes in base64",
         ));
     };
+    if !header_values(headers, &SEC_WEBSOCKET_VERSION).eq([WEBSOCKET_VERSION]) {
+        let message = "Sec-WebSocket-Version must be 13";
+        let mut rejection = error_response(StatusCode::BAD_REQUEST, "BadRequest", message);
+        let version = HeaderValue::from_static(WEBSOCKET_VERSION);
+        rejection
+            .headers_mut()
+            .insert(SEC_WEBSOCKET_VERSION, version);
+        return Err(rejection);
+    }
 
     let mut response = switching_protocols("websocket");
     let accept = derive_accept_key(key);

@@ -1,5 +1,9 @@
 //! WebSocket transport for streaming sessions: channel multiplexing and SPDY tunneling.
 
+pub(crate) mod closing;
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
@@ -8,11 +12,12 @@ use futures_util::{SinkExt, Stream, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
-use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{Error, Message};
 use tokio_util::sync::CancellationToken;
 
+use self::closing::{Ending, next_payload, send_close};
 use crate::exec::{Channels, run};
 use crate::liveness::Liveness;
 use crate::outgoing::Outgoing;
@@ -43,6 +48,8 @@ const CLOSE: u8 = 255;
 const QUEUED_MESSAGES: usize = 16;
 /// Capacity of each channel's input queue.
 const QUEUED_INPUT: usize = 16;
+/// Messages are queued in chunks of this size, so that a large message fills the queue and stops further reads.
+const CHUNK_BYTES: usize = 32 * 1024;
 /// Maximum size of a client message. A client may send its entire input in one message. A larger message closes the
 /// connection.
 const MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
@@ -94,10 +101,7 @@ where
 
 /// Multiplexes numbered channels over one WebSocket. Each message starts with its channel number.
 pub(crate) struct Multiplexer {
-    base64: bool,
-    /// True if the client can close individual channels (protocol v5).
-    supports_close: bool,
-    inputs: BTreeMap<u8, mpsc::Sender<Bytes>>,
+    inputs: Inputs,
     messages: mpsc::Sender<Message>,
     queued: mpsc::Receiver<Message>,
     disconnected: CancellationToken,
@@ -107,9 +111,11 @@ impl Multiplexer {
     pub fn new(protocol: &str) -> Multiplexer {
         let (messages, queued) = mpsc::channel(QUEUED_MESSAGES);
         Multiplexer {
-            base64: protocol.contains("base64"),
-            supports_close: protocol == "v5.channel.k8s.io",
-            inputs: BTreeMap::new(),
+            inputs: Inputs {
+                base64: protocol.contains("base64"),
+                supports_close: protocol == "v5.channel.k8s.io",
+                channels: BTreeMap::new(),
+            },
             messages,
             queued,
             disconnected: CancellationToken::new(),
@@ -119,14 +125,14 @@ impl Multiplexer {
     /// Returns the receiver for data that the client sends on a channel.
     pub fn incoming(&mut self, number: u8) -> mpsc::Receiver<Bytes> {
         let (sender, receiver) = mpsc::channel(QUEUED_INPUT);
-        self.inputs.insert(number, sender);
+        self.inputs.channels.insert(number, sender);
         receiver
     }
 
     pub fn outgoing(&self, number: u8) -> Outgoing {
         Outgoing::Channel {
             number,
-            base64: self.base64,
+            base64: self.inputs.base64,
             messages: self.messages.clone(),
         }
     }
@@ -143,8 +149,6 @@ impl Multiplexer {
         Io: AsyncRead + AsyncWrite + Unpin + Send,
     {
         let Multiplexer {
-            base64,
-            supports_close: closes,
             mut inputs,
             messages,
             mut queued,
@@ -152,70 +156,85 @@ impl Multiplexer {
         } = self;
         drop(messages);
 
-        let socket =
-            WebSocketStream::from_raw_socket(io, Role::Server, Some(configuration())).await;
-        let (mut sink, mut source) = socket.split();
-        let writer_disconnected = disconnected.clone();
-        let writer = async move {
-            while let Some(message) = queued.recv().await {
-                if sink.send(message).await.is_err() {
-                    writer_disconnected.cancel();
-                    return;
+        let connection = async {
+            let mut socket =
+                WebSocketStream::from_raw_socket(io, Role::Server, Some(configuration())).await;
+            let (mut sink, mut source) = (&mut socket).split();
+            let writer = async {
+                while let Some(message) = queued.recv().await {
+                    if sink.send(message).await.is_err() {
+                        queued.close();
+                        disconnected.cancel();
+                        return;
+                    }
                 }
-            }
-            // The outgoing message queue is closed, which means that the streaming session has ended. Send a WebSocket
-            // close frame.
-            let frame = CloseFrame {
-                code: CloseCode::Normal,
-                reason: "".into(),
+                // The queue ends with the session.
+                send_close(&mut sink, CloseCode::Normal).await;
             };
-            let _ = sink.send(Message::Close(Some(frame))).await;
-        };
+            let liveness = Liveness::default();
+            let reader = inputs.receive(&mut source, &liveness);
+            let ending = closing::exchange(reader, writer, &liveness).await;
 
-        let liveness = Liveness::default();
-        let reader = async {
-            while let Some(Ok(message)) = source.next().await {
-                liveness.record_activity();
-                let data = match message {
-                    Message::Binary(data) => data,
-                    Message::Text(text) => Bytes::from(text),
-                    Message::Close(_) => break,
-                    _ => continue,
-                };
-                let Some((number, data)) = split_channel(data, base64) else {
-                    continue;
-                };
-                if number == CLOSE && closes {
-                    inputs.retain(|number, _| data.first() != Some(number));
-                } else if !data.is_empty()
-                    && let Some(open) = inputs.get(&number)
-                    && open.send(data).await.is_err()
-                {
-                    inputs.remove(&number);
-                }
-            }
-            // The client has disconnected. Drop the senders of all input channels, so that each channel's reader gets
-            // EOF after the data that is already queued.
-            inputs.clear();
+            drop((sink, source, queued));
             disconnected.cancel();
-            confirm_close(&mut source).await;
+            // Clients take the response to their close frame as a sign that their input has arrived.
+            inputs.close_when_drained().await;
+            closing::finish(socket, ending).await;
         };
-        tokio::pin!(reader);
-
-        let work = async { tokio::join!(session, writer) };
-        tokio::pin!(work);
-        tokio::select! {
-            // The WebSocket reader has finished because the client disconnected. Wait for the session, which learns of
-            // the disconnect through its cancellation token, to finish.
-            () = &mut reader => { work.await; }
-            _ = &mut work => liveness.until_idle(reader).await,
-        }
+        tokio::join!(session, connection);
     }
 }
 
-/// Responds to the client's close frame, as RFC 6455 requires. tungstenite sends that response with the next read.
-async fn confirm_close(source: &mut (impl Stream + Unpin)) {
-    let _ = source.next().await;
+/// The channels on which the client sends.
+struct Inputs {
+    base64: bool,
+    /// True if the client can close individual channels (protocol v5).
+    supports_close: bool,
+    channels: BTreeMap<u8, mpsc::Sender<Bytes>>,
+}
+
+impl Inputs {
+    /// Distributes the client's messages to their channels. Like Kubernetes, it ignores a message that is empty, is not
+    /// valid base64, or names an unknown channel.
+    async fn receive(
+        &mut self,
+        source: &mut (impl Stream<Item = Result<Message, Error>> + Unpin),
+        liveness: &Liveness,
+    ) -> Ending {
+        loop {
+            let payload = match next_payload(source, liveness).await {
+                Ok(payload) => payload,
+                Err(ending) => return ending,
+            };
+            match split_channel(payload, self.base64) {
+                Some((CLOSE, data)) if self.supports_close => match data[..] {
+                    [number @ STDIN..=RESIZE] => drop(self.channels.remove(&number)),
+                    _ => return Ending::Violation(CloseCode::Protocol),
+                },
+                Some((number, data)) => self.deliver(number, data).await,
+                None => {}
+            }
+        }
+    }
+
+    async fn deliver(&self, number: u8, mut data: Bytes) {
+        let Some(channel) = self.channels.get(&number) else {
+            return;
+        };
+        while !data.is_empty() {
+            let chunk = data.split_to(data.len().min(CHUNK_BYTES));
+            if channel.send(chunk).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Waits until the session has taken all queued input or has stopped reading, and then ends the channels.
+    async fn close_when_drained(self) {
+        for channel in self.channels.into_values() {
+            let _ = channel.reserve_many(QUEUED_INPUT).await;
+        }
+    }
 }
 
 fn split_channel(mut data: Bytes, base64: bool) -> Option<(u8, Bytes)> {
@@ -227,8 +246,11 @@ fn split_channel(mut data: Bytes, base64: bool) -> Option<(u8, Bytes)> {
         return Some((number, data));
     }
     let number = number.checked_sub(b'0')?;
+    // Some encoders, such as Ruby's, break lines. Go's decoder skips the line breaks.
+    let mut encoded = Vec::from(data);
+    encoded.retain(|byte| !matches!(byte, b'\r' | b'\n'));
     let decoded = base64::engine::general_purpose::STANDARD
-        .decode(&data)
+        .decode(encoded)
         .ok()?;
     Some((number, Bytes::from(decoded)))
 }
@@ -241,58 +263,32 @@ where
 {
     let (inner, outer) = tokio::io::duplex(TUNNEL_BYTES);
     let driver = async move {
-        let socket =
+        let mut socket =
             WebSocketStream::from_raw_socket(io, Role::Server, Some(configuration())).await;
-        let (mut sink, mut source) = socket.split();
+        let (mut sink, mut source) = (&mut socket).split();
         let (mut from_inner, mut to_inner) = tokio::io::split(outer);
         let outward = async move {
-            let mut buffer = vec![0; 32 * 1024];
+            let mut buffer = vec![0; CHUNK_BYTES];
+            while let Ok(read @ 1..) = from_inner.read(&mut buffer).await {
+                let message = Message::Binary(Bytes::copy_from_slice(&buffer[..read]));
+                if sink.send(message).await.is_err() {
+                    return;
+                }
+            }
+            send_close(&mut sink, CloseCode::Normal).await;
+        };
+        let liveness = &Liveness::default();
+        let inward = async move {
             loop {
-                match from_inner.read(&mut buffer).await {
-                    Ok(0) | Err(_) => break,
-                    Ok(read) => {
-                        if sink
-                            .send(Message::Binary(Bytes::copy_from_slice(&buffer[..read])))
-                            .await
-                            .is_err()
-                        {
-                            return;
-                        }
-                    }
+                match next_payload(&mut source, liveness).await {
+                    // A write fails if the SPDY connection has ended, and then `outward` closes the WebSocket.
+                    Ok(data) => drop(to_inner.write_all(&data).await),
+                    Err(ending) => return ending,
                 }
             }
-            let frame = CloseFrame {
-                code: CloseCode::Normal,
-                reason: "".into(),
-            };
-            let _ = sink.send(Message::Close(Some(frame))).await;
         };
-        let liveness = Liveness::default();
-        let inward = async {
-            let mut is_closed = false;
-            while let Some(Ok(message)) = source.next().await {
-                liveness.record_activity();
-                let Message::Binary(data) = message else {
-                    is_closed = message.is_close();
-                    if is_closed {
-                        break;
-                    }
-                    continue;
-                };
-                if to_inner.write_all(&data).await.is_err() {
-                    break;
-                }
-            }
-            let _ = to_inner.shutdown().await;
-            if is_closed {
-                confirm_close(&mut source).await;
-            }
-        };
-        tokio::pin!(inward);
-        tokio::select! {
-            () = outward => liveness.until_idle(inward).await,
-            () = &mut inward => {}
-        }
+        let ending = closing::exchange(inward, outward, liveness).await;
+        closing::finish(socket, ending).await;
     };
     (inner, driver)
 }

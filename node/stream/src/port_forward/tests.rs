@@ -1,4 +1,4 @@
-//! Tests of port-forward sessions in which the pod stops reading one connection.
+//! Tests of port-forward sessions in which the pod reads slowly or not at all.
 
 use std::sync::Mutex;
 
@@ -10,6 +10,7 @@ use tokio_tungstenite::tungstenite::protocol::Role;
 
 use super::*;
 use crate::BackendError;
+use crate::spdy::conversation::{Client, Received};
 
 /// A number of messages, each of [`CHUNK_BYTES`], that is large enough to overflow a connection's queue.
 const FLOOD_MESSAGES: usize = 64;
@@ -84,4 +85,51 @@ async fn a_stalled_connection_that_blocks_no_other_loses_nothing() {
         let mut received = vec![0; messages * CHUNK_BYTES];
         pod.read_exact(&mut received).await.unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_pod_receives_the_data_of_a_client_that_has_left() {
+    let (mut client, [mut pod]) = session(2).await;
+    client.close(None).await.unwrap();
+    tokio::time::sleep(INPUT_DELIVERY_TIMEOUT / 2).await;
+    pod.write_all(&[0; CHUNK_BYTES]).await.unwrap();
+    let mut received = Vec::new();
+    pod.read_to_end(&mut received).await.unwrap();
+    assert_eq!(received.len(), 2 * CHUNK_BYTES);
+}
+
+/// Starts a SPDY port-forward session with one connection, whose error stream is 1 and whose data stream is 3.
+async fn spdy_session() -> (Client, DuplexStream) {
+    let (near, far) = tokio::io::duplex(1024);
+    let pod = Pod(Mutex::new(BTreeMap::from([(8000, near)])));
+    let (io, server) = tokio::io::duplex(2 * CHUNK_BYTES);
+    tokio::spawn(serve(server, PortForwardOptions::default(), pod));
+    let mut client = Client::new(io);
+    for (stream, kind) in [(1, "error"), (3, "data")] {
+        client
+            .open_with(stream, &[("streamtype", kind), ("port", "8000")])
+            .await;
+        assert_eq!(client.receive().await, Received::Reply(stream));
+    }
+    (client, far)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_pod_receives_the_data_of_a_spdy_client_that_has_left() {
+    let (mut client, mut pod) = spdy_session().await;
+    client.data(3, &[0; CHUNK_BYTES], false).await;
+    drop(client);
+    tokio::time::sleep(INPUT_DELIVERY_TIMEOUT / 2).await;
+    let mut received = Vec::new();
+    pod.read_to_end(&mut received).await.unwrap();
+    assert_eq!(received.len(), CHUNK_BYTES);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reset_ends_a_connection_that_the_pod_keeps_open() {
+    let (mut client, mut pod) = spdy_session().await;
+    client.reset(3).await;
+    let end_of_errors = timeout(STALL_TIMEOUT, client.receive()).await.unwrap();
+    assert_eq!(end_of_errors, Received::Data(1, Bytes::new(), true));
+    assert!(pod.write_all(b"late").await.is_err());
 }

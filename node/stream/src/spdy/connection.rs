@@ -15,11 +15,14 @@ use tokio_util::sync::CancellationToken;
 use crate::liveness::Liveness;
 
 use super::frame::{
-    FLAG_FIN, Frame, FrameHeader, GOAWAY, HEADER_BYTES, PING, PROTOCOL_ERROR, REFUSED_STREAM,
-    RST_STREAM, SETTINGS, SYN_STREAM, WINDOW_UPDATE, is_supported, read_header,
+    FLAG_FIN, FLOW_CONTROL_ERROR, Frame, FrameHeader, GOAWAY, HEADER_BYTES, HEADERS,
+    INVALID_STREAM, PING, PROTOCOL_ERROR, REFUSED_STREAM, RST_STREAM, SETTINGS, SYN_STREAM,
+    WINDOW_UPDATE, is_supported, read_header,
 };
 use super::header::{Decoder, Encoder, HeaderError};
-use super::stream::{INITIAL_WINDOW_BYTES, SendState, Stream, StreamSender, Window};
+use super::stream::{
+    INITIAL_WINDOW_BYTES, MAX_WINDOW_BYTES, SendState, Stream, StreamSender, Window,
+};
 
 /// Maximum number of concurrent streams. Port forwarding uses two streams per forwarded connection, and a browser
 /// rarely opens more than a few dozen connections.
@@ -47,6 +50,10 @@ enum ProtocolError {
     UnsupportedControlFrame,
     #[error("truncated control frame of type {0}")]
     TruncatedControlFrame(u16),
+    #[error("data frame for stream 0")]
+    DataWithoutStream,
+    #[error("the flow control window exceeds 2^31 - 1 bytes")]
+    WindowOverflow,
     #[error("truncated SYN_STREAM frame")]
     TruncatedSynStream,
     #[error("truncated HEADERS frame")]
@@ -93,6 +100,7 @@ impl Connection {
             frames,
             window: Window::new(INITIAL_WINDOW_BYTES),
             flow_control: false.into(),
+            last_stream: 0.into(),
             disconnected: disconnected.clone(),
         });
         let streams = Streams::default();
@@ -103,7 +111,6 @@ impl Connection {
             accept,
             headers: Decoder::new(),
             initial_window: INITIAL_WINDOW_BYTES,
-            last_stream: 0,
             liveness: liveness.clone(),
         };
 
@@ -128,7 +135,7 @@ impl Connection {
             tokio::pin!(writer);
             tokio::select! {
                 () = &mut reader => { let _ = timeout(CLOSE_TIMEOUT, writer).await; }
-                () = &mut writer => liveness.until_idle(reader).await,
+                () = &mut writer => { liveness.until_idle(reader).await; }
             }
         };
         (Connection { accepted, shared }, driver)
@@ -147,7 +154,7 @@ impl Connection {
     /// Sends GOAWAY after all previously queued frames.
     pub async fn close(self) {
         let frame = Frame::GoAway {
-            last_stream: 0,
+            last_stream: self.shared.last_stream.load(Ordering::Acquire),
             code: 0,
         };
         tokio::select! {
@@ -167,7 +174,9 @@ async fn write_frames(
         let mut headers = Encoder::new().map_err(io::Error::other)?;
         let mut out = BytesMut::new();
         loop {
+            // Queued frames go first, because the last one can be the GOAWAY that reports a protocol error.
             let frame = tokio::select! {
+                biased;
                 frame = queued.recv() => frame,
                 () = disconnected.cancelled() => None,
             };
@@ -219,7 +228,6 @@ struct FrameReader {
     accept: mpsc::Sender<Stream>,
     headers: Decoder,
     initial_window: i64,
-    last_stream: u32,
     liveness: Arc<Liveness>,
 }
 
@@ -235,6 +243,9 @@ impl FrameReader {
 
             self.liveness.record_activity();
             match read_header(header) {
+                FrameHeader::Data { stream: 0, .. } => {
+                    return self.fail(ProtocolError::DataWithoutStream).await;
+                }
                 FrameHeader::Data {
                     stream,
                     flags,
@@ -266,11 +277,29 @@ impl FrameReader {
 
     async fn fail(&self, error: ProtocolError) -> io::Result<()> {
         self.put(Frame::GoAway {
-            last_stream: self.last_stream,
+            last_stream: self.last_stream(),
             code: PROTOCOL_ERROR,
         })
         .await;
         Err(io::Error::new(io::ErrorKind::InvalidData, error))
+    }
+
+    fn last_stream(&self) -> u32 {
+        self.shared.last_stream.load(Ordering::Acquire)
+    }
+
+    /// Removes a stream, and wakes the tasks that use it.
+    fn abort(&self, stream: u32) {
+        if let Some(entry) = lock(&self.streams).remove(&stream) {
+            entry.reset.cancel();
+            entry.window.wake();
+        }
+    }
+
+    /// Reports a stream error. The connection's other streams continue.
+    async fn reset(&self, stream: u32, code: u32) {
+        self.abort(stream);
+        self.put(Frame::Reset { stream, code }).await;
     }
 
     async fn put(&self, frame: Frame) {
@@ -284,6 +313,10 @@ impl FrameReader {
         flags: u8,
         length: usize,
     ) -> io::Result<()> {
+        // Data for a closed stream is ignored, because the client may have sent it before it learned of the closure.
+        if stream.is_multiple_of(2) || stream > self.last_stream() {
+            self.reset(stream, INVALID_STREAM).await;
+        }
         let sender = lock(&self.streams)
             .get(&stream)
             .and_then(|entry| entry.data.clone());
@@ -317,6 +350,29 @@ impl FrameReader {
         }
     }
 
+    /// Enlarges the window of a stream, or that of the connection if `stream` is 0.
+    async fn update_window(&self, stream: u32, bytes: i64) -> Result<(), ProtocolError> {
+        self.shared.flow_control.store(true, Ordering::Release);
+        let overflows = |window: &Window| window.available() + bytes > MAX_WINDOW_BYTES;
+        if stream == 0 {
+            if overflows(&self.shared.window) {
+                return Err(ProtocolError::WindowOverflow);
+            }
+            self.shared.window.add(bytes);
+            return Ok(());
+        }
+
+        let window = lock(&self.streams)
+            .get(&stream)
+            .map(|entry| entry.window.clone());
+        match window {
+            Some(window) if overflows(&window) => self.reset(stream, FLOW_CONTROL_ERROR).await,
+            Some(window) => window.add(bytes),
+            None => {}
+        }
+        Ok(())
+    }
+
     async fn control(&mut self, kind: u16, flags: u8, body: &[u8]) -> Result<(), ProtocolError> {
         let number = |at: usize| -> Result<u32, ProtocolError> {
             let bytes = body.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
@@ -331,10 +387,14 @@ impl FrameReader {
                 // Decode the headers even if the stream will be rejected. All header blocks are part of one zlib
                 // stream, so skipping a block would make the later blocks impossible to decode.
                 let headers = self.headers.decode(block)?;
-                if stream.is_multiple_of(2) || stream <= self.last_stream {
+                if lock(&self.streams).contains_key(&stream) {
+                    self.reset(stream, PROTOCOL_ERROR).await;
+                    return Ok(());
+                }
+                if stream.is_multiple_of(2) || stream <= self.last_stream() {
                     return Err(ProtocolError::InvalidStreamId(stream));
                 }
-                self.last_stream = stream;
+                self.shared.last_stream.store(stream, Ordering::Release);
                 if lock(&self.streams).len() >= MAX_STREAMS {
                     self.put(Frame::Reset {
                         stream,
@@ -371,12 +431,7 @@ impl FrameReader {
                     })
                     .await;
             }
-            RST_STREAM => {
-                if let Some(entry) = lock(&self.streams).remove(&number(0)?) {
-                    entry.reset.cancel();
-                    entry.window.wake();
-                }
-            }
+            RST_STREAM => self.abort(number(0)? & 0x7fff_ffff),
             PING => {
                 let id = number(0)?;
                 // Echo only the client's pings, which have odd IDs. Even IDs are reserved for the server, which never
@@ -388,12 +443,7 @@ impl FrameReader {
             WINDOW_UPDATE => {
                 let stream = number(0)? & 0x7fff_ffff;
                 let bytes = i64::from(number(4)? & 0x7fff_ffff);
-                self.shared.flow_control.store(true, Ordering::Release);
-                if stream == 0 {
-                    self.shared.window.add(bytes);
-                } else if let Some(entry) = lock(&self.streams).get(&stream) {
-                    entry.window.add(bytes);
-                }
+                self.update_window(stream, bytes).await?;
             }
             SETTINGS => {
                 for entry in body.get(4..).unwrap_or_default().chunks_exact(8) {
@@ -401,6 +451,9 @@ impl FrameReader {
                     let value =
                         i64::from(u32::from_be_bytes([entry[4], entry[5], entry[6], entry[7]]));
                     if id == SETTINGS_INITIAL_WINDOW {
+                        if value > MAX_WINDOW_BYTES {
+                            return Err(ProtocolError::WindowOverflow);
+                        }
                         self.shared.flow_control.store(true, Ordering::Release);
                         let change = value - self.initial_window;
                         self.initial_window = value;
@@ -410,15 +463,15 @@ impl FrameReader {
                     }
                 }
             }
-            // Frame type 8 is HEADERS. Its header block is decoded only to keep the shared zlib stream in sync. The
-            // next match arm ignores NOOP and unknown frame types.
-            8 => {
+            // The header block is decoded only to keep the shared zlib stream in sync.
+            HEADERS => {
                 let block = body.get(4..).ok_or(ProtocolError::TruncatedHeaders)?;
                 self.headers.decode(block)?;
                 if flags & FLAG_FIN != 0 {
                     self.half_closed(number(0)? & 0x7fff_ffff);
                 }
             }
+            // The specification requires that unknown frame types are ignored.
             _ => {}
         }
         Ok(())

@@ -4,39 +4,44 @@ use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::JoinHandle;
 
-use super::frame::{FrameHeader, GOAWAY, PING, RST_STREAM, SYN_REPLY, WINDOW_UPDATE, read_header};
+use super::frame::{
+    CANCEL, FLOW_CONTROL_ERROR, FrameHeader, GOAWAY, INVALID_STREAM, PING, PROTOCOL_ERROR,
+    RST_STREAM, SETTINGS, SYN_REPLY, WINDOW_UPDATE, read_header,
+};
 use super::header::{Decoder, Encoder};
 use super::{Connection, Stream};
 
-struct Client {
+pub(crate) struct Client {
     io: DuplexStream,
     headers: Encoder,
     replies: Decoder,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Received {
+pub(crate) enum Received {
     Reply(u32),
     Data(u32, Bytes, bool),
-    Reset(u32),
+    /// The stream and the status code.
+    Reset(u32, u32),
     Ping(u32),
-    GoAway,
+    /// The last accepted stream and the status code.
+    GoAway(u32, u32),
     End,
 }
 
 impl Client {
+    pub fn new(io: DuplexStream) -> Client {
+        Client {
+            io,
+            headers: Encoder::new().unwrap(),
+            replies: Decoder::new(),
+        }
+    }
+
     fn connect() -> (Client, Connection, JoinHandle<()>) {
         let (io, server) = tokio::io::duplex(1024 * 1024);
         let (connection, driver) = Connection::serve(server);
-        (
-            Client {
-                io,
-                headers: Encoder::new().unwrap(),
-                replies: Decoder::new(),
-            },
-            connection,
-            tokio::spawn(driver),
-        )
+        (Client::new(io), connection, tokio::spawn(driver))
     }
 
     async fn control(&mut self, kind: u16, flags: u8, body: &[u8]) {
@@ -49,10 +54,15 @@ impl Client {
     }
 
     async fn open(&mut self, stream: u32, kind: &str) {
-        let block = self
-            .headers
-            .encode(&[("Streamtype".into(), kind.into())])
-            .unwrap();
+        self.open_with(stream, &[("Streamtype", kind)]).await;
+    }
+
+    pub async fn open_with(&mut self, stream: u32, headers: &[(&str, &str)]) {
+        let headers: Vec<_> = headers
+            .iter()
+            .map(|&(name, value)| (name.into(), value.into()))
+            .collect();
+        let block = self.headers.encode(&headers).unwrap();
         let mut body = BytesMut::new();
         body.put_u32(stream);
         body.put_u32(0);
@@ -61,7 +71,11 @@ impl Client {
         self.control(1, 0, &body).await;
     }
 
-    async fn data(&mut self, stream: u32, bytes: &[u8], last: bool) {
+    pub async fn reset(&mut self, stream: u32) {
+        self.numbers(RST_STREAM, &[stream, CANCEL]).await;
+    }
+
+    pub async fn data(&mut self, stream: u32, bytes: &[u8], last: bool) {
         let mut frame = BytesMut::new();
         frame.put_u32(stream);
         frame.put_u32(u32::from(last) << 24 | bytes.len() as u32);
@@ -77,8 +91,14 @@ impl Client {
         self.control(kind, 0, &body).await;
     }
 
+    /// Waits until the server has processed all earlier frames, and checks that it has sent nothing else.
+    async fn synchronize(&mut self) {
+        self.numbers(PING, &[99]).await;
+        assert_eq!(self.receive().await, Received::Ping(99));
+    }
+
     /// Returns the next frame, skipping window updates.
-    async fn receive(&mut self) -> Received {
+    pub async fn receive(&mut self) -> Received {
         loop {
             let mut header = [0; 8];
             if self.io.read_exact(&mut header).await.is_err() {
@@ -100,14 +120,15 @@ impl Client {
             let mut body = vec![0; length];
             self.io.read_exact(&mut body).await.unwrap();
             let first = u32::from_be_bytes(body[..4].try_into().unwrap());
+            let last = u32::from_be_bytes(*body.last_chunk().unwrap());
             return match frame_type {
                 SYN_REPLY => {
                     assert_eq!(self.replies.decode(&body[4..]).unwrap(), []);
                     Received::Reply(first)
                 }
-                RST_STREAM => Received::Reset(first),
+                RST_STREAM => Received::Reset(first, last),
                 PING => Received::Ping(first),
-                GOAWAY => Received::GoAway,
+                GOAWAY => Received::GoAway(first, last),
                 WINDOW_UPDATE => continue,
                 other => panic!("unexpected frame of type {other}"),
             };
@@ -152,7 +173,7 @@ async fn streams_carry_data_and_half_close() {
     );
     assert_eq!(client.receive().await, Received::Data(3, "".into(), true));
     connection.close().await;
-    assert_eq!(client.receive().await, Received::GoAway);
+    assert_eq!(client.receive().await, Received::GoAway(3, 0));
     assert_eq!(client.receive().await, Received::End);
     drop(client);
     driver.await.unwrap();
@@ -175,7 +196,11 @@ async fn send_fails_after_reset() {
             client.receive().await,
             client.receive().await
         ),
-        (Received::Reply(1), Received::Reply(3), Received::Reset(3))
+        (
+            Received::Reply(1),
+            Received::Reply(3),
+            Received::Reset(3, CANCEL)
+        )
     );
 }
 
@@ -238,10 +263,18 @@ async fn protocol_errors_close_the_connection() {
         &b"\x80\x02\x00\x01\x00\x00\x00\x00"[..],
         b"\x80\x03\x00\x01\x00\x00\x00\x02ab",
         b"\x80\x03\x00\x01\x00\xff\xff\xff",
+        // Data for stream 0.
+        b"\x00\x00\x00\x00\x00\x00\x00\x00",
+        // An update that overflows the connection's window.
+        b"\x80\x03\x00\x09\x00\x00\x00\x08\x00\x00\x00\x00\x7f\xff\xff\xff",
+        // A setting with an initial window of 2^31 bytes.
+        b"\x80\x03\x00\x04\x00\x00\x00\x0c\x00\x00\x00\x01\x00\x00\x00\x07\x80\x00\x00\x00",
     ] {
         let (mut client, mut connection, _driver) = Client::connect();
         client.io.write_all(bytes).await.unwrap();
         assert!(connection.accept().await.is_none());
+        assert_eq!(client.receive().await, Received::GoAway(0, PROTOCOL_ERROR));
+        assert_eq!(client.receive().await, Received::End);
     }
     let (mut client, mut connection, _driver) = Client::connect();
     // Client stream IDs must be odd and increasing.
@@ -249,4 +282,80 @@ async fn protocol_errors_close_the_connection() {
     accept(&mut connection).await;
     client.open(1, "stdout").await;
     assert!(connection.accept().await.is_none());
+}
+
+/// Connects a client, and opens stream 1.
+async fn open_stream() -> (Client, Connection, Stream) {
+    let (mut client, mut connection, _driver) = Client::connect();
+    client.open(1, "data").await;
+    let stream = accept(&mut connection).await;
+    assert_eq!(client.receive().await, Received::Reply(1));
+    (client, connection, stream)
+}
+
+#[tokio::test]
+async fn data_never_exceeds_the_window_from_the_settings() {
+    let (mut client, _connection, stream) = open_stream().await;
+    // One setting: the initial window size is 3 bytes.
+    client.numbers(SETTINGS, &[1, 7, 3]).await;
+    client.synchronize().await;
+
+    let sending = tokio::spawn(async move { stream.sender.send("abcdef".into()).await });
+    assert_eq!(
+        client.receive().await,
+        Received::Data(1, "abc".into(), false)
+    );
+    client.synchronize().await;
+    for (update, expected) in [(2, "de"), (100, "f")] {
+        client.numbers(WINDOW_UPDATE, &[1, update]).await;
+        assert_eq!(
+            client.receive().await,
+            Received::Data(1, expected.into(), false)
+        );
+    }
+    sending.await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn stream_errors_reset_only_their_stream() {
+    let (mut client, _connection, _stream) = open_stream().await;
+    client.data(5, b"never opened", false).await;
+    assert_eq!(client.receive().await, Received::Reset(5, INVALID_STREAM));
+    client.numbers(WINDOW_UPDATE, &[1, 0x7fff_ffff]).await;
+    assert_eq!(
+        client.receive().await,
+        Received::Reset(1, FLOW_CONTROL_ERROR)
+    );
+    client.data(1, b"already in flight", false).await;
+    client.synchronize().await;
+
+    let (mut client, _connection, mut stream) = open_stream().await;
+    client.open(1, "duplicate").await;
+    assert_eq!(client.receive().await, Received::Reset(1, PROTOCOL_ERROR));
+    assert_eq!(stream.data.recv().await, None);
+    client.synchronize().await;
+}
+
+#[tokio::test]
+async fn streams_continue_after_goaway_and_unknown_frames() {
+    let (mut client, _connection, mut stream) = open_stream().await;
+    client.control(0x7777, 0xff, b"unknown type").await;
+    client.numbers(SETTINGS, &[1, 999, 1]).await;
+    // Only the server may start a ping with an even ID.
+    client.numbers(PING, &[2]).await;
+    client.numbers(GOAWAY, &[0, 0]).await;
+    client.data(1, b"still open", false).await;
+    assert_eq!(stream.data.recv().await.unwrap(), "still open");
+    client.synchronize().await;
+}
+
+#[tokio::test]
+async fn a_reset_keeps_earlier_data_and_ignores_the_reserved_bit() {
+    let (mut client, _connection, mut stream) = open_stream().await;
+    client.data(1, b"earlier", false).await;
+    client.numbers(RST_STREAM, &[0x8000_0001, CANCEL]).await;
+    client.synchronize().await;
+    assert!(stream.sender.reset.is_cancelled());
+    assert_eq!(stream.data.recv().await.unwrap(), "earlier");
+    assert_eq!(stream.data.recv().await, None);
 }

@@ -11,12 +11,15 @@ pub(super) const RST_STREAM: u16 = 3;
 pub(super) const SETTINGS: u16 = 4;
 pub(super) const PING: u16 = 6;
 pub(super) const GOAWAY: u16 = 7;
+pub(super) const HEADERS: u16 = 8;
 pub(super) const WINDOW_UPDATE: u16 = 9;
 const VERSION: u16 = 3;
 
 pub(super) const PROTOCOL_ERROR: u32 = 1;
+pub(super) const INVALID_STREAM: u32 = 2;
 pub(super) const REFUSED_STREAM: u32 = 3;
 pub(super) const CANCEL: u32 = 5;
+pub(super) const FLOW_CONTROL_ERROR: u32 = 7;
 
 /// The eight-byte header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,7 @@
 
 mod connection;
 #[cfg(test)]
-mod conversation;
+pub(crate) mod conversation;
 mod frame;
 mod header;
 mod stream;

@@ -1,7 +1,7 @@
 //! SPDY streams and their flow control windows.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc};
@@ -13,6 +13,8 @@ use crate::outgoing::StreamClosed;
 
 /// The initial window size from the specification, used until a SETTINGS frame changes it.
 pub(super) const INITIAL_WINDOW_BYTES: i64 = 64 * 1024;
+/// The largest window that the specification allows.
+pub(super) const MAX_WINDOW_BYTES: i64 = (1 << 31) - 1;
 
 /// A stream that the client opened.
 pub(crate) struct Stream {
@@ -56,25 +58,33 @@ impl Window {
         self.changed.notify_waiters();
     }
 
+    pub fn available(&self) -> i64 {
+        self.available.load(Ordering::Acquire)
+    }
+
     pub fn wake(&self) {
         self.changed.notify_waiters();
     }
 
-    /// Waits until the window is open. Returns immediately if the peer does not use flow control.
-    async fn wait(&self, flow_control: &AtomicBool) {
+    /// Waits until the window is open, and takes up to `wanted` bytes from it. Returns how many it took. If the peer does
+    /// not use flow control, takes all of them at once, and the window can become negative.
+    async fn take(&self, wanted: usize, flow_control: &AtomicBool) -> usize {
+        let wanted = wanted as i64;
         loop {
             let changed = self.changed.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
-            if !flow_control.load(Ordering::Acquire) || self.available.load(Ordering::Acquire) > 0 {
-                return;
+            if !flow_control.load(Ordering::Acquire) {
+                self.available.fetch_sub(wanted, Ordering::AcqRel);
+                return wanted as usize;
             }
-            changed.await;
+            let subtract = |available: i64| (available > 0).then(|| (available - wanted).max(0));
+            match self
+                .available
+                .fetch_update(Ordering::AcqRel, Ordering::Acquire, subtract)
+            {
+                Ok(available) => return available.min(wanted) as usize,
+                Err(_) => changed.await,
+            }
         }
-    }
-
-    fn take(&self, bytes: usize) {
-        self.available.fetch_sub(bytes as i64, Ordering::AcqRel);
     }
 }
 
@@ -88,6 +98,8 @@ pub(super) struct SendState {
     /// size in a SETTINGS frame. Flow control windows are enforced only from then on, because Kubernetes clients do not
     /// implement them.
     pub flow_control: AtomicBool,
+    /// The ID of the newest stream that the client has opened.
+    pub last_stream: AtomicU32,
     pub disconnected: CancellationToken,
 }
 
@@ -97,7 +109,7 @@ pub(crate) struct StreamSender {
     pub(super) id: u32,
     pub(super) shared: Arc<SendState>,
     pub(super) window: Arc<Window>,
-    /// Cancelled when the client resets the stream.
+    /// Cancelled when the client resets the stream, or violates the protocol on it.
     pub(super) reset: CancellationToken,
 }
 
@@ -116,32 +128,38 @@ impl StreamSender {
 
     /// Sends data. Waits for space in the frame queue. If the peer uses flow control, also waits until the stream
     /// window and the connection window are open.
-    pub async fn send(&self, bytes: Bytes) -> Result<(), StreamClosed> {
-        if self.reset.is_cancelled() {
-            return Err(StreamClosed);
+    pub async fn send(&self, mut bytes: Bytes) -> Result<(), StreamClosed> {
+        while !bytes.is_empty() {
+            let allowed = tokio::select! {
+                biased;
+                () = self.closed() => return Err(StreamClosed),
+                allowed = self.take_from_windows(bytes.len()) => allowed,
+            };
+            self.put(Frame::Data {
+                stream: self.id,
+                bytes: bytes.split_to(allowed),
+                last: false,
+            })
+            .await?;
         }
-        if bytes.is_empty() {
-            return Ok(());
-        }
-        let windows_open = async {
-            self.window.wait(&self.shared.flow_control).await;
-            self.shared.window.wait(&self.shared.flow_control).await;
-        };
+        Ok(())
+    }
+
+    /// Returns how many of `wanted` bytes both the stream window and the connection window allow, at least one.
+    async fn take_from_windows(&self, wanted: usize) -> usize {
+        let flow_control = &self.shared.flow_control;
+        let reserved = self.window.take(wanted, flow_control).await;
+        let allowed = self.shared.window.take(reserved, flow_control).await;
+        self.window.add((reserved - allowed) as i64);
+        allowed
+    }
+
+    /// Waits until the stream is reset or the client has disconnected.
+    pub async fn closed(&self) {
         tokio::select! {
-            () = windows_open => {}
-            () = self.reset.cancelled() => return Err(StreamClosed),
-            () = self.shared.disconnected.cancelled() => return Err(StreamClosed),
+            () = self.reset.cancelled() => {}
+            () = self.shared.disconnected.cancelled() => {}
         }
-        // Subtract the whole chunk from the stream's and the connection's flow control window, even if less space is
-        // left. A window can then go negative by at most one chunk, which is acceptable because chunks are small.
-        self.window.take(bytes.len());
-        self.shared.window.take(bytes.len());
-        self.put(Frame::Data {
-            stream: self.id,
-            bytes,
-            last: false,
-        })
-        .await
     }
 
     /// Half-closes the stream by sending FIN.

@@ -112,6 +112,11 @@ pub(crate) async fn forward(
             upstream.headers_mut().append(name, value.clone());
         }
     }
+    // This server upgrades a log itself, and ignores an upgrade to any protocol but WebSocket.
+    if subresource == "log" {
+        upstream.headers_mut().remove(header::UPGRADE);
+        upstream.headers_mut().remove(header::CONNECTION);
+    }
     let reply = agent.send(upstream).await?;
     if reply.status() != StatusCode::SWITCHING_PROTOCOLS && !reply.status().is_success() {
         return Err(node_client::error_status(reply).await);

@@ -15,6 +15,7 @@ use http_body_util::BodyExt as _;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::error::ProtocolError;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
@@ -109,9 +110,13 @@ impl Handshake {
     }
 
     /// Turns a response with a [`Framing`] into an upgrade, and returns the session that sends its body. Other responses
-    /// are returned unchanged.
-    pub fn complete(self, response: Response<Body>) -> (Response<Body>, Option<Session>) {
+    /// keep their status and body.
+    pub fn complete(self, mut response: Response<Body>) -> (Response<Body>, Option<Session>) {
         let Some(framing) = response.extensions().get::<Framing>().copied() else {
+            // A node may have rejected the handshake of an exec, attach or port-forward request.
+            if response.status() == StatusCode::BAD_REQUEST {
+                advertise_version(&mut response);
+            }
             return (response, None);
         };
         let (mut head, body) = response.into_parts();
@@ -127,10 +132,7 @@ impl Handshake {
             }
             Err(status) => {
                 let mut rejection = respond::failure(&status);
-                let version = HeaderValue::from_static(VERSION);
-                rejection
-                    .headers_mut()
-                    .insert(header::SEC_WEBSOCKET_VERSION, version);
+                advertise_version(&mut rejection);
                 (rejection, None)
             }
         }
@@ -186,6 +188,14 @@ impl Handshake {
     }
 }
 
+/// Adds the header that RFC 6455 requires when a client's version is rejected.
+fn advertise_version(rejection: &mut Response<Body>) {
+    let version = HeaderValue::from_static(VERSION);
+    rejection
+        .headers_mut()
+        .insert(header::SEC_WEBSOCKET_VERSION, version);
+}
+
 /// Returns the comma-separated values of all headers named `name`.
 fn list_items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     let values = headers.get_all(name).into_iter();
@@ -222,7 +232,10 @@ impl Session {
         let code = tokio::select! {
             relayed = relay(self.body, self.framing, &mut socket) => match relayed {
                 Ok(code) => code,
-                Err(error) => return tracing::debug!(%error, "a WebSocket closed with an error"),
+                Err(error) => match violation_code(&error) {
+                    Some(code) => code,
+                    None => return tracing::debug!(%error, "a WebSocket closed with an error"),
+                },
             },
             () = shutdown => CloseCode::Away,
         };
@@ -262,11 +275,25 @@ async fn relay(
     }
 }
 
+/// Returns the close code for an error that the client caused by violating the protocol.
+fn violation_code(error: &tungstenite::Error) -> Option<CloseCode> {
+    match error {
+        tungstenite::Error::Protocol(ProtocolError::ResetWithoutClosingHandshake) => None,
+        tungstenite::Error::Protocol(_) => Some(CloseCode::Protocol),
+        tungstenite::Error::Utf8(_) => Some(CloseCode::Invalid),
+        tungstenite::Error::Capacity(_) => Some(CloseCode::Size),
+        _ => None,
+    }
+}
+
 async fn close(mut socket: Socket, code: CloseCode) {
     let reason = Default::default();
     let _ = socket.close(Some(CloseFrame { code, reason })).await;
     while let Some(Ok(_)) = socket.next().await {}
-    let _ = tokio::io::AsyncWriteExt::shutdown(socket.get_mut()).await;
+    let stream = socket.get_mut();
+    let _ = tokio::io::AsyncWriteExt::shutdown(stream).await;
+    // Closing a socket that has unread data resets the connection, which can discard the close frame.
+    let _ = tokio::io::copy(stream, &mut tokio::io::sink()).await;
 }
 
 #[cfg(test)]

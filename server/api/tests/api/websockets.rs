@@ -2,6 +2,7 @@
 
 use futures_util::{SinkExt as _, StreamExt as _};
 use serde_json::Value;
+use tokio::io::AsyncWriteExt as _;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
@@ -90,4 +91,25 @@ async fn a_forbidden_watch_is_not_upgraded() {
         panic!("expected an HTTP error");
     };
     assert_eq!(response.status(), 403);
+}
+
+#[tokio::test]
+async fn the_close_code_says_why_a_watch_ends() {
+    let server = serve_cluster(Cluster::start().await).await;
+    // The masking keys are zero.
+    let cases: [(&str, &[u8], CloseCode); 7] = [
+        ("close frame", b"\x88\x82\0\0\0\0\x03\xe9", CloseCode::Away),
+        ("unmasked frame", b"\x82\x00", CloseCode::Protocol),
+        ("reserved bit", b"\xc2\x80\0\0\0\0", CloseCode::Protocol),
+        ("reserved opcode", b"\x83\x80\0\0\0\0", CloseCode::Protocol),
+        ("fragmented ping", b"\x09\x80\0\0\0\0", CloseCode::Protocol),
+        ("not UTF-8", b"\x81\x81\0\0\0\0\xff", CloseCode::Invalid),
+        ("large frame", b"\x82\xfe\xff\xff\0\0\0\0", CloseCode::Size),
+    ];
+    for (case, frame, expected) in cases {
+        let mut socket = watch(&server, MASTERS, "").await.unwrap();
+        socket.get_mut().write_all(frame).await.unwrap();
+        socket.get_mut().flush().await.unwrap();
+        assert_eq!(close_code(&mut socket).await, expected, "{case}");
+    }
 }
