@@ -10,6 +10,7 @@ mod device;
 mod environment;
 pub(crate) mod istio;
 pub(crate) mod pod;
+mod pod_exclusions;
 pub(crate) mod pod_status;
 mod probe;
 pub(crate) mod resources;

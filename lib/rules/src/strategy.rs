@@ -94,10 +94,11 @@ pub fn prepare_update(kind: &Kind, new: &mut Value, old: &Value) {
     }
     kind.rules().prepare_update(new, old);
     let rules = kind.rules();
-    let annotations = |object: &Value| object["metadata"]["annotations"].clone();
+    let has_changed = |field: &str| new["metadata"][field] != old["metadata"][field];
     let increments = rules.tracks_generation()
         && (!same_content(kind, new, old)
-            || rules.annotations_bump_generation() && annotations(new) != annotations(old));
+            || rules.annotations_bump_generation() && has_changed("annotations")
+            || rules.labels_bump_generation() && has_changed("labels"));
     if increments {
         meta::set_generation(new, meta::generation(old) + 1);
     }

@@ -1,19 +1,53 @@
-//! Validation of endpoint IP addresses.
+//! Validation of IP addresses and CIDRs, with the strict rules of KEP-4858.
+
+use std::net::IpAddr;
 
 use trireme_model::status::{Errors, FieldError};
-use trireme_model::validate::name;
+use trireme_model::validate::{FieldFormat, name};
+
+/// The field format of an optional IP address.
+pub(crate) const ADDRESS: FieldFormat = FieldFormat::Name(strict);
+
+/// Validates an IP address. An IPv4-mapped IPv6 address is rejected, because components disagree about its IP family.
+pub(crate) fn strict(input: &str) -> Vec<String> {
+    match input.parse() {
+        Ok(IpAddr::V6(address)) if address.to_ipv4_mapped().is_some() => {
+            vec!["must not be an IPv4-mapped IPv6 address".to_owned()]
+        }
+        _ => name::address(input),
+    }
+}
+
+/// Validates a CIDR that names a subnet. Host bits are rejected, because they could also mean a single address.
+pub(crate) fn strict_cidr(input: &str) -> Vec<String> {
+    let problems = name::range(input);
+    let parts = input.split_once('/').filter(|_| problems.is_empty());
+    let Some((address, prefix)) = parts else {
+        return problems;
+    };
+    let (bits, width) = match address.parse() {
+        Ok(IpAddr::V4(address)) => (u128::from(address.to_bits()), 32),
+        Ok(IpAddr::V6(address)) => (address.to_bits(), 128),
+        Err(_) => return name::address(address),
+    };
+    let host_bits = u32::saturating_sub(width, prefix.parse().unwrap_or(width));
+    if bits.trailing_zeros() < host_bits {
+        return vec!["must not have bits set beyond the prefix length".to_owned()];
+    }
+    strict(address)
+}
 
 /// Checks that an IP address is routable: not unspecified, loopback or link-local.
 pub(crate) fn routable(input: &str, path: &str, errors: &mut Errors) {
-    let Ok(address) = input.parse::<std::net::IpAddr>() else {
-        for detail in name::address(input) {
-            errors.push(FieldError::invalid(path, input, detail));
-        }
+    for detail in strict(input) {
+        errors.push(FieldError::invalid(path, input, detail));
+    }
+    let Ok(address) = input.parse::<IpAddr>() else {
         return;
     };
     let link_local = match address {
-        std::net::IpAddr::V4(address) => address.is_link_local(),
-        std::net::IpAddr::V6(address) => address.is_unicast_link_local(),
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
     };
     let detail = if address.is_unspecified() {
         format!("may not be unspecified ({input})")

@@ -9,7 +9,7 @@ use trireme_model::validate::{
     FieldFormat, FieldFormats, field_format, metadata, name, one_of, scheduling,
 };
 
-use super::{container, resources, volume};
+use super::{address, container, pod_exclusions, resources, volume};
 
 const POLICY: FieldFormat = FieldFormat::OneOf(&["Honor", "Ignore"]);
 const FIELD_FORMATS: FieldFormats = &[
@@ -79,7 +79,7 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
     check_optional_name(spec, path, "priorityClassName", name::subdomain, errors);
     for (index, alias) in items(&spec["hostAliases"]).iter().enumerate() {
         let path = format!("{path}.hostAliases[{index}]");
-        for message in name::address(text(alias, "ip")) {
+        for message in address::strict(text(alias, "ip")) {
             errors.push(FieldError::invalid(
                 format!("{path}.ip"),
                 text(alias, "ip"),
@@ -105,6 +105,8 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
     dns_config(spec, path, errors);
     readiness_gates(spec, path, errors);
     scheduling::rules(spec, path, errors);
+    pod_exclusions::check(spec, path, errors);
+    resources::amounts(&spec["overhead"], &field("overhead"), errors);
     crate::kinds::check_pod_claims(spec, path, errors);
 
     let group = &spec["schedulingGroup"];
@@ -318,7 +320,7 @@ fn dns_config(spec: &Value, path: &str, errors: &mut Errors) {
 
     for (index, server) in servers.iter().enumerate() {
         let server = server.as_str().unwrap_or("");
-        for message in name::address(server) {
+        for message in address::strict(server) {
             errors.push(FieldError::invalid(
                 format!("{path}.nameservers[{index}]"),
                 server,

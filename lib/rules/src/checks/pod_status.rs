@@ -5,6 +5,7 @@ use trireme_model::json::{items, text};
 use trireme_model::status::{Errors, FieldError};
 use trireme_model::validate::{FieldFormat, FieldFormats, field_format, name};
 
+use super::address::ADDRESS;
 use super::container;
 
 pub const FIELD_FORMATS: FieldFormats = &[
@@ -19,13 +20,13 @@ pub const FIELD_FORMATS: FieldFormats = &[
     ),
     ("status.observedGeneration", FieldFormat::NotNegative),
     ("status.nominatedNodeName", FieldFormat::SUBDOMAIN),
-    ("status.podIP", FieldFormat::ADDRESS),
-    ("status.podIPs", FieldFormat::Set),
+    ("status.podIP", ADDRESS),
+    ("status.podIPs", FieldFormat::Custom(one_per_family)),
     ("status.podIPs[]", FieldFormat::RequiredField("ip")),
-    ("status.podIPs[].ip", FieldFormat::ADDRESS),
-    ("status.hostIPs", FieldFormat::Set),
+    ("status.podIPs[].ip", ADDRESS),
+    ("status.hostIPs", FieldFormat::Custom(one_per_family)),
     ("status.hostIPs[]", FieldFormat::RequiredField("ip")),
-    ("status.hostIPs[].ip", FieldFormat::ADDRESS),
+    ("status.hostIPs[].ip", ADDRESS),
     (
         "status.initContainerStatuses[].user.linux",
         FieldFormat::Custom(user),
@@ -40,6 +41,17 @@ pub const FIELD_FORMATS: FieldFormats = &[
     ),
     ("status.resourceClaimStatuses", FieldFormat::Keyed("name")),
 ];
+
+fn one_per_family(list: &Value, path: &str, errors: &mut Errors) {
+    let ipv6_count = items(list)
+        .iter()
+        .filter(|entry| text(entry, "ip").contains(':'))
+        .count();
+    if ipv6_count > 1 || items(list).len() - ipv6_count > 1 {
+        let detail = "may specify no more than one IP for each IP family";
+        errors.push(FieldError::invalid(path, list.clone(), detail));
+    }
+}
 
 fn user(user: &Value, path: &str, errors: &mut Errors) {
     let ids = ["uid", "gid", "supplementalGroups[]"].map(|field| (field, FieldFormat::NotNegative));

@@ -114,7 +114,8 @@ pub fn requirements(requirements: &Value, path: &str, errors: &mut Errors) {
     let limits = &requirements["limits"];
     for (resource, request) in requirements["requests"].as_object().into_iter().flatten() {
         let limit = &limits[resource.as_str()];
-        if limit.is_null() && !is_native(resource) {
+        let can_overcommit = is_native(resource) && !resource.starts_with("hugepages-");
+        if limit.is_null() && !can_overcommit {
             let detail = "Limit must be set for non overcommitable resources";
             errors.push(FieldError::required(format!("{path}.limits"), detail));
         }
@@ -123,7 +124,7 @@ pub fn requirements(requirements: &Value, path: &str, errors: &mut Errors) {
         };
         let path = format!("{path}.requests");
         let displayed = limit.as_str().unwrap_or("");
-        if !is_native(resource) && requested != max {
+        if !can_overcommit && requested != max {
             let detail = format!("must be equal to {resource} limit of {displayed}");
             errors.push(FieldError::invalid(path, request.clone(), detail));
         } else if requested.nanos() > max.nanos() {
@@ -198,7 +199,8 @@ fn amount(value: &Value) -> Option<Quantity> {
     value.as_str().and_then(|text| Quantity::parse(text).ok())
 }
 
-fn amounts(list: &Value, path: &str, errors: &mut Errors) {
+/// Validates the names and quantities of resources that a container can request.
+pub fn amounts(list: &Value, path: &str, errors: &mut Errors) {
     for (resource, value) in list.as_object().into_iter().flatten() {
         let path = format!("{path}[{resource}]");
         container_resource_name(resource, &path, errors);

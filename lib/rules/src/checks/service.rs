@@ -7,6 +7,7 @@ use trireme_model::json::{items, text};
 use trireme_model::status::{Errors, FieldError};
 use trireme_model::validate::{metadata, name, one_of};
 
+use super::address::routable;
 use super::probe;
 
 /// Maximum session affinity timeout: one day.
@@ -159,13 +160,7 @@ fn addresses(spec: &Value, errors: &mut Errors) {
     ip_families(spec, errors);
     for (index, address) in items(&spec["externalIPs"]).iter().enumerate() {
         let address = address.as_str().unwrap_or("");
-        for message in name::address(address) {
-            errors.push(FieldError::invalid(
-                format!("spec.externalIPs[{index}]"),
-                address,
-                message,
-            ));
-        }
+        routable(address, &format!("spec.externalIPs[{index}]"), errors);
     }
 }
 

@@ -44,6 +44,11 @@ pub trait Rules: Send + Sync {
         false
     }
 
+    /// Returns true if label changes also increment `metadata.generation`.
+    fn labels_bump_generation(&self) -> bool {
+        false
+    }
+
     /// Returns true if a PUT of an object that does not exist creates it.
     fn allows_create_on_update(&self) -> bool {
         false

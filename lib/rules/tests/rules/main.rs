@@ -5,3 +5,4 @@ mod istio_types;
 mod limits;
 mod odd_values;
 mod protobuf;
+mod status;

@@ -5,7 +5,9 @@ use trireme_model::indexes::Indexes;
 use trireme_model::json::{items, restore_field, text};
 use trireme_model::meta::{self, map_mut};
 use trireme_model::status::{Errors, FieldError};
-use trireme_model::validate::{FieldFormat, FieldFormats, metadata, name, not_negative, one_of};
+use trireme_model::validate::{
+    FieldFormat, FieldFormats, field_format, metadata, name, not_negative, one_of,
+};
 
 use super::{conditions, status};
 use crate::checks::{check_immutable, workload};
@@ -21,6 +23,29 @@ const NAME_LABELS: [&str; 2] = ["batch.kubernetes.io/job-name", "job-name"];
 
 /// The limit on `parallelism` and `maxFailedIndexes` of an Indexed Job.
 const MAX_INDEXED_PODS: i64 = 100_000;
+
+const SPEC_FORMATS: FieldFormats = &[
+    (
+        "managedBy",
+        FieldFormat::RequiredName(trireme_model::validate::name::domain_path),
+    ),
+    (
+        "podFailurePolicy.rules[].onPodConditions[]",
+        FieldFormat::RequiredField("type"),
+    ),
+    (
+        "podFailurePolicy.rules[].onPodConditions[].type",
+        FieldFormat::QUALIFIED,
+    ),
+    (
+        "podFailurePolicy.rules[].onPodConditions[].status",
+        FieldFormat::OneOf(&["False", "True", "Unknown"]),
+    ),
+    (
+        "podFailurePolicy.rules[].onExitCodes.values",
+        FieldFormat::Custom(check_ordered),
+    ),
+];
 
 pub(in crate::kinds) struct Job;
 
@@ -79,26 +104,6 @@ impl Rules for Job {
 
     fn field_formats(&self) -> FieldFormats {
         const FORMATS: FieldFormats = &[
-            (
-                "spec.managedBy",
-                FieldFormat::RequiredName(trireme_model::validate::name::domain_path),
-            ),
-            (
-                "spec.podFailurePolicy.rules[].onPodConditions[]",
-                FieldFormat::RequiredField("type"),
-            ),
-            (
-                "spec.podFailurePolicy.rules[].onPodConditions[].type",
-                FieldFormat::QUALIFIED,
-            ),
-            (
-                "spec.podFailurePolicy.rules[].onPodConditions[].status",
-                FieldFormat::OneOf(&["False", "True", "Unknown"]),
-            ),
-            (
-                "spec.podFailurePolicy.rules[].onExitCodes.values",
-                FieldFormat::Custom(check_ordered),
-            ),
             ("status.uncountedTerminatedPods.succeeded", FieldFormat::Set),
             ("status.uncountedTerminatedPods.failed", FieldFormat::Set),
         ];
@@ -310,6 +315,7 @@ pub(super) fn check_spec(spec: &Value, path: &str, errors: &mut Errors) {
         "maxFailedIndexes",
     ];
     not_negative(spec, path, &numbers, errors);
+    field_format::check(SPEC_FORMATS, spec, path, errors);
     one_of(
         spec,
         path,

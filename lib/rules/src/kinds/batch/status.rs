@@ -1,6 +1,8 @@
 //! Validates the consistency of a Job's status. The rules also apply to a status that an external controller
 //! (`managedBy`) writes, because clients rely on the status to detect completion.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 use trireme_model::indexes::Indexes;
 use trireme_model::json::{items, text};
@@ -36,6 +38,18 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
         for (index, _) in uids.enumerate().filter(|(_, uid)| *uid == "") {
             let path = format!("status.uncountedTerminatedPods.{list}[{index}]");
             errors.push(FieldError::invalid(path, "", "must not be empty"));
+        }
+    }
+
+    let uncounted = &status["uncountedTerminatedPods"];
+    let succeeded: BTreeSet<_> = items(&uncounted["succeeded"])
+        .iter()
+        .map(Value::as_str)
+        .collect();
+    for (index, uid) in items(&uncounted["failed"]).iter().enumerate() {
+        if succeeded.contains(&uid.as_str()) {
+            let path = format!("status.uncountedTerminatedPods.failed[{index}]");
+            errors.push(FieldError::duplicate(path, uid.clone()));
         }
     }
 
@@ -93,7 +107,7 @@ fn check_conditions(status: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-/// Validates that a finished Job has its start and completion times and no active or terminating pods.
+/// Validates that a finished Job has its start and completion times and no active, terminating or uncounted pods.
 fn check_finished(job: &Value, errors: &mut Errors) {
     let status = &job["status"];
     let is_complete = has_condition(status, "Complete");
@@ -111,6 +125,15 @@ fn check_finished(job: &Value, errors: &mut Errors) {
     if status["startTime"].is_null() && job["spec"]["suspend"] != true {
         let detail = "startTime is required for finished job";
         errors.push(FieldError::required("status.startTime", detail));
+    }
+    let uncounted = &status["uncountedTerminatedPods"];
+    if !items(&uncounted["succeeded"]).is_empty() || !items(&uncounted["failed"]).is_empty() {
+        reject(
+            status,
+            "uncountedTerminatedPods",
+            "must be empty for finished job",
+            errors,
+        );
     }
     for field in ["active", "terminating"] {
         if number(status, field) > 0 {

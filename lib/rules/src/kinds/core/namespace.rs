@@ -6,7 +6,7 @@ use trireme_model::meta;
 use trireme_model::status::{Errors, FieldError};
 use trireme_model::validate::{FieldFormat, FieldFormats, name};
 
-use crate::defaulting::child;
+use crate::defaulting::{child, default_text};
 use crate::kinds::rules::{Grants, Rules, age};
 use crate::printing::{Column, cells};
 
@@ -45,6 +45,12 @@ impl Rules for Namespace {
         trireme_model::json::restore_field(new, old, "spec");
         let name = meta::name(old).to_owned();
         meta::set_label(new, NAME_LABEL, &name);
+    }
+
+    fn prepare_status(&self, new: &mut Value, _old: &Value) {
+        if meta::deletion_timestamp(new).is_none() {
+            default_text(child(new, "status"), "phase", "Active");
+        }
     }
 
     fn validate_name(&self, name: &str) -> Vec<String> {

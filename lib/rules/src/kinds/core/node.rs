@@ -8,6 +8,7 @@ use trireme_model::meta::{self, map_mut};
 use trireme_model::status::{Errors, FieldError};
 use trireme_model::validate::{FieldFormat, FieldFormats, name, scheduling};
 
+use crate::checks::address::strict_cidr;
 use crate::checks::resources;
 use crate::defaulting::{default, text as field};
 use crate::kinds::rules::{Rules, age};
@@ -57,7 +58,7 @@ impl Rules for Node {
     fn field_formats(&self) -> FieldFormats {
         const FORMATS: FieldFormats = &[
             ("spec.podCIDRs", FieldFormat::Set),
-            ("spec.podCIDRs[]", FieldFormat::RequiredName(name::range)),
+            ("spec.podCIDRs[]", FieldFormat::RequiredName(strict_cidr)),
             ("status.addresses", FieldFormat::Set),
         ];
         FORMATS

@@ -59,6 +59,10 @@ impl Rules for PersistentVolume {
         Some(json!({"phase": "Pending"}))
     }
 
+    fn prepare_status(&self, new: &mut Value, _old: &Value) {
+        default_text(child(new, "status"), "phase", "Pending");
+    }
+
     fn field_formats(&self) -> FieldFormats {
         const FORMATS: FieldFormats = &[
             (

@@ -7,13 +7,31 @@ use trireme_model::mirror_pod;
 use trireme_model::status::{Errors, FieldError};
 use trireme_model::validate::FieldFormats;
 
-use crate::checks::{pod as validate, pod_status};
+use crate::checks::{index_by, pod as validate, pod_status};
 use crate::defaulting;
 use crate::kinds::rules::{Grants, Rules};
 use crate::printing::{Column, pod as table};
 use crate::qos::quality_of_service;
 
 pub(in crate::kinds) struct Pod;
+
+/// Restores `observedGeneration` in a status and its conditions where an update omits it, as clients do that predate the
+/// field (KEP-5067).
+fn keep_observed_generations(new: &mut Value, old: &Value) {
+    let keep = |new: &mut Value, old: &Value| {
+        let is_omitted = new["observedGeneration"].as_i64().unwrap_or(0) == 0;
+        if is_omitted && let Some(generation) = old.get("observedGeneration") {
+            map_mut(new).insert("observedGeneration".to_owned(), generation.clone());
+        }
+    };
+    keep(new, old);
+    let old_conditions = index_by(&old["conditions"], "type");
+    for condition in defaulting::each(new.as_object_mut(), "conditions") {
+        if let Some(old_condition) = old_conditions.get(text(condition, "type")) {
+            keep(condition, old_condition);
+        }
+    }
+}
 
 impl Rules for Pod {
     fn default(&self, object: &mut Value) {
@@ -37,7 +55,7 @@ impl Rules for Pod {
     fn prepare_status(&self, new: &mut Value, old: &Value) {
         let address = text(&new["status"], "podIP");
         let first = &new["status"]["podIPs"][0];
-        if !address.is_empty() && !first.is_null() && first["ip"] != address {
+        if !address.is_empty() && first["ip"] != address {
             new["status"]["podIPs"] = json!([{"ip": address}]);
         }
         if new["status"].get("qosClass").is_none() {
@@ -50,6 +68,7 @@ impl Rules for Pod {
                 class.unwrap_or_else(|| quality_of_service(old).into()),
             );
         }
+        keep_observed_generations(&mut new["status"], &old["status"]);
     }
 
     fn field_formats(&self) -> FieldFormats {

@@ -1,6 +1,7 @@
 //! Service: a stable name and virtual IP address for a set of pods.
 
 mod update;
+mod warnings;
 
 use std::collections::BTreeSet;
 
@@ -14,6 +15,7 @@ use trireme_model::validate::{FieldFormat, FieldFormats, name};
 use crate::defaulting::{child, default, default_text, each, text as field};
 use crate::kinds::rules::{Grants, Rules, age};
 
+use crate::checks::address::{ADDRESS, strict_cidr};
 use crate::checks::service as validate;
 use crate::printing::Column;
 use crate::printing::cells::{list, number, or, string, strings};
@@ -89,6 +91,19 @@ impl Rules for Service {
         update::prepare_update(new, old);
     }
 
+    fn prepare_status(&self, new: &mut Value, _old: &Value) {
+        if new["spec"]["type"] != "LoadBalancer" {
+            return;
+        }
+        let load_balancer = new.pointer_mut("/status/loadBalancer");
+        for ingress in each(load_balancer.and_then(Value::as_object_mut), "ingress") {
+            let ingress = map_mut(ingress);
+            if !field(ingress, "ip").is_empty() {
+                default(ingress, "ipMode", "VIP");
+            }
+        }
+    }
+
     fn field_formats(&self) -> FieldFormats {
         const FORMATS: FieldFormats = &[
             ("spec.ports[].appProtocol", FieldFormat::QUALIFIED),
@@ -103,9 +118,9 @@ impl Rules for Service {
             ),
             (
                 "spec.loadBalancerSourceRanges[]",
-                FieldFormat::RequiredName(|cidr| name::range(cidr.trim())),
+                FieldFormat::RequiredName(|cidr| strict_cidr(cidr.trim())),
             ),
-            ("status.loadBalancer.ingress[].ip", FieldFormat::ADDRESS),
+            ("status.loadBalancer.ingress[].ip", ADDRESS),
             (
                 "status.loadBalancer.ingress[].ipMode",
                 FieldFormat::OneOf(&["Proxy", "VIP"]),
@@ -131,7 +146,7 @@ impl Rules for Service {
     }
 
     fn warnings(&self, object: &Value) -> Vec<String> {
-        metallb::warnings(object)
+        [warnings::warnings(object), metallb::warnings(object)].concat()
     }
 
     fn columns(&self) -> Vec<Column<'_>> {

@@ -35,6 +35,10 @@ impl Rules for EndpointSlice {
         true
     }
 
+    fn labels_bump_generation(&self) -> bool {
+        true
+    }
+
     fn field_formats(&self) -> FieldFormats {
         const FORMATS: FieldFormats = &[
             (

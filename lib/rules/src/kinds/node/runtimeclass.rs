@@ -24,7 +24,7 @@ impl Rules for RuntimeClass {
         for problem in name::label(handler) {
             errors.push(FieldError::invalid("handler", handler, problem));
         }
-        resources::list(&object["overhead"]["podFixed"], "overhead.podFixed", errors);
+        resources::amounts(&object["overhead"]["podFixed"], "overhead.podFixed", errors);
         let selector = &object["scheduling"]["nodeSelector"];
         metadata::labels(selector, "scheduling.nodeSelector", errors);
         let tolerations = &object["scheduling"]["tolerations"];

@@ -35,6 +35,10 @@ impl Rules for PriorityClass {
         default(map_mut(object), "preemptionPolicy", "PreemptLowerPriority");
     }
 
+    fn prepare_create(&self, object: &mut Value) {
+        meta::set_generation(object, 1);
+    }
+
     fn validate(&self, object: &Value, errors: &mut Errors) {
         let name = meta::name(object);
         let value = number(object, "value");
