@@ -305,6 +305,8 @@ fn mark_not_scheduled(
         reason: Some(reason.to_owned()),
         message: Some(message.clone()),
         last_transition_time: Some(transition),
+        // As in Kubernetes, a gated pod has not been evaluated yet.
+        observed_generation: pod.metadata.generation.filter(|_| !is_gated(pod)),
         ..PodCondition::default()
     });
 

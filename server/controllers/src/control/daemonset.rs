@@ -88,7 +88,14 @@ impl Controller for DaemonSetController {
             .as_ref()
             .and_then(|status| status.collision_count);
         let collisions = collisions.unwrap_or(0);
-        let revisions = match history(view, &parent, &spec.template, collisions, &mut plan) {
+        let revisions = match history(
+            view,
+            &parent,
+            &spec.selector,
+            &spec.template,
+            collisions,
+            &mut plan,
+        ) {
             Ok(revisions) => revisions,
             Err(Collision) => {
                 let mut status = set.status.clone().unwrap_or_default();
@@ -110,12 +117,17 @@ impl Controller for DaemonSetController {
         }
 
         let is_live = |hash: &str| pods.iter().any(|pod| hash_of(pod) == Some(hash));
-        revisions.truncate_history(
-            &parent,
-            spec.revision_history_limit,
-            |old| is_live(&old.hash),
-            &mut plan,
-        );
+        // Unlike those of a StatefulSet, the old revisions that pods still use count against the limit.
+        let live_count = revisions
+            .old
+            .iter()
+            .filter(|old| is_live(&old.hash))
+            .count();
+        let live_count = i32::try_from(live_count).unwrap_or(i32::MAX);
+        let unused_limit = spec
+            .revision_history_limit
+            .map(|limit| limit.saturating_sub(live_count).max(0));
+        revisions.truncate_history(&parent, unused_limit, |old| is_live(&old.hash), &mut plan);
 
         let wave = u32::from(!plan.is_empty());
         let steps = update::steps(view, spec, &placements, &mut plan);

@@ -65,6 +65,7 @@ fn evict(view: &View, pod: &Pod, reason: &str, plan: &mut Plan) {
     let mut updated = pod.clone();
     if disruption_condition::mark(
         updated.status.get_or_insert_default(),
+        pod.metadata.generation,
         "DeletionByDeviceTaintManager",
         reason,
         view.now(),

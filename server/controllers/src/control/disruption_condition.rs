@@ -10,9 +10,10 @@ use crate::encoding::truncate_to_seconds;
 const CONDITION: &str = "DisruptionTarget";
 
 /// Sets the `DisruptionTarget` condition. Returns false if it was already set, in which case the original reason is
-/// kept.
+/// kept. `generation` is the `metadata.generation` of the pod.
 pub(crate) fn mark(
     status: &mut PodStatus,
+    generation: Option<i64>,
     reason: &'static str,
     message: &str,
     now: Timestamp,
@@ -31,6 +32,7 @@ pub(crate) fn mark(
         reason: Some(reason.to_owned()),
         message: Some(message.to_owned()),
         last_transition_time: Some(Time(truncate_to_seconds(now))),
+        observed_generation: generation,
         ..PodCondition::default()
     });
     true

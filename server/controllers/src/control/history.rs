@@ -5,18 +5,18 @@ use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use serde_json::{Value, json};
 use trireme_model::kinds;
 use trireme_model::typed::{Typed, Written};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
-use super::ownership::controller_reference;
+use super::ownership::{Claim, adopt, claim, controller_reference};
 use super::pod_control::Parent;
 use crate::digest::{encode_safe, fnv1a};
 use crate::encoding::object_value;
-use crate::view::{Object, View, controller_of};
+use crate::view::View;
 
 /// Label on pods and ControllerRevisions that identifies the template.
 pub(super) const HASH_LABEL: &str = "controller-revision-hash";
@@ -73,26 +73,50 @@ fn revision(stored: &Arc<ControllerRevision>) -> Revision {
     }
 }
 
+/// Returns the revisions of `parent`, including the matching orphans that it adopts through `plan`. Orphans remain after
+/// `kubectl delete --cascade=orphan`. A workload that is then created again must keep their names, or it would replace
+/// all of the pods that it adopts.
+fn claim_revisions(
+    view: &View,
+    parent: &Parent<'_>,
+    selector: &LabelSelector,
+    plan: &mut Plan,
+) -> Vec<Arc<ControllerRevision>> {
+    let mut claimed = Vec::new();
+    for (_, revision) in view
+        .objects
+        .controller_revisions
+        .in_namespace(parent.namespace())
+    {
+        let metadata = &revision.metadata;
+        match claim(parent.metadata, parent.is_terminating(), selector, metadata) {
+            Claim::Ignore => continue,
+            // A revision that no longer matches is kept, because pods may still use it.
+            Claim::Owned | Claim::Release => {}
+            Claim::Adopt => plan.push(adopt(
+                parent.controller,
+                parent.kind,
+                parent.metadata,
+                kinds::CONTROLLER_REVISION,
+                metadata,
+            )),
+        }
+        claimed.push(revision.clone());
+    }
+    claimed
+}
+
 /// Returns the ControllerRevision history of the StatefulSet or DaemonSet `parent`. Also adds to `plan` the writes that
 /// make the pod template `desired` its latest revision.
 pub(super) fn history(
     view: &View,
     parent: &Parent<'_>,
+    selector: &LabelSelector,
     desired: &PodTemplateSpec,
     collisions: i32,
     plan: &mut Plan,
 ) -> Result<History, Collision> {
-    let owner_uid = parent.metadata.uid.as_deref().unwrap_or_default();
-    let mut stored: Vec<Arc<ControllerRevision>> = view
-        .dependents_of(owner_uid)
-        .filter_map(|object| match object {
-            Object::ControllerRevision(revision) => Some(revision),
-            _ => None,
-        })
-        .filter(|revision| {
-            controller_of(&revision.metadata).is_some_and(|owner| owner.uid == owner_uid)
-        })
-        .collect();
+    let mut stored = claim_revisions(view, parent, selector, plan);
     stored.sort_by_key(|revision| (revision.revision, revision.metadata.name.clone()));
 
     let data = data(desired);

@@ -163,9 +163,16 @@ fn remove(view: &View, pod: &Arc<Pod>, reason: &str, node: Option<Absent>, plan:
         let mut updated = Pod::clone(pod);
         let status = updated.status.get_or_insert_default();
         status.phase = Some("Failed".to_owned());
+        status.observed_generation = pod.metadata.generation;
         if node.is_some() {
             let message = "PodGC: node no longer exists";
-            disruption_condition::mark(status, "DeletionByPodGC", message, view.now());
+            disruption_condition::mark(
+                status,
+                pod.metadata.generation,
+                "DeletionByPodGC",
+                message,
+                view.now(),
+            );
         }
         let action = Action::UpdateStatus {
             kind: kinds::POD.clone(),

@@ -75,7 +75,14 @@ impl Controller for StatefulSetController {
         };
         let old = set.status.clone().unwrap_or_default();
         let collisions = old.collision_count.unwrap_or(0);
-        let revisions = match history(view, &parent, &spec.template, collisions, &mut plan) {
+        let revisions = match history(
+            view,
+            &parent,
+            &spec.selector,
+            &spec.template,
+            collisions,
+            &mut plan,
+        ) {
             Ok(revisions) => revisions,
             Err(Collision) => {
                 let status = StatefulSetStatus {
@@ -190,9 +197,13 @@ impl<'a> Reconciliation<'a> {
     }
 
     fn is_available(&self, pod: &Pod, plan: &mut Plan) -> bool {
+        self.is_past_min_ready_seconds(pod, plan) && !is_terminating(pod)
+    }
+
+    fn is_past_min_ready_seconds(&self, pod: &Pod, plan: &mut Plan) -> bool {
         let min_ready_seconds = self.spec.min_ready_seconds.unwrap_or(0);
         match availability(pod, min_ready_seconds, self.view.now()) {
-            Ok(()) => !is_terminating(pod),
+            Ok(()) => true,
             Err(wait) => {
                 if let Some(wait) = wait {
                     plan.requeue(wait);
@@ -222,9 +233,10 @@ impl<'a> Reconciliation<'a> {
         };
         let count_with_revision =
             |name: &str| count(&|pod| !is_terminating(pod) && revision_of(pod) == Some(name));
+        // As in Kubernetes, the status counts a terminating pod for as long as the pod is ready.
         let available = alive
             .iter()
-            .filter(|pod| self.is_available(pod, plan))
+            .filter(|pod| self.is_past_min_ready_seconds(pod, plan))
             .count();
         let mut new = StatefulSetStatus {
             replicas: count(&|_| true),

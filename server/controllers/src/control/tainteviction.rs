@@ -142,8 +142,13 @@ fn evict(view: &View, pod: &Arc<Pod>, node: &str, plan: &mut Plan) {
     let mut updated = Pod::clone(pod);
     let status = updated.status.get_or_insert_default();
     let message = "Taint manager: deleting due to NoExecute taint";
-    let condition_added =
-        disruption_condition::mark(status, "DeletionByTaintManager", message, view.now());
+    let condition_added = disruption_condition::mark(
+        status,
+        pod.metadata.generation,
+        "DeletionByTaintManager",
+        message,
+        view.now(),
+    );
     if condition_added {
         let action = Action::UpdateStatus {
             kind: kinds::POD.clone(),

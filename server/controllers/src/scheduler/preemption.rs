@@ -229,8 +229,13 @@ pub(super) fn evict(victim: &Pod, preemptor: &Pod, node: &str, now: Timestamp) -
     let mut intents = Vec::new();
     let mut status = victim.status.clone().unwrap_or_default();
     let message = format!("{SCHEDULER_NAME}: preempting to accommodate a higher priority pod");
-    let condition_added =
-        disruption_condition::mark(&mut status, "PreemptionByScheduler", &message, now);
+    let condition_added = disruption_condition::mark(
+        &mut status,
+        victim.metadata.generation,
+        "PreemptionByScheduler",
+        &message,
+        now,
+    );
     if condition_added {
         let metadata =
             json!({"uid": uid(victim), "resourceVersion": victim.metadata.resource_version});

@@ -1,12 +1,12 @@
-//! Tests for Jobs whose pods are on lost nodes.
+//! Tests for Jobs whose pods are on lost nodes, cannot be scheduled, or are stopped because the Job finishes.
 
 use serde_json::{Value, json};
 use trireme_controllers::ObjectKey;
 use trireme_model::{kinds, meta};
 use trireme_reference_model::cluster::{Machines, World, at};
 
-/// Creates a Job with one pod that runs forever. Returns the cluster and the pod's node.
-fn job(seed: u64, spec: Value) -> (World, String) {
+/// Returns a cluster with a Job whose pods run forever.
+fn world_with_job(seed: u64, spec: Value) -> World {
     let mut world = World::new(seed);
     world.validates = true;
     world.machines = Some(Machines::default());
@@ -22,6 +22,12 @@ fn job(seed: u64, spec: Value) -> (World, String) {
     }
     world.create(kinds::JOB, job).unwrap();
     world.run_for(1, |_| {});
+    world
+}
+
+/// Creates a Job with one pod that runs forever. Returns the cluster and the pod's node.
+fn job(seed: u64, spec: Value) -> (World, String) {
+    let world = world_with_job(seed, spec);
     let node = pod(&world)["spec"]["nodeName"].as_str().unwrap().to_owned();
     (world, node)
 }
@@ -68,4 +74,65 @@ fn pod_failure_policy_can_ignore_node_loss() {
     world.run_for(60, |_| {});
     assert_eq!(pod(&world)["status"]["phase"], "Running");
     assert_eq!(failed(&world), Value::Null);
+}
+
+/// Creates an Indexed Job with three running pods, and ends the pod with index 0 in `phase`. Returns the final status.
+fn status_after_first_index_ends(mut spec: Value, phase: &str) -> Value {
+    spec["completionMode"] = json!("Indexed");
+    spec["completions"] = json!(3);
+    spec["parallelism"] = json!(3);
+    let mut world = world_with_job(3, spec);
+    let pods = world.active_pods();
+    let first = pods
+        .iter()
+        .find(|pod| meta::name(pod).starts_with("sum-0-"));
+    let mut first = Value::clone(first.unwrap());
+    first["status"]["phase"] = json!(phase);
+    world.update_status(kinds::POD, first).unwrap();
+    world.run_for(60, |_| {});
+    world.get(kinds::JOB, "default", "sum").unwrap()["status"].clone()
+}
+
+#[test]
+fn pods_stopped_by_the_success_policy_are_not_failures() {
+    let spec =
+        json!({"backoffLimitPerIndex": 0, "successPolicy": {"rules": [{"succeededIndexes": "0"}]}});
+    let status = status_after_first_index_ends(spec, "Succeeded");
+    assert_eq!(status["conditions"][1]["type"], "Complete");
+    assert_eq!(status["failed"], Value::Null);
+    assert_eq!(status["failedIndexes"], "");
+}
+
+#[test]
+fn pods_stopped_by_a_failing_job_do_not_fail_their_indexes() {
+    let spec = json!({"backoffLimitPerIndex": 0, "maxFailedIndexes": 0});
+    let status = status_after_first_index_ends(spec, "Failed");
+    assert_eq!(status["conditions"][1]["type"], "Failed");
+    assert_eq!(status["failed"], 3);
+    assert_eq!(status["failedIndexes"], "0");
+}
+
+#[test]
+fn disruption_condition_has_the_generation_of_the_pod() {
+    let (mut world, node) = job(4, json!({}));
+    let name = meta::name(pod(&world)).to_owned();
+    world.partition(&node);
+    world.run_for(30, |_| {});
+
+    let evicted = world.get(kinds::POD, "default", &name).unwrap();
+    let conditions = evicted["status"]["conditions"].as_array().unwrap();
+    let disruption = conditions
+        .iter()
+        .find(|condition| condition["type"] == "DisruptionTarget");
+    assert_eq!(disruption.unwrap()["observedGeneration"], 1);
+}
+
+#[test]
+fn unschedulable_condition_has_the_generation_of_the_pod() {
+    let template = json!({"spec": {"restartPolicy": "Never", "nodeSelector": {"disk": "none"},
+        "containers": [{"name": "main", "image": "sum:1"}]}});
+    let world = world_with_job(5, json!({"template": template}));
+    let condition = &world.all(kinds::POD)[0]["status"]["conditions"][0];
+    assert_eq!(condition["reason"], "Unschedulable");
+    assert_eq!(condition["observedGeneration"], 1);
 }

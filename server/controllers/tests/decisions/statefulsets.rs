@@ -1,10 +1,10 @@
-//! Tests for StatefulSets whose PVCs are deleted while in use, or whose ordinals do not start at zero.
+//! Tests for StatefulSets whose PVCs or pods are deleted or orphaned, or whose ordinals do not start at zero.
 
 use serde_json::{Value, json};
 use trireme_controllers::ObjectKey;
 use trireme_model::volumes::LOCAL_PATH;
 use trireme_model::{kinds, meta};
-use trireme_reference_model::cluster::{World, is_ready};
+use trireme_reference_model::cluster::{Machines, World, is_ready};
 
 fn world(seed: u64) -> World {
     let mut world = World::new(seed);
@@ -117,4 +117,60 @@ fn partition_is_relative_to_start_ordinal() {
     });
     assert_eq!(images, ["db:1", "db:2", "db:2"]);
     world.assert_fixpoint();
+}
+
+/// Deleting a StatefulSet with `--cascade=orphan` and creating it again is the usual way to change its immutable fields.
+#[test]
+fn recreated_set_keeps_orphaned_pods_and_revisions() {
+    let mut world = world(3);
+    world.create(kinds::STATEFUL_SET, set(2)).unwrap();
+    world.settle();
+    let before = uid(&world, kinds::POD, "db-1");
+
+    let key = ObjectKey::new("default", "db");
+    world
+        .delete(kinds::STATEFUL_SET, key, None, "Orphan")
+        .unwrap();
+    world.settle();
+    world.create(kinds::STATEFUL_SET, set(2)).unwrap();
+    world.settle();
+
+    assert_eq!(uid(&world, kinds::POD, "db-1"), before);
+    let revisions = world.all(kinds::CONTROLLER_REVISION);
+    assert_eq!(revisions.len(), 1);
+    let owner = &revisions[0]["metadata"]["ownerReferences"][0];
+    assert_eq!(owner["uid"], uid(&world, kinds::STATEFUL_SET, "db"));
+    world.assert_fixpoint();
+}
+
+#[test]
+fn retention_policy_makes_the_set_the_controller_of_its_pvcs() {
+    let mut world = world(4);
+    let mut set = with_claims(set(1));
+    set["spec"]["persistentVolumeClaimRetentionPolicy"] = json!({"whenDeleted": "Delete"});
+    world.create(kinds::STATEFUL_SET, set).unwrap();
+    world.settle();
+
+    let claim = world.get(kinds::PERSISTENT_VOLUME_CLAIM, "default", "data-db-0");
+    let owner = &claim.unwrap()["metadata"]["ownerReferences"][0];
+    assert_eq!(owner["controller"], true);
+    assert_eq!(owner["blockOwnerDeletion"], true);
+}
+
+#[test]
+fn terminating_pod_is_available_while_it_is_ready() {
+    let mut world = world(5);
+    world.machines = Some(Machines::default());
+    world.create(kinds::STATEFUL_SET, set(1)).unwrap();
+    world.run_for(1, |_| {});
+
+    // The node cannot stop the pod.
+    world.partition("a");
+    world.partition("b");
+    delete(&mut world, kinds::POD, "db-0");
+    world.settle();
+
+    let status = &world.get(kinds::STATEFUL_SET, "default", "db").unwrap()["status"];
+    assert_eq!(status["readyReplicas"], 1);
+    assert_eq!(status["availableReplicas"], 1);
 }

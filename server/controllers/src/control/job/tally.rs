@@ -67,6 +67,7 @@ impl<'v> Tally<'v> {
         let completions = i64::from(spec.completions.unwrap_or(0));
         let is_finishing = is_condition_true(&old, "FailureTarget")
             || is_condition_true(&old, "SuccessCriteriaMet");
+        let has_met_success_criteria = is_condition_true(&old, "SuccessCriteriaMet");
         let parse_indexes = |text: Option<&String>| {
             text.map_or_else(Indexes::default, |text| {
                 Indexes::parse_lenient(text, completions)
@@ -103,7 +104,11 @@ impl<'v> Tally<'v> {
             .collect();
         tally.flush_uncounted(&tracked);
         if spec.backoff_limit_per_index.is_some() {
-            let failed = tracked.iter().copied().filter(|pod| has_failed(pod));
+            // The pods that are stopped because the Job is finishing do not fail their indexes.
+            let failed = tracked
+                .iter()
+                .copied()
+                .filter(|pod| !is_finishing && has_failed(pod));
             let failed: Vec<&Arc<Pod>> = failed.collect();
             tally.count_indexes(
                 spec,
@@ -114,8 +119,15 @@ impl<'v> Tally<'v> {
         }
 
         for pod in tracked {
-            let has_succeeded = phase_of(pod) == "Succeeded";
-            if !has_succeeded && !has_failed(pod) {
+            // A pod that was recorded as failed while it was terminating can still exit successfully.
+            let is_recorded_as_failed = tally.uncounted_failed.contains(&uid(pod));
+            let has_succeeded = phase_of(pod) == "Succeeded" && !is_recorded_as_failed;
+            if !has_succeeded && !has_failed(pod) && !is_recorded_as_failed {
+                continue;
+            }
+            // The pods that are stopped because the Job has succeeded are not failures.
+            if has_met_success_criteria && is_terminating(pod) && !has_succeeded {
+                tally.counted.push(pod);
                 continue;
             }
             let uncounted_count = tally.uncounted_succeeded.len() + tally.uncounted_failed.len();

@@ -8,7 +8,7 @@ use trireme_model::kinds;
 use trireme_reconcile::{Action, Intent, ObjectKey};
 
 use super::NAME;
-use crate::control::ownership::set_owners;
+use crate::control::ownership::{controller_reference, set_owners};
 use crate::control::pod_control::Parent;
 use crate::encoding::object_value;
 use crate::view::{Object, View};
@@ -95,7 +95,7 @@ pub(super) fn create_missing_claims(
     // Set the owner reference when the PVC is created, rather than later. The StatefulSet may already have been
     // deleted, and without the reference the garbage collector would never delete the PVC.
     let (delete_with_set, _) = deletion_policy(spec);
-    let owners = delete_with_set.then(|| vec![owner(parent.kind, parent.metadata)]);
+    let owners = delete_with_set.then(|| vec![controller_reference(parent.kind, parent.metadata)]);
     for template in spec.volume_claim_templates.iter().flatten() {
         let template_metadata = &template.metadata;
         let name = template_metadata.name.as_deref().unwrap_or_default();
@@ -150,16 +150,6 @@ fn deletion_policy(spec: &StatefulSetSpec) -> (bool, bool) {
     )
 }
 
-fn owner(kind: &kinds::Kind, of: &ObjectMeta) -> OwnerReference {
-    OwnerReference {
-        api_version: kind.api_version(),
-        kind: kind.kind().to_owned(),
-        name: of.name.clone().unwrap_or_default(),
-        uid: of.uid.clone().unwrap_or_default(),
-        ..OwnerReference::default()
-    }
-}
-
 /// Returns the planned writes (intents) that set the owner of a pod's PVCs according to the StatefulSet's retention
 /// policy. The pod becomes the owner if a scale-down is removing it and `whenScaled` is `Delete`. Otherwise, the
 /// StatefulSet becomes the owner if `whenDeleted` is `Delete`.
@@ -173,9 +163,9 @@ pub(super) fn update_claim_owners(
 ) -> Vec<Intent> {
     let (when_deleted, when_scaled) = deletion_policy(spec);
     let desired = if is_surplus && when_scaled {
-        Some(owner(kinds::POD, &pod.metadata))
+        Some(controller_reference(kinds::POD, &pod.metadata))
     } else if when_deleted {
-        Some(owner(parent.kind, parent.metadata))
+        Some(controller_reference(parent.kind, parent.metadata))
     } else {
         None
     };
@@ -191,7 +181,10 @@ pub(super) fn update_claim_owners(
         let existing = claim.metadata.owner_references.clone().unwrap_or_default();
         let mut owners = existing.clone();
         owners.retain(|owner| !managed_uids.contains(&Some(&owner.uid)));
-        owners.extend(desired.clone());
+        // An object has at most one controller, so the policy does not apply to a PVC that has another one.
+        if !owners.iter().any(|owner| owner.controller == Some(true)) {
+            owners.extend(desired.clone());
+        }
         if owners != existing {
             let reason =
                 "the PVC's owners must match the StatefulSet's retention policy".to_owned();
