@@ -37,6 +37,14 @@ const MAX_STATUS_IMAGES: usize = 50;
 /// it.
 pub(crate) const KUBELET_VERSION_PREFIX: &str = "v1.36.0-trireme";
 const RUNTIME_VERSION: &str = "youki://0.7.0";
+/// The node's `status.declaredFeatures` (KEP-5328), in alphabetical order as Kubernetes requires. kube-scheduler places a
+/// pod that needs one of these features only on a node that declares it.
+const DECLARED_FEATURES: [&str; 4] = [
+    "ExtendWebSocketsToKubelet",
+    "InPlacePodLevelResourcesVerticalScaling",
+    "InPlacePodVerticalScalingInitContainers",
+    "RestartAllContainersOnContainerExits",
+];
 
 /// The subsystems whose state is reported in the node status.
 pub(crate) struct StatusReporter {
@@ -234,6 +242,7 @@ fn status(
             "features": {"recursiveReadOnlyMounts": true, "userNamespaces": trireme_container::supports_user_namespaces()},
         })),
         "features": {"supplementalGroupsPolicy": true},
+        "declaredFeatures": DECLARED_FEATURES,
         "daemonEndpoints": {"kubeletEndpoint": {"Port": reporter.context.config.listen.port()}},
         "images": images(reporter),
         "nodeInfo": {
