@@ -16,6 +16,7 @@ macro_rules! println {
 
 mod apply;
 mod audit;
+mod authorization;
 mod backup;
 mod balance;
 mod certificates;

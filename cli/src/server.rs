@@ -160,6 +160,8 @@ pub struct Options {
     #[arg(long, env = "TRIREME_BACKUP_WITHOUT_KEY")]
     backup_without_key: bool,
     #[command(flatten)]
+    authorization: crate::authorization::AuthorizationFlags,
+    #[command(flatten)]
     etcd: crate::etcd::EtcdFlags,
     #[command(flatten)]
     audit: Audit,
@@ -181,6 +183,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
 
     let timing = options.timing()?;
     let nodes = options.node_options()?;
+    let authorization = options.authorization.source()?;
     if options.bootstrap && start.token.is_none() && !has_joined {
         options.check_cidrs_of_new_cluster()?;
     }
@@ -234,6 +237,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         certificate_lifetime: Duration::from_secs(options.certificate_ttl_seconds),
         backups,
         authentication: options.authentication_config,
+        authorization,
         audit: options.audit.into_options(),
         etcd: options.etcd.into_options(),
         version: crate::version::semver(),

@@ -70,6 +70,7 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<
         disabled: Vec::new(),
         resolv_conf: None,
         authentication_config: None,
+        authorization_config: None,
         id,
     };
 

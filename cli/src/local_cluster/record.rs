@@ -115,6 +115,7 @@ mod tests {
             disabled: Vec::new(),
             resolv_conf: None,
             authentication_config: None,
+            authorization_config: None,
         };
         write_in(&records, &state(2)).expect("written");
         write_in(&records, &state(1)).expect("written");

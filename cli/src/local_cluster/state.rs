@@ -77,6 +77,9 @@ pub struct State {
     /// The servers' `--authentication-config` flag, kept for restarts.
     #[serde(default)]
     pub authentication_config: Option<PathBuf>,
+    /// The servers' `--authorization-config` flag, kept for restarts.
+    #[serde(default)]
+    pub authorization_config: Option<PathBuf>,
     /// Audit logging flags that `trireme up` passes to every server.
     pub audit: Option<Audit>,
     /// The names of the disabled components.

@@ -44,6 +44,9 @@ pub struct Options {
     /// Path to an AuthenticationConfiguration file that lists trusted OIDC issuers; passed to every server
     #[arg(long)]
     authentication_config: Option<PathBuf>,
+    /// Path to an AuthorizationConfiguration file that lists the authorizers; passed to every server
+    #[arg(long, value_name = "FILE")]
+    authorization_config: Option<PathBuf>,
     /// Do not deploy the sample application
     #[arg(long)]
     no_sample: bool,
@@ -71,6 +74,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         ("registries", &options.registries),
         ("resolv-conf", &options.resolv_conf),
         ("authentication-config", &options.authentication_config),
+        ("authorization-config", &options.authorization_config),
     ] {
         if let Some(path) = path
             && !path.exists()
@@ -121,6 +125,10 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         (
             &options.authentication_config,
             &mut state.authentication_config,
+        ),
+        (
+            &options.authorization_config,
+            &mut state.authorization_config,
         ),
     ] {
         if let Some(path) = flag {
@@ -301,6 +309,11 @@ fn start_machine(
             Role::Server,
             "--authentication-config",
             state.authentication_config.clone(),
+        ),
+        (
+            Role::Server,
+            "--authorization-config",
+            state.authorization_config.clone(),
         ),
     ];
     let mut arguments = arguments(machine, first, servers, &cgroup_root, &files);

@@ -1,5 +1,5 @@
 //! Authentication (client certificates, service account and bootstrap tokens, OIDC), impersonation and
-//! authorization (RBAC and the node authorizer).
+//! authorization (RBAC, the Node authorizer and webhooks).
 
 pub(crate) mod authenticate;
 pub(crate) mod authorize;

@@ -48,6 +48,7 @@ mod storage;
 
 pub use admission::{DecisionScope, ExternalPlugin, ExternalPlugins, Operation, Review};
 pub use auth::authenticate::MeshToken;
+pub use auth::authorize::InvalidAuthorizationConfig;
 pub use config::ConfigError;
 pub use config::Limits;
 pub use endpoints::grpc::{GrpcServices, LocalClient, LocalVerb, LocalWrite};
@@ -58,4 +59,5 @@ pub use request::respond::{Body, BodyError};
 pub use server::api::{Api, bootstrap_objects};
 pub use server::config::ApiConfig;
 pub use server::permission::Permission;
+pub use server::secret_access::SecretAccess;
 pub use server::serve::{Listener, Port, serve};

@@ -13,4 +13,5 @@ pub(crate) mod params;
 pub(crate) mod pretty;
 pub(crate) mod respond;
 pub(crate) mod route;
+pub(crate) mod selectors;
 pub(crate) mod uid;

@@ -4,5 +4,5 @@
 pub(crate) mod api;
 pub(crate) mod config;
 pub(crate) mod permission;
-mod secret_access;
+pub(crate) mod secret_access;
 pub(crate) mod serve;

@@ -175,7 +175,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<AddServerRequest>,
     ) -> Result<Response<AddServerReply>, Status> {
-        Permission::AddServer.require(&request)?;
+        Permission::AddServer.require(&request).await?;
         let Some(server) = request.into_inner().server else {
             return Err(Status::invalid_argument("the server field is required"));
         };
@@ -187,7 +187,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<RemoveServerRequest>,
     ) -> Result<Response<RemoveServerReply>, Status> {
-        Permission::RemoveServer.require(&request)?;
+        Permission::RemoveServer.require(&request).await?;
         let servers = self.changes.remove(request.into_inner().id).await?;
         Ok(Response::new(RemoveServerReply { servers }))
     }
@@ -221,7 +221,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<SetAuthorityRequest>,
     ) -> Result<Response<SetAuthorityReply>, Status> {
-        Permission::RotateCa.require(&request)?;
+        Permission::RotateCa.require(&request).await?;
         let SetAuthorityRequest { ca_pem, ca_key_pem } = request.into_inner();
         let next = Credential {
             certificate_pem: ca_pem,
@@ -238,7 +238,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        Permission::Backup.require(&request)?;
+        Permission::Backup.require(&request).await?;
         let without_key = request.into_inner().without_key;
         let barrier = self.replica.read_barrier().await;
         barrier.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -251,7 +251,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<SecretsRequest>,
     ) -> Result<Response<SecretsReply>, Status> {
-        Permission::EncryptionStatus.require(&request)?;
+        Permission::EncryptionStatus.require(&request).await?;
         let barrier = self.replica.read_barrier().await;
         barrier.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(self.keyring.encryption_status()?))
@@ -261,7 +261,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<RotateSecretsRequest>,
     ) -> Result<Response<RotateSecretsReply>, Status> {
-        Permission::RotateEncryptionKey.require(&request)?;
+        Permission::RotateEncryptionKey.require(&request).await?;
         self.keyring.rotate().await?;
         Ok(Response::new(RotateSecretsReply {}))
     }
@@ -270,7 +270,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusReply>, Status> {
-        Permission::ServerStatus.require(&request)?;
+        Permission::ServerStatus.require(&request).await?;
         let collector = StatusCollector {
             local: &self.local_status,
             replica: &self.replica,

@@ -182,7 +182,7 @@ impl Heartbeats for HeartbeatEndpoint {
         &self,
         request: Request<RelayHeartbeatsRequest>,
     ) -> Result<Response<HeartbeatReply>, Status> {
-        Permission::RelayHeartbeats.require(&request)?;
+        Permission::RelayHeartbeats.require(&request).await?;
         let reply = self.service.receive(&request.get_ref().nodes);
         reply
             .map(Response::new)

@@ -28,6 +28,8 @@ use crate::threads;
 
 /// Delay before relisting after the watch has ended, or while no leader confirms that this replica is up to date.
 const RELIST_DELAY: Duration = Duration::from_millis(100);
+/// Minimum interval between two checks of all xDS streams. It batches the webhook responses for many new streams.
+const MIN_REAUTHORIZE_INTERVAL: Duration = Duration::from_millis(500);
 /// Size limit of one page of a list. Parsing this much takes a few milliseconds.
 const PAGE_BYTES: usize = 256 << 10;
 /// The key in a user's `extra` attributes whose value names the pod that the service account token is bound to.
@@ -254,8 +256,8 @@ pub fn identify(api: &Arc<Api>) -> IdentifyFn {
     // the returned function.
     let api = Arc::downgrade(api);
     Box::new(move |extensions: &Extensions| {
-        let api = api.clone();
-        let identity = extensions.get::<Identity>()?.clone();
+        let identity = extensions.get::<Identity>()?;
+        let access = api.upgrade().map(|api| api.secret_access(identity.clone()));
         let account = identity.service_account().filter(|_| !identity.is_master());
         let account = account.map(|(_, name)| name.to_owned());
         Some(Principal {
@@ -266,13 +268,21 @@ pub fn identify(api: &Arc<Api>) -> IdentifyFn {
                     .is_some_and(|names| !names.is_empty()),
             service_account: account,
             may_read: Box::new(move |secret| {
-                let api = api.upgrade();
-                api.is_some_and(|api| {
-                    api.may_get_secret(&identity, &secret.namespace, &secret.name)
-                })
+                let access = access.as_ref();
+                access.is_some_and(|access| access.may_get(&secret.namespace, &secret.name))
             }),
         })
     })
+}
+
+/// Makes the xDS streams check their access to Secrets again whenever `changes` announces a new result of authorization.
+pub(crate) async fn reauthorize_on_change(mut changes: watch::Receiver<()>, source: MeshSource) {
+    while changes.changed().await.is_ok() {
+        let guard = source.lock_updates().await;
+        source.reauthorize();
+        drop(guard);
+        tokio::time::sleep(MIN_REAUTHORIZE_INTERVAL).await;
+    }
 }
 
 fn is_watched(kind: &Kind, key: &str) -> bool {

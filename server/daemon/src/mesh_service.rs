@@ -33,7 +33,7 @@ impl Mesh for MeshService {
         &self,
         request: Request<MeshStatusRequest>,
     ) -> Result<Response<MeshStatusReply>, Status> {
-        Permission::MeshStatus.require(&request)?;
+        Permission::MeshStatus.require(&request).await?;
         let mut reply = self.local_status();
         if !request.into_inner().only_this_server {
             let status = self.replica.status();
@@ -72,7 +72,9 @@ impl Mesh for MeshService {
         request: Request<ExplainRouteRequest>,
     ) -> Result<Response<ExplainRouteReply>, Status> {
         let namespace = &request.get_ref().from_namespace;
-        Permission::ExplainRoute { namespace }.require(&request)?;
+        Permission::ExplainRoute { namespace }
+            .require(&request)
+            .await?;
         let explained = crate::explain::explain(&self.source, request.into_inner()).await;
         explained.map(Response::new)
     }

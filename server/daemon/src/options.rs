@@ -30,6 +30,15 @@ pub struct Start {
     pub search_timeout: Duration,
 }
 
+/// The origin of a server's AuthorizationConfiguration.
+#[derive(Clone, Debug)]
+pub enum AuthorizationSource {
+    /// The path of a file, which is reloaded when it changes.
+    File(PathBuf),
+    /// The configuration that is equivalent to `--authorization-mode` and the related flags.
+    Flags(String),
+}
+
 /// The settings of [`run`](crate::run).
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
@@ -66,6 +75,8 @@ pub struct ServerOptions {
     pub backups: Option<Schedule>,
     /// Path to an AuthenticationConfiguration file that lists trusted OIDC issuers.
     pub authentication: Option<PathBuf>,
+    /// The authorizers that replace the default ones.
+    pub authorization: Option<AuthorizationSource>,
     /// Audit logging settings.
     pub audit: Option<AuditOptions>,
     /// If set, the server also serves the etcd API.

@@ -43,7 +43,7 @@ use crate::replica::{OpenReplica, PeerTransport, stop_after_remount};
 use crate::secrets::{Keyring, root};
 use crate::startup::{fence, load_or_create_identity};
 use crate::status::LocalStatus;
-use crate::{authentication, clone_check, dual_stack_cidr, token};
+use crate::{authentication, authorization, clone_check, dual_stack_cidr, token};
 
 /// NodePort range, the same as Kubernetes' default.
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
@@ -226,6 +226,12 @@ pub async fn run(
         let known = authentication::load(&api, &file)?;
         let reloading = authentication::reload_on_change(api.clone(), file, known, stop.clone());
         tokio::spawn(reloading);
+    }
+    if let Some(source) = options.authorization {
+        authorization::start(&api, source, stop.clone())?;
+        let changes = api.subscribe_authorization();
+        let reauthorizing = crate::mesh::reauthorize_on_change(changes, mesh_source.clone());
+        tokio::spawn(stop.clone().run_until_cancelled_owned(reauthorizing));
     }
     if let Some(audit_backend) = &audit_backend {
         api.enable_audit(audit_backend.audit.clone());

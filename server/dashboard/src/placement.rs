@@ -22,7 +22,7 @@ pub async fn explain(
     name: &str,
 ) -> Result<Explanation, Status> {
     for kind in scheduler::required_kinds() {
-        api.permits(user, "list", kind, "", "")?;
+        api.permits(user, "list", kind, "", "").await?;
     }
     let busy = |_| {
         Status::too_many_requests(

@@ -171,7 +171,7 @@ pub async fn handle(
     let query = uri.query().unwrap_or_default().as_bytes();
     let mut query = Query(form_urlencoded::parse(query).into_owned().collect());
     if let Some(endpoint) = endpoint.strip_prefix(PARTIAL_PREFIX) {
-        Permission::ProxyDashboard.check(api, user)?;
+        Permission::ProxyDashboard.check(api, user).await?;
         return partial_result(hub, endpoint, &query);
     }
 
@@ -182,7 +182,7 @@ pub async fn handle(
     match endpoint {
         "traffic" => {
             query.allow_only(&["namespace"])?;
-            api.permits(user, "list", POD, "", &namespace)?;
+            api.permits(user, "list", POD, "", &namespace).await?;
             let parts = servers
                 .fan_out(query.traffic(hub)?, &query.peer_path(endpoint))
                 .await;
@@ -190,7 +190,7 @@ pub async fn handle(
         }
         "history" => {
             query.allow_only(&["namespace", "workload"])?;
-            api.permits(user, "list", POD, "", &namespace)?;
+            api.permits(user, "list", POD, "", &namespace).await?;
             let parts = servers
                 .fan_out(query.history(hub), &query.peer_path(endpoint))
                 .await;
@@ -206,7 +206,7 @@ pub async fn handle(
                 "path",
                 "failed",
             ])?;
-            api.permits(user, "get", POD, "log", &namespace)?;
+            api.permits(user, "get", POD, "log", &namespace).await?;
             query.set("user", user.user.clone());
             let parts = servers
                 .fan_out(query.tap(hub)?, &query.peer_path(endpoint))
@@ -222,7 +222,7 @@ pub async fn handle(
                 "failed",
                 "least_ms",
             ])?;
-            api.permits(user, "get", POD, "log", &namespace)?;
+            api.permits(user, "get", POD, "log", &namespace).await?;
             let parts = servers
                 .fan_out(query.traces(hub)?, &query.peer_path(endpoint))
                 .await;
@@ -249,7 +249,7 @@ pub async fn handle(
         }
         "servers" => {
             query.allow_only(&[])?;
-            api.permits_path(user, "/metrics")?;
+            api.permits_path(user, "/metrics").await?;
             json(servers.health().await?)
         }
         "placement" => {
@@ -284,15 +284,18 @@ async fn spans(
         .servers
         .fan_out(local_spans, &query.peer_path("spans"))
         .await;
+
+    let mut allowed = BTreeMap::new();
+    for span in parts.found.iter().flatten() {
+        allowed.insert(span.way.reporter().namespace.clone(), false);
+    }
+    for (namespace, is_allowed) in &mut allowed {
+        let permitted = api.permits(user, "get", POD, "log", namespace).await;
+        *is_allowed = permitted.is_ok();
+    }
     parts.map(|parts| {
-        let mut allowed = BTreeMap::new();
         let mut spans: Vec<Call> = parts.into_iter().flatten().collect();
-        spans.retain(|span| {
-            let known = allowed.entry(span.way.reporter().namespace.clone());
-            *known.or_insert_with_key(|namespace| {
-                api.permits(user, "get", POD, "log", namespace).is_ok()
-            })
-        });
+        spans.retain(|span| allowed.get(&span.way.reporter().namespace) == Some(&true));
         spans.sort_by_key(|span| span.start_unix_us);
         spans
     })

@@ -20,12 +20,15 @@ use trireme_model::status::Status;
 use super::diff::Diff;
 use super::review::{Feedback, Review, Write};
 use super::{DecisionScope, ExternalPlugin};
+use crate::auth::authorize::{DeferredChecks, WebhookCall};
 
 /// The reason why a write attempt stopped before the commit.
 pub(crate) enum Halt {
     Rejected(Status),
     /// An external plugin must be called before the write can continue.
     Undecided(Box<PendingCall>),
+    /// A built-in plugin needs the decision of an authorization webhook.
+    AuthorizationPending(Box<WebhookCall>),
 }
 
 impl From<Status> for Halt {
@@ -126,11 +129,15 @@ impl Decision {
 /// The decisions that external admission plugins, such as webhooks, have made for one write. They are cached so that a
 /// retry of the write can reuse them. Each plugin has at most one decision.
 #[derive(Default)]
-pub(crate) struct Decisions(Vec<Decision>);
+pub(crate) struct Decisions {
+    plugins: Vec<Decision>,
+    /// The responses of authorization webhooks to the checks of built-in plugins.
+    pub authorization: DeferredChecks,
+}
 
 impl Decisions {
     fn find(&self, plugin: &Arc<dyn ExternalPlugin>, mutates: bool) -> Option<&Decision> {
-        let mut all = self.0.iter();
+        let mut all = self.plugins.iter();
         all.find(|decision| decision.is_from(plugin, mutates))
     }
 
@@ -185,9 +192,9 @@ impl Decisions {
                 false => Ok(Diff::default()),
             })
             .map_err(|status| plugin.format_rejection(status));
-        self.0
+        self.plugins
             .retain(|decision| !decision.is_from(&plugin, mutates));
-        self.0.push(Decision {
+        self.plugins.push(Decision {
             plugin,
             mutates,
             input,

@@ -26,6 +26,7 @@ pub(crate) mod sidecar_injection;
 mod storage;
 pub(crate) mod token_volume;
 mod toleration;
+mod topology_labels;
 mod validation;
 
 use super::{BuiltinPlugin, dynamic};
@@ -48,6 +49,7 @@ pub(super) const MUTATING: &[&dyn BuiltinPlugin] = &[
     &storage::DefaultStorageClass,
     &storage::StorageObjectInUseProtection,
     &runtime_class::RuntimeClass,
+    &topology_labels::PodTopologyLabels,
     &certificate::CertificateRequests,
     &ingress_class::DefaultIngressClass,
     &host_ownership::HostClaims,

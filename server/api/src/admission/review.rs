@@ -13,7 +13,9 @@ use trireme_state::{Compare, Revision, Txn};
 use super::decision::{Decisions, Halt};
 use super::diff::equal_ignoring_version;
 use super::{AdmissionContext, Plugin};
+use crate::auth::authorize::DeferredChecks;
 use crate::filters::audit;
+use crate::request::attributes::Attributes;
 use crate::request::clock;
 use crate::request::delete_options::DeleteOptions;
 use crate::request::identity::Identity;
@@ -139,6 +141,7 @@ pub struct Review<'a> {
     /// Preconditions and extra store writes that admission plugins add, such as the allocation of a Service's IP. They
     /// are committed in the same transaction as the object.
     pub(super) txn: Txn,
+    authorization: DeferredChecks,
     now: jiff::Timestamp,
 }
 
@@ -151,6 +154,7 @@ impl<'a> Review<'a> {
             object,
             feedback: Feedback::default(),
             txn: Txn::default(),
+            authorization: DeferredChecks::default(),
             now: clock::now(),
         }
     }
@@ -243,6 +247,16 @@ impl<'a> Review<'a> {
 
     pub(super) fn context(&self) -> &'a AdmissionContext {
         self.write.context
+    }
+
+    /// Returns true if the user is authorized for an action. Only for built-in validating plugins: if the check needs an
+    /// authorization webhook and the plugin then rejects the write, the write is retried with the webhook's decision.
+    pub(super) fn is_authorized(&self, attributes: &Attributes<'_>) -> bool {
+        let authorizer = &self.context().authorizer;
+        let decision = self
+            .authorization
+            .decide(authorizer, self.identity(), attributes);
+        decision.allowed
     }
 
     /// Returns true if the request creates an object through the main resource.
@@ -407,12 +421,16 @@ impl<'a> Review<'a> {
 
     /// Runs the validating plugins.
     pub(crate) fn validate(&mut self, decisions: &Decisions) -> Result<(), Halt> {
+        self.authorization = decisions.authorization.fork();
         for plugin in &self.context().chain.validating {
             match plugin {
                 Plugin::External(plugin) if plugin.handles(self) => {
                     decisions.apply_cached(plugin, false, self)?;
                 }
-                plugin => self.run_builtin(plugin)?,
+                plugin => self.run_builtin(plugin).map_err(|status| {
+                    let pending = self.authorization.take_pending();
+                    pending.map_or(Halt::Rejected(status), Halt::AuthorizationPending)
+                })?,
             }
         }
         Ok(())

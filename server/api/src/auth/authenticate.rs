@@ -11,9 +11,11 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::authorize::Authorizer;
 use super::oidc::Issuers;
 use super::token::TokenKey;
-use crate::auth::impersonate::{self, impersonate};
+use crate::auth::impersonate::{self, EffectiveUser, Impersonation, ImpersonationAuthorizer};
+use crate::request::attributes::Attributes;
 use crate::request::clock;
 use crate::request::identity::Identity;
+use crate::request::route::{self, RequestInfo};
 use crate::storage::store::{Freshness, Store};
 
 /// The audience of the service account tokens that mesh proxies present.
@@ -24,8 +26,7 @@ pub(crate) struct Authenticator {
     /// The cluster's object store. The authenticator reads three things from it: ServiceAccounts, the objects to which
     /// tokens are bound, and bootstrap token Secrets.
     store: Store,
-    /// Authorizes impersonation.
-    authorizer: Arc<Authorizer>,
+    pub impersonation: ImpersonationAuthorizer,
     /// Signs and verifies service account tokens.
     pub token_key: TokenKey,
     /// The trusted OIDC issuers.
@@ -36,7 +37,7 @@ impl Authenticator {
     pub fn new(store: Store, authorizer: Arc<Authorizer>, token_key: TokenKey) -> Authenticator {
         Authenticator {
             store,
-            authorizer,
+            impersonation: ImpersonationAuthorizer::new(authorizer),
             issuers: Issuers::new(token_key.issuer()),
             token_key,
         }
@@ -81,9 +82,67 @@ fn mesh_audiences(authenticator: &Authenticator) -> [&str; 2] {
     [authenticator.token_key.issuer(), TOKEN_AUDIENCE]
 }
 
-/// Authenticates a request by client certificate, then by bearer token, and otherwise as anonymous. Then applies any
-/// impersonation headers.
+/// Authenticates a REST request, and applies its impersonation headers.
+pub(crate) async fn authenticate_rest_request(
+    authenticator: &Authenticator,
+    certificate: Option<Identity>,
+    request: &http::Request<bytes::Bytes>,
+) -> Result<EffectiveUser, Status> {
+    let path = request.uri().path();
+    let caller = authenticate_caller(authenticator, certificate, path, request.headers()).await?;
+    let Some(wanted) = Impersonation::read(request.headers())? else {
+        return Ok(EffectiveUser {
+            identity: caller,
+            constraint: None,
+        });
+    };
+    Box::pin(impersonate_for_rest(authenticator, caller, wanted, request)).await
+}
+
+async fn impersonate_for_rest(
+    authenticator: &Authenticator,
+    caller: Identity,
+    wanted: Impersonation,
+    request: &http::Request<bytes::Bytes>,
+) -> Result<EffectiveUser, Status> {
+    let segments = route::segments(request.uri().path())?;
+    let info = RequestInfo::parse(request, &segments);
+    let selectors = info.selectors(request.uri().query());
+    let selected_name = selectors.name().filter(|_| info.verb != "deletecollection");
+    let attributes = Attributes {
+        name: selected_name.unwrap_or(info.name),
+        untyped_selectors: Some(&selectors),
+        ..info.attributes()
+    };
+    let impersonation = &authenticator.impersonation;
+    impersonation
+        .impersonate(&caller, wanted, Some(&attributes))
+        .await
+}
+
+/// Authenticates a gRPC call or a dashboard query, and applies its impersonation headers. The path of such a request
+/// does not identify its verb and resource, so constrained impersonation does not apply.
 pub(crate) async fn authenticate_request(
+    authenticator: &Authenticator,
+    certificate: Option<Identity>,
+    path: &str,
+    headers: &HeaderMap,
+) -> Result<Identity, Status> {
+    let caller = authenticate_caller(authenticator, certificate, path, headers).await?;
+    let Some(wanted) = Impersonation::read(headers)? else {
+        return Ok(caller);
+    };
+    let user = Box::pin(
+        authenticator
+            .impersonation
+            .impersonate(&caller, wanted, None),
+    )
+    .await?;
+    Ok(user.identity)
+}
+
+/// Authenticates a request by client certificate, then by bearer token, and otherwise as anonymous.
+async fn authenticate_caller(
     authenticator: &Authenticator,
     certificate: Option<Identity>,
     path: &str,
@@ -103,7 +162,7 @@ pub(crate) async fn authenticate_request(
             None => Identity::anonymous(),
         },
     };
-    impersonate(&authenticator.authorizer, identity, headers)
+    Ok(identity)
 }
 
 /// Returns the bearer token, or `None` if the request has no `Authorization` header.

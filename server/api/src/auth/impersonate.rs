@@ -1,29 +1,37 @@
-//! User impersonation: `kubectl --as`, `--as-group` and `--as-uid`.
+//! User impersonation (`kubectl --as`, `--as-group` and `--as-uid`), including constrained impersonation (KEP-5284).
 //!
-//! The user, the UID, and each group and extra value are authorized separately. gRPC requests use metadata keys with
-//! the same names as the HTTP headers.
+//! gRPC requests use metadata keys with the same names as the HTTP headers.
+
+mod metrics;
+mod mode;
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use http::{HeaderMap, HeaderValue};
 use percent_encoding::percent_decode_str;
+use sha2::{Digest, Sha256};
+use tokio::time::Instant;
+use trireme_metrics::Encoder;
 use trireme_model::status::Status;
 
 use crate::auth::authorize::Authorizer;
 use crate::request::attributes::Attributes;
-use crate::request::identity::{ANONYMOUS, AUTHENTICATED, Identity, UNAUTHENTICATED};
+use crate::request::identity::{ANONYMOUS, AUTHENTICATED, Identity, NODES, UNAUTHENTICATED};
+use metrics::Attempts;
+use mode::{Mode, ModeCheck};
 
 /// The header that names the user to impersonate.
 pub(crate) const USER: &str = "impersonate-user";
 
 /// Header name prefix for impersonated extra values.
 const EXTRA: &str = "impersonate-extra-";
-/// The API group of the `uids` and `userextras` resources, which exist only to authorize impersonation.
-const AUTHENTICATION: &str = "authentication.k8s.io";
+/// Maximum number of callers whose last successful mode is remembered, as in kube-apiserver.
+const MAX_REMEMBERED_CALLERS: usize = 10_000;
 
 /// The identity requested by the impersonation headers.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Impersonation {
+pub(crate) struct Impersonation {
     user: String,
     uid: String,
     groups: Vec<String>,
@@ -32,7 +40,7 @@ struct Impersonation {
 
 impl Impersonation {
     /// Parses the impersonation headers. Returns `None` if there are none.
-    fn read(headers: &HeaderMap) -> Result<Option<Impersonation>, Status> {
+    pub fn read(headers: &HeaderMap) -> Result<Option<Impersonation>, Status> {
         let text = |value: &HeaderValue| {
             let text = std::str::from_utf8(value.as_bytes()).map(str::to_owned);
             text.map_err(|_| Status::bad_request("an impersonation header is not valid UTF-8"))
@@ -69,62 +77,22 @@ impl Impersonation {
         ))
     }
 
-    /// Checks that the caller may impersonate every part of the identity.
-    fn check(&self, authorizer: &Authorizer, caller: &Identity) -> Result<(), Status> {
-        let authorize = |group: &str, resource: &str, subresource: &str, name: &str| {
-            let attributes = Attributes {
-                verb: "impersonate",
-                group,
-                resource,
-                subresource,
-                name,
-                ..Attributes::default()
-            };
-            authorizer.check(caller, &attributes)
-        };
-        match Identity::new(self.user.as_str(), [""; 0]).service_account() {
-            Some((namespace, name)) => {
-                let attributes = Attributes {
-                    verb: "impersonate",
-                    resource: "serviceaccounts",
-                    namespace: Some(namespace),
-                    name,
-                    ..Attributes::default()
-                };
-                authorizer.check(caller, &attributes)?;
-            }
-            None => authorize("", "users", "", &self.user)?,
-        }
-
-        for group in &self.groups {
-            authorize("", "groups", "", group)?;
-        }
-        for (key, values) in &self.extra {
-            for value in values {
-                authorize(AUTHENTICATION, "userextras", key, value)?;
-            }
-        }
-
-        if !self.uid.is_empty() {
-            authorize(AUTHENTICATION, "uids", "", &self.uid)?;
-        }
-        Ok(())
-    }
-
-    fn identity(self) -> Identity {
+    fn identity(self, mode: Mode) -> Identity {
         let Impersonation {
             user,
             uid,
             mut groups,
             extra,
         } = self;
-        let base = Identity::new(user, [""; 0]);
         if groups.is_empty()
-            && let Some((namespace, name)) = base.service_account()
+            && let Some((namespace, name)) = mode::service_account(&user)
         {
             groups = Identity::of_service_account(namespace, name, "").groups;
         }
-        let implicit_group = match base.user == ANONYMOUS {
+        if mode.is_constrained() && mode::node_name(&user).is_some() {
+            groups = vec![NODES.to_owned()];
+        }
+        let implicit_group = match user == ANONYMOUS {
             true => UNAUTHENTICATED,
             false => AUTHENTICATED,
         };
@@ -133,7 +101,7 @@ impl Impersonation {
             groups.push(implicit_group.to_owned());
         }
         Identity {
-            user: base.user,
+            user,
             uid,
             groups,
             extra,
@@ -141,18 +109,112 @@ impl Impersonation {
     }
 }
 
-/// Returns the effective identity: the impersonated identity if impersonation is requested and authorized, or the
-/// caller's own identity if impersonation is not requested.
-pub(crate) fn impersonate(
-    authorizer: &Authorizer,
-    caller: Identity,
-    headers: &HeaderMap,
-) -> Result<Identity, Status> {
-    let Some(impersonation) = Impersonation::read(headers)? else {
-        return Ok(caller);
-    };
-    impersonation.check(authorizer, &caller)?;
-    Ok(impersonation.identity())
+/// The identity with which a request runs.
+pub(crate) struct EffectiveUser {
+    pub identity: Identity,
+    /// The verb that allowed constrained impersonation, for the audit log.
+    pub constraint: Option<&'static str>,
+}
+
+/// Authorizes impersonation. It caches no decision, so a revoked permission takes effect immediately.
+pub(crate) struct ImpersonationAuthorizer {
+    authorizer: Arc<Authorizer>,
+    /// The last successful mode of each caller, by the hash of the user name. That mode is tried first.
+    last_modes: Mutex<BTreeMap<[u8; 32], Mode>>,
+    requests: Attempts,
+    checks: Attempts,
+}
+
+impl ImpersonationAuthorizer {
+    pub fn new(authorizer: Arc<Authorizer>) -> ImpersonationAuthorizer {
+        ImpersonationAuthorizer {
+            authorizer,
+            last_modes: Mutex::default(),
+            requests: Attempts::of_requests(),
+            checks: Attempts::of_checks(),
+        }
+    }
+
+    pub fn encode_metrics(&self, encoder: &mut Encoder<'_>) {
+        self.requests.encode(encoder);
+        self.checks.encode(encoder);
+    }
+
+    /// Returns the impersonated user if `caller` may impersonate it for `request`. If the request's attributes are not
+    /// known, only the legacy mode applies, because that mode allows every request.
+    pub async fn impersonate(
+        &self,
+        caller: &Identity,
+        wanted: Impersonation,
+        request: Option<&Attributes<'_>>,
+    ) -> Result<EffectiveUser, Status> {
+        let started = Instant::now();
+        let mode = match request {
+            Some(request) => self.find_mode(caller, &wanted, request).await,
+            None => {
+                let check = ModeCheck::new(Mode::Legacy, caller, &self.authorizer, &self.checks);
+                check.identity(&wanted).await.map(|()| Mode::Legacy)
+            }
+        };
+        let name = mode.as_ref().map_or("", |mode| mode.name());
+        self.requests.record(name, mode.is_ok(), started);
+
+        match mode {
+            Ok(mode) => Ok(EffectiveUser {
+                identity: wanted.identity(mode),
+                constraint: mode.is_constrained().then(|| mode.verb()),
+            }),
+            Err(_) if caller.is_anonymous() => Err(Status::unauthorized()),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Returns the first mode that allows the impersonation, or else the error of the first mode that was tried.
+    async fn find_mode(
+        &self,
+        caller: &Identity,
+        wanted: &Impersonation,
+        request: &Attributes<'_>,
+    ) -> Result<Mode, Status> {
+        let key: [u8; 32] = Sha256::digest(&caller.user).into();
+        let last_mode = self.last_modes().get(&key).copied();
+        let mut modes = Mode::ALL.to_vec();
+        modes.retain(|mode| mode.applies(caller, wanted));
+        modes.sort_by_key(|mode| Some(*mode) != last_mode);
+
+        let mut first_error = None;
+        for mode in modes {
+            let check = ModeCheck::new(mode, caller, &self.authorizer, &self.checks);
+            let checked = async {
+                if mode.is_constrained() {
+                    check.request(request).await?;
+                }
+                check.identity(wanted).await
+            };
+            match checked.await {
+                Ok(()) => {
+                    self.remember(key, mode);
+                    return Ok(mode);
+                }
+                Err(status) => first_error = first_error.or(Some(status)),
+            }
+        }
+        Err(first_error.unwrap_or_else(|| Status::internal("all impersonation modes failed")))
+    }
+
+    fn last_modes(&self) -> MutexGuard<'_, BTreeMap<[u8; 32], Mode>> {
+        self.last_modes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn remember(&self, key: [u8; 32], mode: Mode) {
+        let mut last_modes = self.last_modes();
+        if last_modes.len() >= MAX_REMEMBERED_CALLERS && !last_modes.contains_key(&key) {
+            last_modes.pop_first();
+        }
+        last_modes.insert(key, mode);
+    }
 }
 
 #[cfg(test)]
@@ -177,7 +239,7 @@ mod tests {
             ("impersonate-extra-example.com%2fteam", "red"),
             ("impersonate-extra-example.com%2fteam", "blue"),
         ]));
-        let identity = impersonation.unwrap().unwrap().identity();
+        let identity = impersonation.unwrap().unwrap().identity(Mode::Legacy);
         assert_eq!(
             (identity.user.as_str(), identity.uid.as_str()),
             ("eve", "7")
@@ -202,7 +264,7 @@ mod tests {
     fn default_groups_depend_on_impersonated_user() {
         let groups = |pairs: &[(&'static str, &str)]| {
             let impersonation = Impersonation::read(&headers(pairs)).unwrap();
-            impersonation.unwrap().identity().groups
+            impersonation.unwrap().identity(Mode::Legacy).groups
         };
         let robot = ("impersonate-user", "system:serviceaccount:a:robot");
         let all = [

@@ -82,6 +82,11 @@ pub(crate) async fn serve(
                 + &handler.flow_control.render();
             let mut encoder = Encoder::new(&mut text);
             handler.registry.aggregation.encode_metrics(&mut encoder);
+            handler.registry.authorizer.encode_metrics(&mut encoder);
+            handler
+                .authenticator
+                .impersonation
+                .encode_metrics(&mut encoder);
             trireme_metrics::process::encode(&mut encoder, GIT_VERSION, |path| {
                 std::fs::read_to_string(path).ok()
             });

@@ -30,6 +30,7 @@ use crate::registry::verb::update::UpdateRequest;
 use crate::registry::verb::watch::WatchRequest;
 use crate::registry::verb::{self, Caller, Outcome, Selection};
 use crate::registry::{auth_review, subresource};
+use crate::request::attributes::Attributes;
 use crate::request::delete_options::DeleteOptions;
 use crate::request::identity::Identity;
 use crate::request::params::{Params, WriteOptions};
@@ -94,9 +95,10 @@ pub(crate) async fn handle(
     let limit = handler.limits.request_timeout;
     let wants_pretty = pretty::is_requested(&request);
     let (result, annotations) = {
+        let authorizer = &handler.registry.authorizer;
         let dispatched = pin!(tokio::time::timeout(
             limit,
-            dispatch(handler, certificate, request, &mut record)
+            authorizer.request_scope(dispatch(handler, certificate, request, &mut record))
         ));
         audit::collect_annotations(dispatched).await
     };
@@ -148,13 +150,14 @@ async fn dispatch(
     let path = request.uri().path();
     let headers = request.headers();
     let impersonator = audit::impersonator(&handler.auditor, &certificate, path, headers).await;
-    let identity =
-        authenticate::authenticate_request(&handler.authenticator, certificate, path, headers)
+    let user =
+        authenticate::authenticate_rest_request(&handler.authenticator, certificate, &request)
             .await;
-    let identity = identity.inspect_err(|_| {
+    let user = user.inspect_err(|_| {
         record.audit_entry =
             audit::begin_unauthenticated(&handler.auditor, impersonator.as_ref(), &request)
     })?;
+    let identity = user.identity;
     if identity.is_anonymous()
         && !handler
             .authenticator
@@ -180,6 +183,9 @@ async fn dispatch(
         body::offload_if_expensive(request.body()).await;
     }
     record.audit_entry = audit::begin(&handler.auditor, impersonator.as_ref(), &identity, &request);
+    if let (Some(entry), Some(constraint)) = (&mut record.audit_entry, user.constraint) {
+        entry.record_impersonation_constraint(constraint);
+    }
     if let Some(remote) = handler.registry.aggregation.remote_for_path(&path) {
         record.verb = "connect";
         record.resource = ResourceLabels::aggregated(&remote.name);
@@ -205,10 +211,13 @@ async fn dispatch(
             ),
         };
         // Authorize the request before proxying it. The extension API server may then authorize it again.
-        handler
-            .registry
-            .authorizer
-            .check(&identity, &info.attributes())?;
+        let selectors = info.selectors(request.uri().query());
+        let attributes = Attributes {
+            untyped_selectors: Some(&selectors),
+            ..info.attributes()
+        };
+        let authorizer = &handler.registry.authorizer;
+        authorizer.check(&identity, &attributes).await?;
         return Box::pin(aggregation::proxy_request(
             &handler.registry.aggregation,
             &identity,
@@ -295,7 +304,11 @@ async fn serve_nonresource(
     let is_public = matches!(route, Route::Health { .. } | Route::Version);
     if !is_public {
         let attributes = RequestInfo::non_resource(request).attributes();
-        handler.registry.authorizer.check(identity, &attributes)?;
+        handler
+            .registry
+            .authorizer
+            .check(identity, &attributes)
+            .await?;
     }
     if !matches!(*request.method(), Method::GET | Method::HEAD)
         && !matches!(route, Route::Maintenance)

@@ -13,6 +13,7 @@ use crate::registry::verb::create::{check_type, set_request_namespace};
 use crate::request::attributes::Attributes;
 use crate::request::identity::{Identity, user_info};
 use crate::request::route::Target;
+use crate::request::selectors::Selectors;
 use crate::request::{clock, offload};
 use crate::storage::store::Freshness;
 
@@ -142,8 +143,9 @@ fn subject(spec: &Value) -> Identity {
     // `system:authenticated`.
     Identity {
         user: user.to_owned(),
+        uid: spec["uid"].as_str().unwrap_or_default().to_owned(),
         groups,
-        ..Identity::anonymous()
+        extra: serde_json::from_value(spec["extra"].clone()).unwrap_or_default(),
     }
 }
 
@@ -175,13 +177,16 @@ async fn decide(
         (Some(requested), None) => {
             let verb = text(requested, "verb");
             let group = text(requested, "group");
+            let version = text(requested, "version");
             let resource = text(requested, "resource");
             let subresource = text(requested, "subresource");
             let namespace = text(requested, "namespace");
             let name = text(requested, "name");
+            let selectors = Selectors::from_review(requested);
             let attributes = Attributes {
                 verb: &verb,
                 group: &group,
+                version: &version,
                 resource: &resource,
                 subresource: &subresource,
                 namespace: (!namespace.is_empty()).then_some(namespace.as_str()),
@@ -189,9 +194,14 @@ async fn decide(
                 path: None,
                 field_selector: None,
                 label_selector: None,
+                untyped_selectors: Some(&selectors),
                 is_network_view: false,
             };
-            caller.registry.authorizer.decide(identity, &attributes)
+            caller
+                .registry
+                .authorizer
+                .decide(identity, &attributes)
+                .await
         }
         (None, Some(requested)) => {
             let verb = text(requested, "verb");
@@ -201,7 +211,11 @@ async fn decide(
                 path: Some(&path),
                 ..Attributes::default()
             };
-            caller.registry.authorizer.decide(identity, &attributes)
+            caller
+                .registry
+                .authorizer
+                .decide(identity, &attributes)
+                .await
         }
         _ => {
             let error = FieldError::invalid(
@@ -214,6 +228,12 @@ async fn decide(
     };
 
     let mut status = json!({ "allowed": decision.allowed });
+    if decision.denied {
+        status["denied"] = true.into();
+    }
+    if let Some(error) = decision.error {
+        status["evaluationError"] = error.into();
+    }
     if !decision.reason.is_empty() {
         status["reason"] = decision.reason.into();
     }
@@ -223,17 +243,20 @@ async fn decide(
 fn rules(caller: &Caller<'_>, namespace: &str) -> Value {
     let mut resource_rules = Vec::new();
     let mut path_rules = Vec::new();
-    if caller.identity.is_master() {
+    let authorizer = &caller.registry.authorizer;
+    let sources = authorizer.rule_sources();
+    if caller.identity.is_master() || sources.always_allow {
         resource_rules.push(json!({ "verbs": ["*"], "apiGroups": ["*"], "resources": ["*"] }));
         path_rules.push(json!({ "verbs": ["*"], "nonResourceURLs": ["*"] }));
     }
 
-    for rule in caller
-        .registry
-        .authorizer
-        .policy()
-        .rules_of(caller.identity, Some(namespace))
-    {
+    let rbac_rules = match sources.rbac {
+        true => authorizer
+            .policy()
+            .rules_of(caller.identity, Some(namespace)),
+        false => Vec::new(),
+    };
+    for rule in rbac_rules {
         if !rule.resources.is_empty() {
             let mut entry = json!({
                 "verbs": rule.verbs,
@@ -250,5 +273,15 @@ fn rules(caller: &Caller<'_>, namespace: &str) -> Value {
                 .push(json!({ "verbs": rule.verbs, "nonResourceURLs": rule.non_resource_urls }));
         }
     }
-    json!({ "resourceRules": resource_rules, "nonResourceRules": path_rules, "incomplete": false })
+
+    let mut status = json!({
+        "resourceRules": resource_rules,
+        "nonResourceRules": path_rules,
+        "incomplete": sources.webhook,
+    });
+    if sources.webhook {
+        status["evaluationError"] =
+            "webhook authorizer does not support user rule resolution".into();
+    }
+    status
 }

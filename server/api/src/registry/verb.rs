@@ -87,6 +87,7 @@ impl<'a> Caller<'a> {
         let attributes = Attributes {
             verb,
             group: target.kind.group(),
+            version: target.kind.version(),
             resource: target.kind.plural(),
             subresource: target.subresource_name(),
             // Access to a Namespace object can also be granted by the RoleBindings in that namespace.
@@ -98,13 +99,12 @@ impl<'a> Caller<'a> {
             path: None,
             field_selector: selection.map(|selection| &selection.fields),
             label_selector: selection.map(|selection| &selection.labels),
+            untyped_selectors: None,
             is_network_view: selection.is_some_and(|selection| selection.is_network_view),
         };
 
         let authorizer = &self.registry.authorizer;
-        let decision = authorizer
-            .check_with_graph(self.identity, &attributes)
-            .await;
+        let decision = authorizer.check(self.identity, &attributes).await;
         if decision.is_ok() || self.identity.node().is_none() {
             return decision;
         }
@@ -116,9 +116,7 @@ impl<'a> Caller<'a> {
             .store
             .ensure_fresh(Freshness::Linearizable)
             .await?;
-        authorizer
-            .check_with_graph(self.identity, &attributes)
-            .await
+        authorizer.check(self.identity, &attributes).await
     }
 }
 

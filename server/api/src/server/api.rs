@@ -16,7 +16,7 @@ use crate::admission::ServiceNetwork;
 use crate::admission::{AdmissionContext, Chain, DynamicConfig, ExternalPlugins};
 use crate::aggregation::{self, Aggregation};
 use crate::auth::authenticate::Authenticator;
-use crate::auth::authorize::Authorizer;
+use crate::auth::authorize::{Authorizer, InvalidAuthorizationConfig};
 use crate::auth::oidc::mesh_jwks::{FetchResult, MeshJwksClient};
 use crate::auth::token::TokenKey;
 use crate::config::ConfigError;
@@ -141,7 +141,7 @@ impl Api {
         &self.handler.registry
     }
 
-    pub(super) fn authorizer(&self) -> &Authorizer {
+    pub(super) fn authorizer(&self) -> &Arc<Authorizer> {
         &self.registry().authorizer
     }
 
@@ -193,6 +193,21 @@ impl Api {
             .authenticator
             .issuers
             .set_authentication_config(file)
+    }
+
+    /// Applies an AuthorizationConfiguration, given as the file's content, to subsequent requests. Reads the kubeconfig
+    /// files that it refers to.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid, or if it replaces another one that has different authorizers other than
+    /// webhooks. The previous configuration then stays in effect.
+    pub fn set_authorization_config(&self, file: &str) -> Result<(), InvalidAuthorizationConfig> {
+        self.authorizer().set_config(file)
+    }
+
+    /// Counts an automatic reload of the AuthorizationConfiguration in the metrics.
+    pub fn record_authorization_reload(&self, succeeded: bool) {
+        self.authorizer().record_reload(succeeded);
     }
 
     /// Handles one request in-process. If `identity` is `None`, the request authenticates with its bearer token or is

@@ -1,4 +1,4 @@
-//! RBAC for operations that have no Kubernetes API, such as cluster status, backups and key rotation.
+//! Authorization for operations that have no Kubernetes API, such as cluster status, backups and key rotation.
 //!
 //! Each operation is a verb on a virtual resource in the API group `trireme.io`, which exists only in RBAC rules. The
 //! operations are not modelled as `nonResourceURLs`, because monitoring roles commonly grant all non-resource URLs.
@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use tonic::Request;
 use trireme_model::status::Status;
 
@@ -74,20 +75,28 @@ impl<'a> Permission<'a> {
     ///
     /// # Errors
     /// Returns a 403 that describes the missing rule, or a 401 for an anonymous user.
-    pub fn check(self, api: &Api, user: &Identity) -> Result<(), Status> {
-        api.authorizer().check(user, &self.attributes())
+    pub fn check(self, api: &'a Api, user: &'a Identity) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move { api.authorizer().check(user, &self.attributes()).await })
     }
 
     /// Checks that the caller of a gRPC method has this permission.
     ///
     /// # Errors
     /// Returns the errors of [`check`](Self::check) as gRPC statuses.
-    pub fn require<T>(self, request: &Request<T>) -> Result<(), tonic::Status> {
-        let extensions = request.extensions();
-        let checked = match (extensions.get::<Arc<Api>>(), extensions.get::<Identity>()) {
-            (Some(api), Some(user)) => self.check(api, user),
-            _ => Err(Status::unauthorized()),
-        };
-        checked.map_err(|status| grpc::status(&status))
+    pub fn require<T>(self, request: &'a Request<T>) -> BoxFuture<'a, Result<(), tonic::Status>> {
+        self.require_of(request.extensions())
+    }
+
+    fn require_of(
+        self,
+        extensions: &'a http::Extensions,
+    ) -> BoxFuture<'a, Result<(), tonic::Status>> {
+        Box::pin(async move {
+            let checked = match (extensions.get::<Arc<Api>>(), extensions.get::<Identity>()) {
+                (Some(api), Some(user)) => self.check(api, user).await,
+                _ => Err(Status::unauthorized()),
+            };
+            checked.map_err(|status| grpc::status(&status))
+        })
     }
 }

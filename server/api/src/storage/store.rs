@@ -4,6 +4,7 @@ mod partial_decode;
 pub(crate) mod staging;
 mod watch_cache;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -84,6 +85,13 @@ impl Stored {
     /// Returns true if the object has a `deletionTimestamp`.
     pub fn is_terminating(&self) -> Result<bool, Status> {
         partial_decode::is_terminating(&self.raw).map_err(|error| {
+            Status::internal(format!("failed to parse a stored object as JSON: {error}"))
+        })
+    }
+
+    /// Returns the object's labels, without decoding its other fields.
+    pub fn labels(&self) -> Result<BTreeMap<String, String>, Status> {
+        partial_decode::labels(&self.raw).map_err(|error| {
             Status::internal(format!("failed to parse a stored object as JSON: {error}"))
         })
     }

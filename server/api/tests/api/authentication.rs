@@ -27,7 +27,7 @@ const ROLES: &str = "/apis/rbac.authorization.k8s.io/v1/clusterroles";
 const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 
-fn request(name: &str, group: &str) -> Value {
+pub fn request(name: &str, group: &str) -> Value {
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name = DistinguishedName::new();
     let subject = &mut parameters.distinguished_name;
@@ -40,7 +40,7 @@ fn request(name: &str, group: &str) -> Value {
         "usages": ["client auth"], "username": "another user"}})
 }
 
-async fn grant(cluster: &Cluster, user: &str, rules: Value) {
+pub async fn grant(cluster: &Cluster, user: &str, rules: Value) {
     let role = json!({"metadata": {"name": user}, "rules": rules});
     cluster.call("POST", ROLES, role).await.ok();
     let subject = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": user});
@@ -133,7 +133,7 @@ async fn csr_approval_and_signing_require_permission() {
     assert_eq!(cells[5], "Approved,Issued", "{cells}");
 }
 
-async fn whoami(
+pub async fn whoami(
     cluster: &Cluster,
     headers: &[(&str, &str)],
     identity: Option<Identity>,

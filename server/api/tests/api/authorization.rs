@@ -347,7 +347,7 @@ async fn impersonation_needs_its_verb() {
         .assert_error(
             403,
             "Forbidden",
-            "users \"admin\" is forbidden: User \"eve\" cannot impersonate resource \"users\"",
+            "pods is forbidden: User \"eve\" cannot impersonate-on:user-info:list resource \"pods\"",
         );
 }
 

@@ -46,6 +46,17 @@ async fn create_get_update_and_delete() {
 }
 
 #[tokio::test]
+async fn create_ignores_a_resource_version_that_names_no_revision() {
+    let cluster = Cluster::start().await;
+    for version in ["0", "v1"] {
+        let object = json!({"metadata": {"name": version, "resourceVersion": version}});
+        let created = cluster.call("POST", CONFIG_MAPS, object).await.ok();
+        let assigned = created["metadata"]["resourceVersion"].as_str().unwrap();
+        assert!(assigned.parse::<u64>().unwrap() > 0);
+    }
+}
+
+#[tokio::test]
 async fn names_are_generated() {
     let cluster = Cluster::start().await;
     let object = json!({"metadata": {"generateName": "made-"}});

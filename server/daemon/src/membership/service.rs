@@ -23,13 +23,13 @@ impl Membership for MembershipService {
         request: Request<MembershipView>,
     ) -> Result<Response<MembershipView>, Status> {
         // A view can stop this server, and adding a server gives access to all data.
-        Permission::AddServer.require(&request)?;
-        Permission::RemoveServer.require(&request)?;
+        Permission::AddServer.require(&request).await?;
+        Permission::RemoveServer.require(&request).await?;
         Ok(Response::new(self.monitor.exchange(request.into_inner())))
     }
 
     async fn rejoin(&self, request: Request<Server>) -> Result<Response<RejoinReply>, Status> {
-        Permission::AddServer.require(&request)?;
+        Permission::AddServer.require(&request).await?;
         let reply = self.changes.rejoin(request.into_inner()).await?;
         Ok(Response::new(reply))
     }

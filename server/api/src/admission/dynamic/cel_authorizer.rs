@@ -4,13 +4,15 @@ use std::fmt;
 
 use trireme_cel::{CelAuthorizer, CheckAttributes};
 
-use crate::auth::authorize::Authorizer;
+use crate::auth::authorize::{Authorizer, DeferredChecks};
 use crate::request::attributes::Attributes;
 use crate::request::identity::Identity;
+use crate::request::selectors::Selectors;
 
 /// Answers CEL authorization checks with this server's authorizer.
 pub(super) struct RequestAuthorizer<'a> {
     pub authorizer: &'a Authorizer,
+    pub checks: &'a DeferredChecks,
     /// The user who sent the request.
     pub identity: &'a Identity,
 }
@@ -26,7 +28,7 @@ impl CelAuthorizer for RequestAuthorizer<'_> {
         let account = check.account.as_ref();
         let account = account.map(|(space, name)| Identity::of_service_account(space, name, ""));
         let identity = account.as_ref().unwrap_or(self.identity);
-        // Leave out the field and label selectors of the CEL authorization check, because RBAC does not use them.
+        let selectors = Selectors::parse(&check.field_selector, &check.label_selector);
         let attributes = Attributes {
             verb: &check.verb,
             group: &check.group,
@@ -35,9 +37,10 @@ impl CelAuthorizer for RequestAuthorizer<'_> {
             namespace: Some(check.namespace.as_str()).filter(|namespace| !namespace.is_empty()),
             name: &check.name,
             path: check.path.as_deref(),
+            untyped_selectors: Some(&selectors),
             ..Attributes::default()
         };
-        let decision = self.authorizer.decide(identity, &attributes);
+        let decision = self.checks.decide(self.authorizer, identity, &attributes);
         (decision.allowed, decision.reason)
     }
 }

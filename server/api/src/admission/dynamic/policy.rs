@@ -10,6 +10,7 @@ use super::cel_authorizer::RequestAuthorizer;
 use super::configuration::{Binding, BoundPolicy, Policy};
 use super::{exemptions, parameters};
 use crate::admission::review::Review;
+use crate::auth::authorize::DeferredChecks;
 use crate::request::offload;
 
 /// Maximum number of validation failures in one audit annotation.
@@ -110,27 +111,32 @@ fn misconfigured(binding: Option<&Binding>, error: &str) -> Denial {
 }
 
 /// Builds the CEL variables of an admission policy, such as `object` and `params`, and passes them to the `read`
-/// closure. The variables are confined to a closure because they must not be held across an await.
-fn with_cel_variables<Found>(
+/// closure. The variables are confined to a closure because they must not be held across an await. The
+/// closure runs again after each call to an authorization webhook that the `authorizer` variable needs.
+async fn with_cel_variables<Found>(
     review: &Review<'_>,
     subject: &AdmissionSubject,
     namespace: Option<&Value>,
     params: &Value,
-    read: impl FnOnce(&AdmissionInput<'_>) -> Found,
+    read: impl Fn(&AdmissionInput<'_>) -> Found + Sync,
 ) -> Found {
     let is_namespaced = review.kind().is_namespaced();
-    read(&AdmissionInput {
-        object: &subject.object,
-        old_object: &subject.old_object,
-        request: &subject.request,
-        params,
-        // `namespaceObject` is null for cluster-scoped kinds, including Namespace.
-        namespace: namespace.filter(|_| is_namespaced).unwrap_or(&Value::Null),
-        authorizer: &RequestAuthorizer {
-            authorizer: &review.context().authorizer,
-            identity: review.identity(),
-        },
-    })
+    let evaluate = |checks: &DeferredChecks| {
+        read(&AdmissionInput {
+            object: &subject.object,
+            old_object: &subject.old_object,
+            request: &subject.request,
+            params,
+            // `namespaceObject` is null for cluster-scoped kinds, including Namespace.
+            namespace: namespace.filter(|_| is_namespaced).unwrap_or(&Value::Null),
+            authorizer: &RequestAuthorizer {
+                authorizer: &review.context().authorizer,
+                checks,
+                identity: review.identity(),
+            },
+        })
+    };
+    DeferredChecks::run(evaluate).await
 }
 
 /// Applies a mutating policy to the object. Returns false if the policy does not match.
@@ -174,7 +180,8 @@ pub(super) async fn mutate(
                 .map_err(|error| error.to_string()),
             Match::No => Ok(None),
             Match::Error(why) => Err(why),
-        });
+        })
+        .await;
         match mutated {
             Ok(None) => {}
             Ok(Some(object)) => {
@@ -251,7 +258,8 @@ impl Verdict {
         for Evaluation { binding, params } in all {
             let outcome = with_cel_variables(review, &subject, namespace, &params, |data| {
                 policy.rules.evaluate(data)
-            });
+            })
+            .await;
             self.apply_actions(review, policy, binding, outcome);
         }
         Ok(())

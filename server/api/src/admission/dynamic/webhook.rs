@@ -17,6 +17,7 @@ use super::admission_request::{AdmissionSubject, display_name, matching_kind};
 use super::cel_authorizer::RequestAuthorizer;
 use super::exemptions;
 use crate::admission::review::{Feedback, Review};
+use crate::auth::authorize::DeferredChecks;
 use crate::egress::webhook;
 use crate::request::offload;
 
@@ -151,7 +152,7 @@ impl Webhook {
         if !self.conditions.is_empty() && !exemptions::is_essential_write(review) {
             offload::leave_runtime().await;
         }
-        match self.conditions(review, &subject) {
+        match DeferredChecks::run(|checks| self.conditions(review, &subject, checks)).await {
             Match::Yes => {}
             Match::Error(error) if self.fail_closed && !exemptions::is_essential_write(review) => {
                 return Err(forbidden(error));
@@ -171,7 +172,12 @@ impl Webhook {
         Ok(Some((subject, reply)))
     }
 
-    fn conditions(&self, review: &Review<'_>, subject: &AdmissionSubject) -> Match {
+    fn conditions(
+        &self,
+        review: &Review<'_>,
+        subject: &AdmissionSubject,
+        checks: &DeferredChecks,
+    ) -> Match {
         if self.conditions.is_empty() {
             return Match::Yes;
         }
@@ -183,6 +189,7 @@ impl Webhook {
             namespace: &Value::Null,
             authorizer: &RequestAuthorizer {
                 authorizer: &review.context().authorizer,
+                checks,
                 identity: review.identity(),
             },
         })

@@ -112,8 +112,7 @@ fn authorize_for_signer(review: &Review<'_>, verb: &str) -> Result<(), Status> {
             name,
             ..Attributes::default()
         };
-        let authorizer = &review.context().authorizer;
-        authorizer.decide(review.identity(), &attributes).allowed
+        review.is_authorized(&attributes)
     };
     if is_allowed(signer) || is_allowed(&wildcard) {
         return Ok(());

@@ -1,16 +1,14 @@
 //! RBAC privilege escalation prevention. A user may write a role or binding only if the user already holds every
 //! permission that the role or binding grants, or is authorized for the `escalate` or `bind` verb.
 
-use trireme_model::kinds::{self, Kind};
+use trireme_model::kinds;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
 use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
-use crate::auth::authorize::Authorizer;
 use crate::auth::authorize::rbac::{Rule, path_matches, rules_in};
 use crate::request::attributes::Attributes;
-use crate::request::identity::Identity;
 use crate::storage::store::staging;
 
 pub(super) struct Escalation;
@@ -33,8 +31,7 @@ impl BuiltinPlugin for Escalation {
         {
             return Ok(());
         }
-        let authorizer = &review.context().authorizer;
-        check(authorizer, review.identity(), review.kind(), &review.object)
+        check(review)
     }
 }
 
@@ -46,23 +43,15 @@ fn has_same_grants(new: &Value, old: &Value) -> bool {
 }
 
 /// Checks that writing a role or binding does not escalate the user's privileges.
-fn check(
-    authorizer: &Authorizer,
-    identity: &Identity,
-    kind: &Kind,
-    object: &Value,
-) -> Result<(), Status> {
+fn check(review: &Review<'_>) -> Result<(), Status> {
+    let authorizer = &review.context().authorizer;
+    let identity = review.identity();
+    let kind = review.kind();
+    let object = &review.object;
     let namespace = kind.is_namespaced().then(|| meta::namespace(object));
     let name = meta::name(object);
     let granted: Vec<Rule> = if *kind == *kinds::ROLE || *kind == *kinds::CLUSTER_ROLE {
-        if is_authorized(
-            authorizer,
-            identity,
-            "escalate",
-            kind.plural(),
-            namespace,
-            name,
-        ) {
+        if is_authorized(review, "escalate", kind.plural(), namespace, name) {
             return Ok(());
         }
         // An aggregation rule can pull in arbitrary rules from other ClusterRoles. A user without the `escalate` verb
@@ -90,14 +79,7 @@ fn check(
         } else {
             "roles"
         };
-        if is_authorized(
-            authorizer,
-            identity,
-            "bind",
-            resource,
-            namespace,
-            text("name"),
-        ) {
+        if is_authorized(review, "bind", resource, namespace, text("name")) {
             return Ok(());
         }
         let role = if resource == "clusterroles" {
@@ -163,8 +145,7 @@ fn wildcard_rule() -> Rule {
 }
 
 fn is_authorized(
-    authorizer: &Authorizer,
-    identity: &Identity,
+    review: &Review<'_>,
     verb: &str,
     resource: &str,
     namespace: Option<&str>,
@@ -178,7 +159,7 @@ fn is_authorized(
         name,
         ..Attributes::default()
     };
-    authorizer.decide(identity, &attributes).allowed
+    review.is_authorized(&attributes)
 }
 
 /// Returns true if the RBAC rules in `owned`, which a user holds, include every permission of the rule `granted`.

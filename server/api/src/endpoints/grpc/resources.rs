@@ -120,15 +120,18 @@ impl Service {
     ) -> Result<(T, Permit), Status> {
         let permit = arrival.permit().await?;
         let limit = self.handler.limits.request_timeout;
-        let result = tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
-            Err(Status::timeout(
-                format!(
-                    "request did not complete within the allotted {} s",
-                    limit.as_secs()
-                ),
-                0,
-            ))
-        });
+        let authorizer = &self.handler.registry.authorizer;
+        let result = tokio::time::timeout(limit, authorizer.request_scope(work))
+            .await
+            .unwrap_or_else(|_| {
+                Err(Status::timeout(
+                    format!(
+                        "request did not complete within the allotted {} s",
+                        limit.as_secs()
+                    ),
+                    0,
+                ))
+            });
         Ok((result?, permit))
     }
 

@@ -10,6 +10,7 @@ use trireme_rules::audit::{Level, Request, RequestAuditConfig, Stage, Subject};
 
 use super::annotations::Annotations;
 use super::{Audit, Auditor};
+use crate::auth::authorize::DecisionSlot;
 use crate::request::identity::Identity;
 use crate::request::route::RequestInfo;
 
@@ -32,6 +33,8 @@ pub(crate) struct Entry {
     audit: Arc<Audit>,
     config: RequestAuditConfig,
     event: Map<String, Value>,
+    /// The decision of a configured authorizer chain, which is known only after the event has begun.
+    decision: Option<Box<DecisionSlot>>,
     is_complete: bool,
 }
 
@@ -129,6 +132,7 @@ impl Entry {
             audit: audit.clone(),
             config,
             event,
+            decision: DecisionSlot::of(&info.attributes()),
             is_complete: false,
         };
         entry.write(Stage::RequestReceived, received);
@@ -136,16 +140,43 @@ impl Entry {
         Some(entry)
     }
 
-    /// If the authorizer allows the request, records its decision and reason as audit annotations. A denial is not
-    /// recorded here, but is derived later from the response code. That way, the audit event also reflects denials by
-    /// later checks, such as the checks on requests from nodes.
+    /// If the authorizer allows the request without a webhook, records its decision and reason as audit annotations. A
+    /// denial is not recorded here, but is derived later from the response code. That way, the audit event also
+    /// reflects denials by later checks, such as the checks on requests from nodes.
     fn authorize(&mut self, auditor: &Auditor, origin: &Origin<'_>, info: &RequestInfo<'_>) {
         let identity = origin.impersonated.unwrap_or(origin.user);
-        let decision = auditor.authorizer.decide(identity, &info.attributes());
-        if decision.allowed {
+        let decision = auditor
+            .authorizer
+            .try_decide(identity, &info.attributes(), &|_| None);
+        if let Ok(decision) = decision
+            && decision.allowed
+        {
             let allowed = json!({ DECISION: "allow", REASON: decision.reason });
             self.event.insert("annotations".to_owned(), allowed);
         }
+    }
+
+    /// Records the decision of a configured authorizer chain, if it has made one.
+    fn record_chain_decision(&mut self) {
+        let Some(decision) = self.decision.as_ref().and_then(|slot| slot.get()) else {
+            return;
+        };
+        let annotations = meta::map_mut(self.event.entry("annotations").or_insert(json!({})));
+        if decision.error.is_some() {
+            annotations.remove(DECISION);
+            annotations.insert(REASON.to_owned(), "internal error".into());
+        } else {
+            let verdict = if decision.allowed { "allow" } else { "forbid" };
+            annotations.insert(DECISION.to_owned(), verdict.into());
+            annotations.insert(REASON.to_owned(), decision.reason.into());
+        }
+    }
+
+    /// Records the verb that allowed constrained impersonation.
+    pub fn record_impersonation_constraint(&mut self, constraint: &str) {
+        let metadata = json!({ "impersonationConstraint": constraint });
+        self.event
+            .insert("authenticationMetadata".to_owned(), metadata);
     }
 
     /// Adds the audit annotations that admission produced. If no authorization decision is recorded yet, records
@@ -236,6 +267,7 @@ impl Entry {
         if let Some(response) = response.filter(|_| self.records_response()) {
             self.record_object("responseObject", response);
         }
+        self.record_chain_decision();
         if !self.event.contains_key("annotations") && code != 401 {
             let decision = if code == 403 { "forbid" } else { "allow" };
             let decided = json!({ DECISION: decision, REASON: "" });

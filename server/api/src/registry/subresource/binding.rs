@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use trireme_model::kinds::POD;
 use trireme_model::status::{FieldError, Status};
-use trireme_model::{meta, schema};
+use trireme_model::{meta, schema, validate};
 use trireme_state::Txn;
 
 use crate::admission::{Feedback, Operation, Options};
@@ -91,6 +91,13 @@ async fn apply_binding(
     if node.is_empty() {
         errors.push(FieldError::required("target.name", ""));
     }
+    let metadata = &binding["metadata"];
+    validate::metadata::labels(&metadata["labels"], "metadata.labels", &mut errors);
+    validate::metadata::annotations(
+        &metadata["annotations"],
+        "metadata.annotations",
+        &mut errors,
+    );
     if !errors.is_empty() {
         return Err(Status::invalid_kind("", "Binding", &target.name, errors));
     }
@@ -103,19 +110,30 @@ async fn apply_binding(
             meta::uid(&binding),
             meta::resource_version(&binding),
         )?;
-        let proposal = assign(target, pod, &node, clock::now())?;
+        let mut object = assign(target, pod, &node, clock::now())?;
+        copy_metadata(&binding, &mut object);
+        let proposal = Proposal::Put {
+            object,
+            txn: Txn::default(),
+        };
         Ok((proposal, Feedback::default()))
     })
     .await?;
     Ok(super::success(target, feedback))
 }
 
-fn assign(
-    target: &Target,
-    pod: &Value,
-    node: &str,
-    now: jiff::Timestamp,
-) -> Result<Proposal, Status> {
+/// Copies the Binding's labels and annotations to the pod. Schedulers pass their decisions to device plugins this way.
+fn copy_metadata(binding: &Value, pod: &mut Value) {
+    for (key, value) in meta::labels(binding) {
+        meta::set_label(pod, &key, &value);
+    }
+    for (key, value) in meta::annotations(binding) {
+        meta::set_annotation(pod, &key, &value);
+    }
+}
+
+/// Returns the pod as it is once it is bound to `node`.
+fn assign(target: &Target, pod: &Value, node: &str, now: jiff::Timestamp) -> Result<Value, Status> {
     let conflict = |message: String| Err(Status::conflict(&target.kind, &target.name, &message));
     if meta::deletion_timestamp(pod).is_some() {
         return conflict(format!(
@@ -155,10 +173,7 @@ fn assign(
     }
 
     set_scheduled_condition(&mut new, now);
-    Ok(Proposal::Put {
-        object: new,
-        txn: Txn::default(),
-    })
+    Ok(new)
 }
 
 /// Sets the `PodScheduled` condition.
@@ -189,9 +204,7 @@ mod tests {
         let pod = json!({"metadata": {"name": "x"}, "spec": {}, "status": {"nominatedNodeName": "n2",
             "conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}]}});
         let now = jiff::Timestamp::UNIX_EPOCH;
-        let Ok(Proposal::Put { object, .. }) = assign(&target, &pod, "n1", now) else {
-            panic!("the pod was not bound")
-        };
+        let object = assign(&target, &pod, "n1", now).unwrap();
         assert_eq!(object["spec"]["nodeName"], "n1");
         assert_eq!(object["status"].get("nominatedNodeName"), None);
         let conditions = object["status"]["conditions"].as_array().unwrap();

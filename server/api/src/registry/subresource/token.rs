@@ -96,7 +96,7 @@ pub(crate) async fn request(
         audiences.push(registry.authenticator.token_key.issuer().to_owned());
     }
 
-    let bound = bound_object(caller, target, &spec)?;
+    let bound = bound_object(caller, target, &spec).await?;
     let now = clock::now();
     let after = |seconds: i64| {
         now.checked_add(SignedDuration::from_secs(seconds))
@@ -149,7 +149,7 @@ pub(crate) async fn request(
 }
 
 /// Resolves and validates `boundObjectRef`, the object whose deletion invalidates the token.
-fn bound_object(
+async fn bound_object(
     caller: &Caller<'_>,
     target: &Target,
     spec: &Value,
@@ -228,7 +228,7 @@ fn bound_object(
         if text("uid").is_empty() {
             return forbidden("with a pod binding without a uid");
         }
-        super::token_audience::check(caller, target, &object, &spec["audiences"])?;
+        super::token_audience::check(caller, target, &object, &spec["audiences"]).await?;
     }
     bound.node = node_claim(caller, spec_field("nodeName"))?;
     Ok(Some(bound))

@@ -18,7 +18,7 @@ use crate::storage::store::Store;
 const VERB: &str = "request-serviceaccounts-token-audience";
 
 /// Checks the `audiences` of a node's TokenRequest for one of its pods.
-pub(super) fn check(
+pub(super) async fn check(
     caller: &Caller<'_>,
     account: &Target,
     pod: &Value,
@@ -36,13 +36,18 @@ pub(super) fn check(
 
     let attributes = Attributes {
         verb: VERB,
+        version: "v1",
         resource: audience,
         namespace: Some(account.namespace()),
         name: &account.name,
         ..Attributes::default()
     };
     let authorizer = &caller.registry.authorizer;
-    if authorizer.decide(caller.identity, &attributes).allowed {
+    if authorizer
+        .decide(caller.identity, &attributes)
+        .await
+        .allowed
+    {
         return Ok(());
     }
     Err(forbidden(&format!(

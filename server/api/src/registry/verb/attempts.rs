@@ -53,6 +53,10 @@ impl Attempts {
             // The write may have been rejected only because this server read stale state. Catch up with the leader and
             // retry.
             Halt::Rejected(_) => self.refresh(&write.context.store).await,
+            Halt::AuthorizationPending(call) => {
+                self.decisions.authorization.resolve(call).await;
+                Ok(())
+            }
             Halt::Undecided(call) if call.is_repeat && !self.record_conflict() => {
                 Err(Status::modified(&write.target.kind, &write.target.name))
             }

@@ -73,11 +73,13 @@ pub(crate) async fn create_checked(
     options: &WriteOptions,
     track: FieldTracking,
 ) -> Result<Outcome, Status> {
-    if !meta::resource_version(&object).is_empty() {
+    // Kubernetes ignores a resource version that is zero or not a number.
+    if matches!(meta::resource_version(&object).parse::<u64>(), Ok(1..)) {
         return Err(Status::bad_request(
             "resourceVersion should not be set on objects to be created",
         ));
     }
+    meta::clear_resource_version(&mut object);
     set_request_namespace(&target, &mut object)?;
     let is_name_in_path = !target.name.is_empty();
     let mut naming = Naming::of(&mut object);

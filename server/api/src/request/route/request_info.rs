@@ -7,6 +7,7 @@ use trireme_model::kinds::NAMESPACE;
 use super::Target;
 use crate::request::attributes::Attributes;
 use crate::request::params::Params;
+use crate::request::selectors::Selectors;
 
 /// The verb and resource of a request. Missing parts are empty; `resource` is empty for a non-resource path.
 #[derive(Clone, Copy, Debug, Default)]
@@ -108,11 +109,21 @@ impl<'a> RequestInfo<'a> {
         super::is_long_running(self.subresource)
     }
 
+    /// Returns the selectors in the query of a request for a collection.
+    pub fn selectors(&self, query: Option<&str>) -> Selectors {
+        if !self.name.is_empty() || !matches!(self.verb, "list" | "watch" | "deletecollection") {
+            return Selectors::default();
+        }
+        let params = Params::parse(query);
+        Selectors::parse(params.text("fieldSelector"), params.text("labelSelector"))
+    }
+
     /// Returns the attributes for authorization.
     pub fn attributes(&self) -> Attributes<'a> {
         Attributes {
             verb: self.verb,
             group: self.group,
+            version: self.version,
             resource: self.resource,
             subresource: self.subresource,
             namespace: Some(self.namespace).filter(|namespace| !namespace.is_empty()),

@@ -51,36 +51,41 @@ impl Api {
     ///
     /// # Errors
     /// Returns the error that such a request would get.
-    pub fn permits(
-        &self,
-        user: &Identity,
-        verb: &str,
-        kind: &Kind,
-        subresource: &str,
-        namespace: &str,
-    ) -> Result<(), Status> {
+    pub fn permits<'a>(
+        &'a self,
+        user: &'a Identity,
+        verb: &'a str,
+        kind: &'a Kind,
+        subresource: &'a str,
+        namespace: &'a str,
+    ) -> BoxFuture<'a, Result<(), Status>> {
         let attributes = Attributes {
             verb,
             group: kind.group(),
+            version: kind.version(),
             resource: kind.plural(),
             subresource,
             namespace: Some(namespace).filter(|namespace| !namespace.is_empty()),
             ..Attributes::default()
         };
-        self.authorizer().check(user, &attributes)
+        Box::pin(async move { self.authorizer().check(user, &attributes).await })
     }
 
     /// Checks that the user may `get` a non-resource path.
     ///
     /// # Errors
     /// Returns the error that such a request would get.
-    pub fn permits_path(&self, user: &Identity, path: &str) -> Result<(), Status> {
+    pub fn permits_path<'a>(
+        &'a self,
+        user: &'a Identity,
+        path: &'a str,
+    ) -> BoxFuture<'a, Result<(), Status>> {
         let attributes = Attributes {
             verb: "get",
             path: Some(path),
             ..Attributes::default()
         };
-        self.authorizer().check(user, &attributes)
+        Box::pin(async move { self.authorizer().check(user, &attributes).await })
     }
 }
 

@@ -1,5 +1,7 @@
 //! Reads parts of a stored object without decoding all of it.
 
+use std::collections::BTreeMap;
+
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Error;
@@ -24,6 +26,21 @@ pub(super) fn is_terminating(json: &[u8]) -> Result<bool, Error> {
     }
     let object: DeletionProbe = serde_json::from_slice(json)?;
     Ok(object.metadata.deletion_timestamp.is_some())
+}
+
+#[derive(Deserialize)]
+struct LabelProbe {
+    metadata: LabelMetadata,
+}
+
+#[derive(Deserialize)]
+struct LabelMetadata {
+    labels: Option<BTreeMap<String, String>>,
+}
+
+pub(super) fn labels(json: &[u8]) -> Result<BTreeMap<String, String>, Error> {
+    let object: LabelProbe = serde_json::from_slice(json)?;
+    Ok(object.metadata.labels.unwrap_or_default())
 }
 
 #[derive(Deserialize)]

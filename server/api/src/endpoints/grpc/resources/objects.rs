@@ -213,6 +213,7 @@ impl Objects for Service {
                     ..Default::default()
                 },
             )
+            .await
             .map_err(failure)?;
 
         let served = registry.crds.kinds();
