@@ -3,6 +3,7 @@
 mod ambient;
 mod certificate;
 mod chaos;
+mod claim_status_authorization;
 mod crd;
 mod dra;
 mod host_ownership;
@@ -14,6 +15,7 @@ mod limit_ranger;
 mod metallb;
 pub(crate) mod namespace_lifecycle;
 mod node_restriction;
+mod pod_resize;
 mod pod_security;
 mod priority;
 pub(crate) mod rbac_escalation;
@@ -69,6 +71,7 @@ pub(super) const VALIDATING: &[&dyn BuiltinPlugin] = &[
     &validation::Validation,
     &chaos::Experiments,
     &metallb::LoadBalancerConfiguration,
+    &claim_status_authorization::ClaimStatusAuthorization,
     &dra::DeviceAllocation,
     &pod_security::PodSecurity,
     &rbac_escalation::Escalation,
@@ -80,6 +83,7 @@ pub(super) const VALIDATING: &[&dyn BuiltinPlugin] = &[
     &certificate::CertificateSubjectRestriction,
     &host_ownership::Settings,
     &ingress_class_history::FormerIngressClasses,
+    &pod_resize::PodResizeValidator,
     &resource_quota::ResourceQuota,
     // Validating admission policies and webhooks run after this list, followed by any validating `ExternalPlugin`s that
     // the server was configured with.

@@ -57,6 +57,8 @@ pub(crate) struct Write<'a> {
     /// The kind and API version in which the object is validated and mutated.
     pub kind: Kind,
     pub operation: Operation,
+    /// True if the request that causes an update is a patch or a server-side apply.
+    pub is_patch: bool,
     pub options: Options<'a>,
     /// The UID of the object being created.
     pub uid: &'a str,
@@ -78,6 +80,7 @@ impl<'a> Write<'a> {
             target,
             kind: target.kind.working_version(),
             operation,
+            is_patch: false,
             options,
             uid: "",
             generated_name: None,

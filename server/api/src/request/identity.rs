@@ -15,6 +15,8 @@ pub const ANONYMOUS: &str = "system:anonymous";
 pub const NODES: &str = "system:nodes";
 const NODE_PREFIX: &str = "system:node:";
 const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
+/// The key in a service account's `extra` that names the node of the pod that its token is bound to.
+const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 
 /// An authenticated (or anonymous) user. gRPC services read the `Identity` from the request's extensions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +92,14 @@ impl Identity {
         self.user
             .strip_prefix(SERVICE_ACCOUNT_PREFIX)?
             .split_once(':')
+    }
+
+    /// Returns the node name if this is a service account whose token is bound to a node or to a pod on a node.
+    pub(crate) fn associated_node(&self) -> Option<&str> {
+        match self.extra.get(NODE_NAME)?.as_slice() {
+            [node] if self.service_account().is_some() => Some(node.as_str()),
+            _ => None,
+        }
     }
 
     pub fn of_service_account(namespace: &str, name: &str, uid: &str) -> Self {

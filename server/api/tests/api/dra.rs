@@ -6,6 +6,7 @@ use trireme_device_selector::{DeviceProperties, Selector};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::{dra, meta, patch};
 
+use crate::authentication::grant;
 use crate::cluster::{Cluster, PODS, TestResponse, WatchEvents, pod, version};
 
 const GROUP: &str = "/apis/resource.k8s.io/v1";
@@ -560,4 +561,69 @@ async fn node_can_access_its_slices_and_its_pods_claims() {
         );
     }
     cluster.get(&format!("{SLICES}/other")).await.ok();
+}
+
+/// Returns a user who may write the status of claims, and who also has `rule`.
+async fn status_writer(cluster: &Cluster, user: &str, mut rule: Value) -> Identity {
+    rule["apiGroups"] = json!(["resource.k8s.io"]);
+    let status_rule = json!({"apiGroups": ["resource.k8s.io"], "resources": ["resourceclaims/status"], "verbs": ["*"]});
+    grant(cluster, user, json!([status_rule, rule])).await;
+    Identity::new(user, [""; 0])
+}
+
+/// Patches the status of the claim `x`.
+async fn status_as(cluster: &Cluster, user: &Identity, status: Value) -> TestResponse {
+    let path = format!("{CLAIMS}/x/status");
+    let headers = [("content-type", "application/merge-patch+json")];
+    let body = json!({"status": status}).to_string();
+    cluster
+        .send(Some(user.clone()), "PATCH", &path, &headers, body)
+        .await
+}
+
+#[tokio::test]
+async fn allocation_needs_the_binding_permission_for_the_request_verb() {
+    let cluster = Cluster::start().await;
+    let claim = named("x", claim_spec(json!({})));
+    cluster.call("POST", CLAIMS, claim).await.ok();
+    let rule = |verb: &str| json!({"resources": ["resourceclaims/binding"], "verbs": [verb]});
+    let updater = status_writer(&cluster, "updater", rule("update")).await;
+    let patcher = status_writer(&cluster, "patcher", rule("patch")).await;
+
+    let consumer = json!({"resource": "pods", "name": "a", "uid": "1"});
+    let reserved = json!({"reservedFor": [consumer]});
+    for update in [allocated(false), reserved] {
+        let response = status_as(&cluster, &updater, update.clone()).await;
+        response.assert_error(422, "Invalid", "resourceclaims/binding\", verb=\"patch\"");
+        status_as(&cluster, &patcher, update).await.ok();
+    }
+}
+
+#[tokio::test]
+async fn device_status_needs_the_permission_for_its_driver_and_node() {
+    let cluster = Cluster::start().await;
+    let claim = named("x", claim_spec(json!({})));
+    cluster.call("POST", CLAIMS, claim).await.ok();
+    let field = json!({"key": "metadata.name", "operator": "In", "values": ["n"]});
+    let mut on_node = allocated(false);
+    on_node["allocation"]["nodeSelector"] =
+        json!({"nodeSelectorTerms": [{"matchFields": [field]}]});
+    status(&cluster, "x", on_node).await.ok();
+
+    for (account, verb, driver, node, code) in [
+        ("a", "associated-node:patch", "example.com", "n", 200),
+        ("b", "associated-node:patch", "example.com", "other", 422),
+        ("c", "arbitrary-node:patch", "example.com", "other", 200),
+        ("d", "arbitrary-node:patch", "example.org", "n", 422),
+    ] {
+        let rule = json!({"resources": ["resourceclaims/driver"], "resourceNames": [driver], "verbs": [verb]});
+        let name = format!("system:serviceaccount:default:{account}");
+        let mut user = status_writer(&cluster, &name, rule).await;
+        let node_key = "authentication.kubernetes.io/node-name".to_owned();
+        user.extra.insert(node_key, vec![node.to_owned()]);
+
+        let device = json!({"driver": "example.com", "pool": "n", "device": "d", "data": {"writer": account}});
+        let response = status_as(&cluster, &user, json!({"devices": [device]})).await;
+        assert_eq!(response.code, code, "{account}: {}", response.body);
+    }
 }

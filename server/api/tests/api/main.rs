@@ -32,6 +32,7 @@ mod node_authorization;
 mod node_watches;
 mod objects;
 mod offload;
+mod pod_resize;
 mod priority_classes;
 mod quotas;
 mod runtime_and_ingress_classes;

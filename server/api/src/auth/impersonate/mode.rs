@@ -17,8 +17,6 @@ use crate::request::identity::{Identity, MASTERS};
 
 /// The API group of the resources that exist only to authorize impersonation.
 const AUTHENTICATION: &str = "authentication.k8s.io";
-/// The key in a service account's `extra` that names the node of the pod that its token is bound to.
-const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 /// The key that replaces a caller's `extra` in the checks of the associated-node mode. It lists the original keys.
 const ASSOCIATED_NODE_KEYS: &str = "authentication.kubernetes.io/associated-node-keys";
 /// With at least this many groups or extra values, a constrained mode first tries one check for the name `*`.
@@ -95,8 +93,7 @@ pub(super) fn service_account(user: &str) -> Option<(&str, &str)> {
 
 /// Returns true if the caller is a service account whose token is bound to this node or to a pod on it.
 fn runs_on(caller: &Identity, node: &str) -> bool {
-    let nodes = caller.extra.get(NODE_NAME);
-    service_account(&caller.user).is_some() && nodes.is_some_and(|nodes| nodes == &[node])
+    service_account(&caller.user).is_some() && caller.associated_node() == Some(node)
 }
 
 /// The authorization checks of one mode for one caller.

@@ -64,7 +64,7 @@ pub(crate) async fn patch(caller: &Caller<'_>, request: PatchRequest) -> Result<
         offload::leave_runtime().await;
     }
 
-    let edit = Edit::new(caller, &target, &options, true);
+    let edit = Edit::for_patch(caller, &target, &options, true);
     let kind = &target.kind;
     if target.subresource_name() == "scale" {
         let (changed, feedback) =
@@ -167,7 +167,7 @@ pub(crate) async fn server_side(
     }
 
     set_request_namespace(&target, &mut object)?;
-    let edit = Edit::new(caller, &target, &options, false);
+    let edit = Edit::for_patch(caller, &target, &options, false);
     for attempt in 0..MAX_APPLY_ATTEMPTS {
         let result = guaranteed_update(caller.registry, &edit.write, |decisions, current| {
             let now = clock::now();
@@ -259,7 +259,7 @@ async fn apply_scale(
         scale::merge_scale(kind, &mut applied, &scale);
     }
 
-    let edit = Edit::new(caller, target, options, false);
+    let edit = Edit::for_patch(caller, target, options, false);
     let (changed, feedback) =
         guaranteed_update(caller.registry, &edit.write, |decisions, current| {
             let manager = &options.field_manager;

@@ -216,6 +216,18 @@ impl<'a> Edit<'a> {
         }
     }
 
+    /// Like [`Edit::new`], for a patch or a server-side apply.
+    pub fn for_patch(
+        caller: &Caller<'a>,
+        target: &'a Target,
+        options: &'a WriteOptions,
+        track: bool,
+    ) -> Edit<'a> {
+        let mut edit = Edit::new(caller, target, options, track);
+        edit.write.is_patch = true;
+        edit
+    }
+
     pub fn propose(
         &self,
         decisions: &Decisions,

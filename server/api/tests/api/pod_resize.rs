@@ -1,0 +1,51 @@
+//! Tests for the PodResizeValidator admission plugin.
+
+use serde_json::json;
+
+use crate::cluster::{Cluster, PODS, TestResponse, pod};
+
+/// Starts a cluster with the node `n1`, and a pod that is bound to `node_name`.
+async fn start(node_name: &str) -> Cluster {
+    let cluster = Cluster::start().await;
+    let resources = json!({"cpu": "2", "memory": "1Gi"});
+    let status = json!({"capacity": resources, "allocatable": resources});
+    let node = json!({"metadata": {"name": "n1"}, "status": status});
+    cluster.call("POST", "/api/v1/nodes", node).await.ok();
+
+    let mut bound = pod("a");
+    bound["spec"]["nodeName"] = node_name.into();
+    bound["spec"]["containers"][0]["resources"] =
+        json!({"requests": {"cpu": "1", "memory": "64Mi"}});
+    cluster.call("POST", PODS, bound).await.ok();
+    cluster
+}
+
+async fn resize(cluster: &Cluster, cpu: &str, memory: &str) -> TestResponse {
+    let resources = json!({"requests": {"cpu": cpu, "memory": memory}});
+    let patch = json!({"spec": {"containers": [{"name": "app", "resources": resources}]}});
+    let path = format!("{PODS}/a/resize");
+    cluster
+        .patch(&path, "strategic-merge-patch+json", patch)
+        .await
+}
+
+#[tokio::test]
+async fn resize_is_limited_to_the_allocatable_resources() {
+    let cluster = start("n1").await;
+    resize(&cluster, "2", "1Gi").await.ok();
+
+    let response = resize(&cluster, "2001m", "2Gi").await;
+    assert_eq!(
+        response.body["details"]["causes"][0]["reason"],
+        "NodeCapacity"
+    );
+    let message = "cpu, requested: 2001, allocatable: 2000; memory, requested: 2147483648, allocatable: 1073741824";
+    response.assert_error(403, "Forbidden", message);
+}
+
+#[tokio::test]
+async fn resize_on_a_missing_node_is_rejected() {
+    let cluster = start("missing").await;
+    let response = resize(&cluster, "2", "1Gi").await;
+    response.assert_error(403, "Forbidden", "node \"missing\" not found");
+}
