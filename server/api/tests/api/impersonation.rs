@@ -212,3 +212,21 @@ async fn audit_event_names_the_constraint() {
         .ok();
     assert!(lines.take().pop().unwrap()["authenticationMetadata"].is_null());
 }
+
+#[tokio::test]
+async fn permission_to_watch_does_not_open_streams() {
+    let cluster = start().await;
+    let rules = json!([
+        identity_rule("user-info", "users", &["eve"]),
+        action_rule("user-info", "watch", "*"),
+    ]);
+    grant(&cluster, "watcher", rules).await;
+    for path in [
+        "/api/v1/namespaces/default/pods/a/exec?watch=1",
+        "/api/v1/watch/namespaces/default/pods/a/log",
+    ] {
+        let watcher = Some(Identity::new("watcher", [""; 0]));
+        let response = cluster.send(watcher, "GET", path, &[AS_EVE], "").await;
+        response.assert_error(403, "Forbidden", "cannot impersonate-on:user-info:get");
+    }
+}

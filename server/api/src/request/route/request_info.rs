@@ -72,7 +72,8 @@ impl<'a> RequestInfo<'a> {
             Method::PATCH => "patch",
             Method::DELETE if name.is_empty() => "deletecollection",
             Method::DELETE => "delete",
-            _ if watches => "watch",
+            // Subresources such as `exec` ignore the request to watch, so it must not select their verb.
+            _ if watches && part.is_empty() => "watch",
             _ if name.is_empty() => "list",
             _ => "get",
         };
