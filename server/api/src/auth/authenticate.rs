@@ -6,7 +6,7 @@ use http::{HeaderMap, header};
 use trireme_model::bootstrap;
 use trireme_model::kinds::SECRET;
 use trireme_model::status::Status;
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
 use super::authorize::Authorizer;
 use super::oidc::Issuers;
@@ -20,6 +20,8 @@ use crate::storage::store::{Freshness, Store};
 
 /// The audience of the service account tokens that mesh proxies present.
 pub(crate) const TOKEN_AUDIENCE: &str = "istio-ca";
+/// The OID that Kubernetes assigns to a user's UID in the subject of a client certificate.
+const UID_OID: &str = "1.3.6.1.4.1.57683.2";
 
 /// The keys and state needed to authenticate a request.
 pub(crate) struct Authenticator {
@@ -52,6 +54,8 @@ pub(crate) enum CertificateError {
     NoCommonName,
     #[error("the client certificate is only for the etcd API")]
     EtcdClient,
+    #[error("the UID in the client certificate's subject must be a single non-empty string")]
+    InvalidUid,
 }
 
 /// Returns the identity in a verified client certificate: the common name is the user and the organizations are the
@@ -71,7 +75,24 @@ pub(crate) fn from_certificate(der: &[u8]) -> Result<Identity, CertificateError>
     let groups = subject
         .iter_organization()
         .filter_map(|attribute| attribute.as_str().ok());
-    Ok(Identity::new(user, groups))
+    let mut identity = Identity::new(user, groups);
+    identity.uid = subject_uid(subject)?;
+    Ok(identity)
+}
+
+/// Returns the UID in a certificate's subject, or an empty string if it has none.
+fn subject_uid(subject: &X509Name<'_>) -> Result<String, CertificateError> {
+    let mut attributes = subject
+        .iter_attributes()
+        .filter(|attribute| attribute.attr_type().to_id_string() == UID_OID);
+    let Some(first) = attributes.next() else {
+        return Ok(String::new());
+    };
+    let is_repeated = attributes.next().is_some();
+    match first.as_str() {
+        Ok(uid) if !uid.is_empty() && !is_repeated => Ok(uid.to_owned()),
+        _ => Err(CertificateError::InvalidUid),
+    }
 }
 
 /// The path prefix of the gRPC services that mesh proxies call, such as xDS. A proxy's service account token, which has
@@ -278,4 +299,33 @@ fn bootstrap_identity(
 pub(crate) fn seconds_until_expiry(certificate: &[u8]) -> Option<i64> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     Some(certificate.validity().not_after.timestamp() - crate::request::clock::now().as_second())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn identity_with_uid(uid: Option<&str>) -> Result<Identity, CertificateError> {
+        let mut parameters = rcgen::CertificateParams::default();
+        let subject = &mut parameters.distinguished_name;
+        subject.push(rcgen::DnType::CommonName, "eve");
+        if let Some(uid) = uid {
+            let oid = vec![1, 3, 6, 1, 4, 1, 57683, 2];
+            subject.push(rcgen::DnType::CustomDnType(oid), uid);
+        }
+        let key = rcgen::KeyPair::generate().unwrap();
+        from_certificate(parameters.self_signed(&key).unwrap().der())
+    }
+
+    #[test]
+    fn certificate_subject_sets_the_uid() {
+        assert_eq!(identity_with_uid(Some("42")).unwrap().uid, "42");
+        assert_eq!(identity_with_uid(None).unwrap().uid, "");
+    }
+
+    #[test]
+    fn certificate_with_an_empty_uid_is_rejected() {
+        let result = identity_with_uid(Some(""));
+        assert!(matches!(result, Err(CertificateError::InvalidUid)));
+    }
 }
