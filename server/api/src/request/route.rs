@@ -229,10 +229,24 @@ pub(crate) fn crd_candidate(path: &str) -> Option<(&str, &str)> {
 /// Returns the 404 error for a path that is not served. If an alternative to the requested resource is known, the error
 /// names it.
 pub(crate) fn not_found(kinds: &Kinds, path: &str) -> Status {
+    if let Some(alternative) = diagnostic_alternative(path) {
+        return Status::not_served(alternative);
+    }
     let hint = group_version_resource(path).and_then(|(group, version, plural)| {
         trireme_rules::kinds::alternative_for(kinds, group, version, plural)
     });
     hint.map_or_else(Status::path_not_found, |hint| Status::not_served(&hint))
+}
+
+/// Returns what replaces a diagnostic endpoint of kube-apiserver.
+fn diagnostic_alternative(path: &str) -> Option<&'static str> {
+    match path.trim_end_matches('/') {
+        "/statusz" => Some("use /version, /readyz?verbose or `trireme status` instead"),
+        "/flagz" => {
+            Some("read the server's command line and configuration file on its host instead")
+        }
+        _ => None,
+    }
 }
 
 fn resource(kinds: &Kinds, group: &str, version: &str, rest: &[&str]) -> Result<Route, Status> {
@@ -351,6 +365,8 @@ mod tests {
         }
         assert!(message("/apis/apps/v1beta1/deployments").ends_with("are served as apps/v1"));
         assert_eq!(message("/apis/example.com/v1/tabs"), plain);
+        assert!(message("/statusz").contains("/readyz?verbose"));
+        assert!(message("/flagz").contains("command line"));
         assert_eq!(message("/nothing"), plain);
     }
 
