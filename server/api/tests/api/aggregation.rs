@@ -86,7 +86,8 @@ fn tabs(request: &Request<Incoming>) -> MockResponse {
         values.filter_map(|value| value.to_str().ok()).collect()
     };
     let tab = json!({"apiVersion": "example.com/v1", "kind": "Tab",
-        "metadata": {"name": header_values("x-remote-user")[0]}, "groups": header_values("x-remote-group")});
+        "metadata": {"name": header_values("x-remote-user")[0]}, "groups": header_values("x-remote-group"),
+        "uids": header_values("x-remote-uid")});
     match request.uri().path() {
         "/apis/example.com/v1" => document(&json!({"kind": "APIResourceList", "apiVersion": "v1",
             "groupVersion": "example.com/v1", "resources": [{"name": "tabs", "singularName": "tab",
@@ -287,6 +288,12 @@ async fn extension_api_server_serves_its_group() {
     );
     let mut watch = cluster.watch(&format!("{TABS}?watch=true")).await;
     assert_eq!(watch.next_summary().await, "ADDED admin");
+
+    let mut user = crate::cluster::admin();
+    user.uid = "42".to_owned();
+    let headers = [("x-remote-uid", "forged")];
+    let response = cluster.send(Some(user), "GET", TABS, &headers, "").await;
+    assert_eq!(response.ok()["items"][0]["uids"], json!(["42"]));
 
     let groups = cluster.get("/apis").await.ok();
     let groups = groups["groups"].as_array().unwrap();

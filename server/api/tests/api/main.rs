@@ -21,6 +21,7 @@ mod crd;
 mod disruption_budgets;
 mod dra;
 mod dynamic_admission;
+mod feature_gates;
 mod flowcontrol;
 mod impersonation;
 mod ingresses;
