@@ -56,7 +56,8 @@ pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
         (
             "secrets",
             !items(&spec["imagePullSecrets"]).is_empty()
-                || mounts(&["secret"])
+                || mounts(&["secret", "azureFile"])
+                || volumes.iter().any(has_secret_reference)
                 || env_references("secretKeyRef", "secretRef"),
         ),
         (
@@ -67,6 +68,8 @@ pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
             "persistentvolumeclaims",
             mounts(&["persistentVolumeClaim", "ephemeral"]),
         ),
+        ("csidrivers (via CSI volumes)", mounts(&["csi"])),
+        ("endpoints (via glusterFS volumes)", mounts(&["glusterfs"])),
         ("resourceclaims", !items(&spec["resourceClaims"]).is_empty()),
         (
             "clustertrustbundles",
@@ -75,6 +78,14 @@ pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
     ];
     let found = rules.into_iter().find(|(_, refers)| *refers);
     found.map(|(resource, _)| resource)
+}
+
+/// Returns true if a volume names a Secret with the credentials for its storage system.
+fn has_secret_reference(volume: &Value) -> bool {
+    let mut sources = volume.as_object().into_iter().flatten();
+    sources.any(|(_, source)| {
+        !source["secretRef"].is_null() || !source["nodePublishSecretRef"].is_null()
+    })
 }
 
 /// Validates a mirror pod on creation.
@@ -117,6 +128,15 @@ mod tests {
         );
         assert_eq!(of(json!({"imagePullSecrets": [{}]})), Some("secrets"));
         assert_eq!(volume(json!({"configMap": {}})), Some("configmaps"));
+        assert_eq!(
+            volume(json!({"csi": {}})),
+            Some("csidrivers (via CSI volumes)")
+        );
+        assert_eq!(volume(json!({"iscsi": {}})), None);
+        assert_eq!(
+            volume(json!({"iscsi": {"secretRef": {"name": "chap"}}})),
+            Some("secrets")
+        );
         let token = json!({"projected": {"sources": [{"serviceAccountToken": {}}]}});
         assert_eq!(volume(token), Some("serviceaccounts"));
         assert_eq!(

@@ -230,7 +230,13 @@ fn add_service_usage(service: &Service, used: &mut Amounts) {
 fn add_claim_usage(claim: &PersistentVolumeClaim, used: &mut Amounts) {
     let spec = claim.spec.clone().unwrap_or_default();
     let requests = spec.resources.and_then(|resources| resources.requests);
-    let storage = read(requests.as_ref()).remove("storage");
+    let requested = read(requests.as_ref()).remove("storage");
+    // Lowering the request after an expansion does not release what was allocated (KEP-1790).
+    let status = claim.status.as_ref();
+    let allocations = status.and_then(|status| status.allocated_resources.as_ref());
+    let allocated = read(allocations).remove("storage");
+    let storage = allocated.max(requested);
+
     let mut insert = |prefix: &str| {
         used.insert(format!("{prefix}persistentvolumeclaims"), count_quantity(1));
         if let Some(storage) = storage {
@@ -326,6 +332,15 @@ pub fn limits(pod: &Pod) -> Amounts {
     overhead.retain(|name, _| total.contains_key(name));
     add(&mut total, &overhead);
     total
+}
+
+/// Returns a copy of a pod with only its spec. [`requests`] and [`limits`] of the copy are the desired amounts, whatever
+/// the state of a resize.
+pub fn spec_only(pod: &Pod) -> Pod {
+    Pod {
+        spec: pod.spec.clone(),
+        ..Pod::default()
+    }
 }
 
 fn pod_total(pod: &Pod, spec: &PodSpec, side: resize::Side) -> Amounts {

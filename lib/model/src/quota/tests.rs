@@ -179,3 +179,15 @@ fn tally_reports_zero_for_unused_resources() {
         [("pods".into(), "0".into()), ("secrets".into(), "1".into())]
     );
 }
+
+#[test]
+fn claim_is_charged_for_the_larger_of_request_and_allocation() {
+    for (requested, charged) in [("2Gi", "5Gi"), ("8Gi", "8Gi")] {
+        let claim = json!({
+            "spec": {"resources": {"requests": {"storage": requested}}},
+            "status": {"allocatedResources": {"storage": "5Gi"}},
+        });
+        let usage = used(kinds::PERSISTENT_VOLUME_CLAIM, claim);
+        assert_eq!(usage["requests.storage"], charged);
+    }
+}
