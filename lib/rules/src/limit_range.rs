@@ -10,7 +10,7 @@ use serde_json::{Result, Value, json};
 use trireme_model::json::text;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::quantity::Quantity;
-use trireme_model::quota::{Amounts, limits, read, requests};
+use trireme_model::quota::{Amounts, limits, read, requests, spec_only};
 use trireme_model::typed::Typed;
 
 /// The pod annotation that lists the requests and limits that were set from a LimitRange's defaults.
@@ -88,7 +88,14 @@ fn set_missing<'a>(
 
 fn check_pod(item: &LimitRangeItem, pod: &Pod) -> Vec<String> {
     match item.type_.as_str() {
-        "Pod" => check(item, &requests(pod), &limits(pod)),
+        "Pod" => {
+            // A LimitRange constrains what the user asks for, so the status and the overhead do not count.
+            let mut desired = spec_only(pod);
+            if let Some(spec) = &mut desired.spec {
+                spec.overhead = None;
+            }
+            check(item, &requests(&desired), &limits(&desired))
+        }
         "Container" => {
             let spec = pod.spec.as_ref();
             let containers = spec.into_iter().flat_map(|spec| {
@@ -306,6 +313,19 @@ mod tests {
                         .to_owned()
                 ]
             )
+        );
+    }
+
+    #[test]
+    fn pod_minimum_ignores_status_and_overhead() {
+        let item = json!({"type": "Pod", "min": {"cpu": "500m"}});
+        let mut pod = pod(json!({"cpu": "100m"}), json!({}));
+        pod["spec"]["overhead"] = json!({"cpu": "1"});
+        pod["status"] =
+            json!({"containerStatuses": [{"name": "a", "allocatedResources": {"cpu": "1"}}]});
+        assert_eq!(
+            violations(item, &pod),
+            ["minimum cpu usage per Pod is 500m, but request is 100m"]
         );
     }
 }

@@ -27,7 +27,9 @@ pub fn quality_of_service(pod: &Value) -> &'static str {
             let limit = amount("limits");
             let request = amount("requests");
             any |= limit.is_some() || request.is_some();
-            guaranteed &= limit.is_some() && (request.is_none() || request == limit);
+            // An absent request defaults to the limit, but a request of zero does not.
+            let is_defaulted = resources["requests"][resource].is_null();
+            guaranteed &= limit.is_some() && (is_defaulted || request == limit);
         }
     }
 
@@ -75,5 +77,12 @@ mod tests {
         let mut pod_level = pod(json!({"requests": {"cpu": "1"}}));
         pod_level["spec"]["resources"] = json!({"limits": both, "requests": both});
         assert_eq!(quality_of_service(&pod_level), "Guaranteed");
+    }
+
+    #[test]
+    fn request_of_zero_is_burstable() {
+        let resources = json!({"limits": {"cpu": "1", "memory": "1Gi"}, "requests": {"cpu": "0"}});
+        let pod = json!({"spec": {"containers": [{"resources": resources}]}});
+        assert_eq!(quality_of_service(&pod), "Burstable");
     }
 }

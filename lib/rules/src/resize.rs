@@ -95,7 +95,8 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
     }
 
     let class = quality_of_service(new);
-    if class != quality_of_service(old) {
+    // The stored class can differ from the computed one: release 0.2.0 and earlier treat a request of zero as absent.
+    if class != quality_of_service(old) && old["status"]["qosClass"] != class {
         let detail = "Pod QOS Class may not change as a result of resizing";
         errors.push(FieldError::invalid("spec", class, detail));
     }

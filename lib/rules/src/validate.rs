@@ -20,7 +20,7 @@ use trireme_model::status::{Errors, FieldError, FieldErrorKind};
 use trireme_model::validate::{field_format, not_negative};
 use trireme_model::{certificates, mirror_pod};
 
-use crate::checks::pod;
+use crate::checks::{address, pod};
 use crate::expression_cost;
 use crate::kinds::KindRules;
 
@@ -78,12 +78,12 @@ pub(crate) fn ratcheted_errors(kind: &Kind, new: &Value, old: &Value, errors: &m
 /// avoid comparing every pair.
 fn remove_existing(errors: &mut Errors, existing: &[FieldError]) {
     fn key(error: &FieldError) -> (&str, FieldErrorKind, String, &str) {
-        (
-            &error.field,
-            error.kind,
-            error.value.to_string(),
-            &error.detail,
-        )
+        // A stored IP address or CIDR stays valid when an update moves it, for example by inserting a list item.
+        let field = match address::is_strictness_error(error) {
+            true => "",
+            false => error.field.as_str(),
+        };
+        (field, error.kind, error.value.to_string(), &error.detail)
     }
     let existing: BTreeSet<_> = existing.iter().map(key).collect();
     errors.retain(|error| !existing.contains(&key(error)));

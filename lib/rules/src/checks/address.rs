@@ -8,11 +8,19 @@ use trireme_model::validate::{FieldFormat, name};
 /// The field format of an optional IP address.
 pub(crate) const ADDRESS: FieldFormat = FieldFormat::Name(strict);
 
+const IPV4_MAPPED: &str = "must not be an IPv4-mapped IPv6 address";
+const HOST_BITS: &str = "must not have bits set beyond the prefix length";
+
+/// Returns true if the error is about a well-formed value that only the strict rules reject.
+pub(crate) fn is_strictness_error(error: &FieldError) -> bool {
+    [IPV4_MAPPED, HOST_BITS].contains(&error.detail.as_str())
+}
+
 /// Validates an IP address. An IPv4-mapped IPv6 address is rejected, because components disagree about its IP family.
 pub(crate) fn strict(input: &str) -> Vec<String> {
     match input.parse() {
         Ok(IpAddr::V6(address)) if address.to_ipv4_mapped().is_some() => {
-            vec!["must not be an IPv4-mapped IPv6 address".to_owned()]
+            vec![IPV4_MAPPED.to_owned()]
         }
         _ => name::address(input),
     }
@@ -32,7 +40,7 @@ pub(crate) fn strict_cidr(input: &str) -> Vec<String> {
     };
     let host_bits = u32::saturating_sub(width, prefix.parse().unwrap_or(width));
     if bits.trailing_zeros() < host_bits {
-        return vec!["must not have bits set beyond the prefix length".to_owned()];
+        return vec![HOST_BITS.to_owned()];
     }
     strict(address)
 }

@@ -9,6 +9,7 @@ use trireme_model::status::{Errors, FieldError};
 /// Validates the `spec` of a pod or pod template at `path`.
 pub fn check(spec: &Value, path: &str, errors: &mut Errors) {
     windows_options(spec, path, errors);
+    hostname_override(spec, path, errors);
     label_keys(spec, path, errors);
     claim_template_metadata(spec, path, errors);
     if !items(&spec["resources"]["claims"]).is_empty() {
@@ -17,6 +18,24 @@ pub fn check(spec: &Value, path: &str, errors: &mut Errors) {
             format!("{path}.resources.claims"),
             detail,
         ));
+    }
+}
+
+fn hostname_override(spec: &Value, path: &str, errors: &mut Errors) {
+    /// Linux's `HOST_NAME_MAX`.
+    const MAX_HOSTNAME_BYTES: usize = 64;
+    let Some(hostname) = spec["hostnameOverride"].as_str() else {
+        return;
+    };
+    let path = format!("{path}.hostnameOverride");
+    for field in ["setHostnameAsFQDN", "hostNetwork"] {
+        if spec[field] == true {
+            let detail = format!("may not be specified when {field} is true");
+            errors.push(FieldError::forbidden(path.clone(), detail));
+        }
+    }
+    if hostname.len() > MAX_HOSTNAME_BYTES {
+        errors.push(FieldError::too_long(path, MAX_HOSTNAME_BYTES));
     }
 }
 

@@ -89,6 +89,16 @@ fn claims(pod: &Value, errors: &mut Errors) {
     }
 }
 
+/// Rejects the nomination of a node for a pod that is already bound.
+fn nomination(new: &Value, old: &Value, errors: &mut Errors) {
+    let is_bound = !text(&old["spec"], "nodeName").is_empty();
+    let nominated = text(&new["status"], "nominatedNodeName");
+    if is_bound && !nominated.is_empty() && nominated != text(&old["status"], "nominatedNodeName") {
+        let detail = "may not be set on pods that are already bound to a node";
+        errors.push(FieldError::forbidden("status.nominatedNodeName", detail));
+    }
+}
+
 /// Validates a pod status update. A terminated container that cannot be restarted must stay terminated.
 pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
     let first = &new["status"]["hostIPs"][0];
@@ -98,6 +108,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
         errors.push(FieldError::invalid(field, text(first, "ip"), detail));
     }
 
+    nomination(new, old, errors);
     claims(new, errors);
     let before = &old["status"]["qosClass"];
     if !before.is_null() && new["status"]["qosClass"] != *before {

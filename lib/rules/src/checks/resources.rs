@@ -1,11 +1,15 @@
 //! Validation of resource requests, limits and resource lists.
 
 use serde_json::Value;
+use trireme_model::ambient::PROXY_CONTAINER;
 use trireme_model::json::items;
 use trireme_model::quantity::Quantity;
+use trireme_model::quota::Amounts;
 use trireme_model::status::{Errors, FieldError};
 use trireme_model::validate::FieldFormat;
 use trireme_model::validate::name;
+
+use crate::defaulting::pod_resources::container_totals;
 
 fn is_native(resource: &str) -> bool {
     !resource.contains('/') || resource.contains("kubernetes.io/")
@@ -134,11 +138,28 @@ pub fn requirements(requirements: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
+/// Returns the aggregate requests and limits of a pod's containers, except the mesh sidecar. It is injected after the
+/// pod-level requests have defaulted to the total of the other containers, so counting it would reject a valid pod.
+fn totals_without_proxy(spec: &Value) -> (Amounts, Amounts) {
+    let mut spec = spec.as_object().cloned().unwrap_or_default();
+    if let Some(Value::Array(containers)) = spec.get_mut("initContainers") {
+        containers.retain(|container| container["name"] != PROXY_CONTAINER);
+    }
+    container_totals(&spec)
+}
+
 /// Validates pod-level `resources` against those of the containers.
 pub fn pod_level(spec: &Value, path: &str, errors: &mut Errors) {
+    if spec["os"]["name"] == "windows" {
+        let detail = "may not be set for a windows pod";
+        errors.push(FieldError::forbidden(format!("{path}.resources"), detail));
+        return;
+    }
+
     let pod_resources = &spec["resources"];
     let containers = items(&spec["containers"]);
-    for side in ["limits", "requests"] {
+    let (requested, limited) = totals_without_proxy(spec);
+    for (side, totals) in [("limits", limited), ("requests", requested)] {
         for (resource, value) in pod_resources[side].as_object().into_iter().flatten() {
             let field = format!("{path}.resources.{side}[{resource}]");
             if !matches!(resource.as_str(), "cpu" | "memory") && !resource.starts_with("hugepages-")
@@ -172,18 +193,15 @@ pub fn pod_level(spec: &Value, path: &str, errors: &mut Errors) {
                         errors.push(FieldError::invalid(field, displayed, detail));
                     }
                 }
-                continue;
             }
 
-            let sum: i128 = containers
-                .iter()
-                .filter_map(container_amount)
-                .map(|quantity| quantity.milli())
-                .sum();
-            if sum > pod_amount.milli() {
-                let displayed = Quantity::from_milli(i64::try_from(sum).unwrap_or(i64::MAX));
+            let can_overcommit = side == "limits" && !resource.starts_with("hugepages-");
+            if !can_overcommit
+                && let Some(total) = totals.get(resource)
+                && *total > pod_amount
+            {
                 let detail = format!(
-                    "must be greater than or equal to aggregate container requests of {displayed}"
+                    "must be greater than or equal to aggregate container {side} of {total}"
                 );
                 errors.push(FieldError::invalid(field, value.clone(), detail));
             }

@@ -7,7 +7,7 @@ use trireme_model::json::{items, text};
 use trireme_model::status::{Errors, FieldError};
 use trireme_model::validate::{metadata, name, one_of};
 
-use super::address::routable;
+use super::address::{routable, strict};
 use super::probe;
 
 /// Maximum session affinity timeout: one day.
@@ -198,7 +198,7 @@ pub fn ip_families(spec: &Value, errors: &mut Errors) {
         }
 
         let field = format!("{LIST}[{index}]");
-        let messages = name::address(address);
+        let messages = strict(address);
         if messages.is_empty() {
             let family = if address.contains(':') {
                 "IPv6"

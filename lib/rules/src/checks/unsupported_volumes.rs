@@ -1,4 +1,4 @@
-//! Warnings about volumes that the API accepts, but that no node can mount.
+//! Warnings about volume types and settings that the API accepts, but that nodes do not support.
 
 use serde_json::Value;
 use trireme_model::json::items;
@@ -21,22 +21,27 @@ const VOLUME_FIELDS: [&str; 12] = [
 ];
 const PROJECTION_FIELDS: [&str; 4] = ["configMap", "downwardAPI", "secret", "serviceAccountToken"];
 
-/// Returns a warning for each unsupported volume of a pod or a pod template.
+/// Returns a warning for each unsupported volume or volume setting of a pod or a pod template.
 pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
     let path = match kind.kind() {
         _ if kind.is_custom() => return Vec::new(),
-        "Pod" => "spec.volumes",
-        "PodTemplate" => "template.spec.volumes",
-        "CronJob" => "spec.jobTemplate.spec.template.spec.volumes",
-        _ => "spec.template.spec.volumes",
+        "Pod" => "spec",
+        "PodTemplate" => "template.spec",
+        "CronJob" => "spec.jobTemplate.spec.template.spec",
+        _ => "spec.template.spec",
     };
-    let volumes = path.split('.').fold(object, |parent, field| &parent[field]);
+    let spec = path.split('.').fold(object, |parent, field| &parent[field]);
 
     let mut warnings = Vec::new();
-    for (index, volume) in items(volumes).iter().enumerate() {
+    if spec["securityContext"]["seLinuxChangePolicy"] == "MountOption" {
+        warnings.push(format!(
+            "{path}.securityContext.seLinuxChangePolicy: MountOption is not supported and is treated as Recursive"
+        ));
+    }
+    for (index, volume) in items(&spec["volumes"]).iter().enumerate() {
         let mut warn = |field: String| {
             warnings.push(format!(
-                "{path}[{index}].{field}: this volume type is not supported, so the pod will not start"
+                "{path}.volumes[{index}].{field}: this volume type is not supported, so the pod will not start"
             ));
         };
         for field in other_fields(volume, &VOLUME_FIELDS) {

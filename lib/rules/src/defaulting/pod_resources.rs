@@ -56,7 +56,7 @@ pub fn keep_stored(new: &mut Value, old: &Value) {
 }
 
 /// Returns the most that the containers request at any one time, and the same for their limits.
-fn container_totals(spec: &Map<String, Value>) -> (Amounts, Amounts) {
+pub(crate) fn container_totals(spec: &Map<String, Value>) -> (Amounts, Amounts) {
     let only_containers = json!({"metadata": {}, "spec": {
         "containers": spec.get("containers"),
         "initContainers": spec.get("initContainers"),

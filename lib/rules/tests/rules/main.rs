@@ -1,5 +1,6 @@
 //! Integration tests of defaulting, validation, encoding and input limits.
 
+mod feature_gates;
 mod golden;
 mod istio_types;
 mod limits;

@@ -7,6 +7,7 @@ use trireme_model::meta;
 use trireme_model::status::{Errors, FieldError};
 use trireme_model::validate::{FieldFormat, FieldFormats, name};
 
+use crate::checks::address::strict;
 use crate::kinds::rules::{Grants, Rules, age};
 use crate::printing::Column;
 use crate::printing::cells::{list, or, string};
@@ -149,9 +150,10 @@ fn check_status(new: &Value, errors: &mut Errors) {
         let path = format!("status.loadBalancer.ingress[{index}]");
         let address = text(entry, "ip");
         let host = text(entry, "hostname");
-        if !address.is_empty() && address.parse::<std::net::IpAddr>().is_err() {
-            let detail = "must be a valid IP address";
-            errors.push(FieldError::invalid(format!("{path}.ip"), address, detail));
+        if !address.is_empty() {
+            for detail in strict(address) {
+                errors.push(FieldError::invalid(format!("{path}.ip"), address, detail));
+            }
         }
         if !host.is_empty() {
             for problem in name::subdomain(host) {

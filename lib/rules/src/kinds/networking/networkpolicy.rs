@@ -7,6 +7,7 @@ use trireme_model::status::{Errors, FieldError};
 use trireme_model::validate::metadata;
 use trireme_model::validate::name::{self, INVALID_CIDR};
 
+use crate::checks::address::strict_cidr;
 use crate::defaulting::{child, default, each};
 use crate::kinds::rules::{Grants, Rules, age};
 use crate::printing::Column;
@@ -179,6 +180,8 @@ fn check_peer(input: &Value, path: &str, errors: &mut Errors) {
         });
         return;
     };
+    check_strict_cidr(input, &format!("{path}.cidr"), errors);
+
     for (index, input) in items(&block["except"]).iter().enumerate() {
         let path = format!("{path}.except[{index}]");
         let input = input.as_str().unwrap_or_default();
@@ -188,8 +191,14 @@ fn check_peer(input: &Value, path: &str, errors: &mut Errors) {
                 let detail = format!("must be a strict subset of `cidr`: {}", text(block, "cidr"));
                 errors.push(FieldError::invalid(path, input, detail));
             }
-            Some(_) => {}
+            Some(_) => check_strict_cidr(input, &path, errors),
         }
+    }
+}
+
+fn check_strict_cidr(input: &str, path: &str, errors: &mut Errors) {
+    for detail in strict_cidr(input) {
+        errors.push(FieldError::invalid(path, input, detail));
     }
 }
 

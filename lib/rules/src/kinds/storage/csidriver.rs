@@ -20,6 +20,11 @@ const MIN_TOKEN_SECONDS: i64 = 600;
 /// The minimum interval at which a driver is polled for the node's volume limit.
 const MIN_UPDATE_PERIOD_SECONDS: i64 = 10;
 
+const SELINUX_MOUNT_WARNING: &str =
+    "spec.seLinuxMount is ignored: nodes do not pass an SELinux context as a mount option";
+const TOKEN_WARNING: &str = "spec.serviceAccountTokenInSecrets is unset; if supported by this CSI driver, \
+    set to true to prevent possible logging of tokens in volume attributes";
+
 pub(in crate::kinds) struct CsiDriver;
 
 impl Rules for CsiDriver {
@@ -96,6 +101,19 @@ impl Rules for CsiDriver {
         for field in ["attachRequired", "volumeLifecycleModes"] {
             check_immutable(new, old, &["spec", field], "field is immutable", errors);
         }
+    }
+
+    fn warnings(&self, object: &Value) -> Vec<String> {
+        let spec = &object["spec"];
+        let mut warnings = Vec::new();
+        if spec["seLinuxMount"] == true {
+            warnings.push(SELINUX_MOUNT_WARNING.to_owned());
+        }
+        let requests_tokens = !items(&spec["tokenRequests"]).is_empty();
+        if requests_tokens && spec["serviceAccountTokenInSecrets"].is_null() {
+            warnings.push(TOKEN_WARNING.to_owned());
+        }
+        warnings
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
