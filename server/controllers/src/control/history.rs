@@ -83,11 +83,8 @@ fn claim_revisions(
     plan: &mut Plan,
 ) -> Vec<Arc<ControllerRevision>> {
     let mut claimed = Vec::new();
-    for (_, revision) in view
-        .objects
-        .controller_revisions
-        .in_namespace(parent.namespace())
-    {
+    let uid = parent.metadata.uid.as_deref().unwrap_or_default();
+    for revision in view.claimable_revisions(parent.namespace(), uid) {
         let metadata = &revision.metadata;
         match claim(parent.metadata, parent.is_terminating(), selector, metadata) {
             Claim::Ignore => continue,
@@ -126,9 +123,15 @@ pub(super) fn history(
             .as_ref()
             .is_some_and(|stored_data| stored_data.0 == data)
     };
+    // A revision that Kubernetes wrote can encode the same template differently, such as with `creationTimestamp: null`.
+    let is_equivalent = |revision: &Arc<ControllerRevision>| {
+        let stored_data = revision.data.as_ref();
+        stored_data.is_some_and(|stored_data| template(&stored_data.0) == *desired)
+    };
     let existing = stored
         .iter()
         .rposition(is_desired)
+        .or_else(|| stored.iter().rposition(is_equivalent))
         .map(|at| stored.remove(at));
     let number = stored.last().map_or(0, |revision| revision.revision) + 1;
     let old = stored.iter().map(revision).collect();

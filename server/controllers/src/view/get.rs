@@ -1,16 +1,18 @@
 //! Methods that read objects from [`View`], the controllers' cache of cluster state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::apps::v1::{
+    ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
+};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{
     Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, ReplicationController, Service,
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAttachment};
-use trireme_model::kinds::Kind;
+use trireme_model::kinds::{self, Kind};
 use trireme_model::scheduler::{self, Schedulers};
 use trireme_reconcile::ObjectKey;
 
@@ -240,6 +242,23 @@ impl View {
             .into_iter()
             .flatten()
             .filter_map(|key| self.objects.replica_sets.get(key))
+    }
+
+    /// Returns the ControllerRevisions in a namespace that have an owner with this UID or have no controller.
+    pub(crate) fn claimable_revisions(
+        &self,
+        namespace: &str,
+        owner_uid: &str,
+    ) -> Vec<&Arc<ControllerRevision>> {
+        let dependents = self.index.dependents.get(owner_uid).into_iter().flatten();
+        let owned = dependents
+            .filter(|(kind, key)| kind == kinds::CONTROLLER_REVISION && key.namespace == namespace)
+            .map(|(_, key)| key);
+        let orphans = self.index.orphan_revisions.get(namespace);
+        let keys: BTreeSet<&ObjectKey> = owned.chain(orphans.into_iter().flatten()).collect();
+        keys.into_iter()
+            .filter_map(|key| self.objects.controller_revisions.get(key))
+            .collect()
     }
 
     /// Returns the EndpointSlices whose `kubernetes.io/service-name` label refers to the Service.

@@ -43,6 +43,8 @@ pub(crate) struct Indexes {
     /// Events by their last occurrence, oldest first.
     pub events_by_age: BTreeSet<(Timestamp, ObjectKey)>,
     pub replica_sets_by_controller: BTreeMap<String, BTreeSet<ObjectKey>>,
+    /// ControllerRevisions without a controller, by namespace.
+    pub orphan_revisions: BTreeMap<String, BTreeSet<ObjectKey>>,
     pub slices_by_service: BTreeMap<ObjectKey, BTreeSet<ObjectKey>>,
     /// Pods by their PodGroup.
     pub pods_by_group: BTreeMap<(&'static Kind, ObjectKey), BTreeSet<ObjectKey>>,
@@ -214,6 +216,13 @@ impl Indexes {
                 }
             }
             Object::Pod(pod) => self.add_pod(key, pod),
+            Object::ControllerRevision(_) if controller_of(metadata).is_none() => {
+                insert_entry(
+                    &mut self.orphan_revisions,
+                    key.namespace.clone(),
+                    key.clone(),
+                );
+            }
             Object::Event(event) => {
                 let seen = event.last_seen.unwrap_or(Timestamp::UNIX_EPOCH);
                 self.events_by_age.insert((seen, key.clone()));
@@ -286,6 +295,9 @@ impl Indexes {
                 }
             }
             Object::Pod(pod) => self.remove_pod(key, pod),
+            Object::ControllerRevision(_) => {
+                remove_entry(&mut self.orphan_revisions, &key.namespace, key);
+            }
             Object::Event(event) => {
                 let seen = event.last_seen.unwrap_or(Timestamp::UNIX_EPOCH);
                 self.events_by_age.remove(&(seen, key.clone()));

@@ -174,3 +174,25 @@ fn terminating_pod_is_available_while_it_is_ready() {
     assert_eq!(status["readyReplicas"], 1);
     assert_eq!(status["availableReplicas"], 1);
 }
+
+#[test]
+fn revision_with_another_encoding_starts_no_rollout() {
+    let mut world = world(6);
+    world.create(kinds::STATEFUL_SET, set(1)).unwrap();
+    world.settle();
+    let before = uid(&world, kinds::POD, "db-0");
+
+    // The data of a revision is immutable, so bypass validation to store it as Kubernetes encodes it.
+    world.validates = false;
+    let mut revision = world.all(kinds::CONTROLLER_REVISION)[0].clone();
+    revision["data"]["spec"]["template"]["metadata"]["creationTimestamp"] = Value::Null;
+    world.update(kinds::CONTROLLER_REVISION, revision).unwrap();
+    world.validates = true;
+    world.edit(kinds::STATEFUL_SET, "db", |set| {
+        set["spec"]["replicas"] = json!(2);
+    });
+    world.settle();
+
+    assert_eq!(world.all(kinds::CONTROLLER_REVISION).len(), 1);
+    assert_eq!(uid(&world, kinds::POD, "db-0"), before);
+}
