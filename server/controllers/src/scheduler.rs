@@ -9,6 +9,7 @@
 mod affinity_terms;
 mod cluster;
 mod cycle_state;
+mod declared_features;
 mod diagnosis;
 mod dra;
 mod equivalent_pods;

@@ -24,7 +24,7 @@ enum Role {
 }
 
 /// The kube-scheduler plugins that Trireme supports, each with its `Role` in scheduling.
-const SUPPORTED: [(&str, Role); 19] = [
+const SUPPORTED: [(&str, Role); 20] = [
     ("Coscheduling", Role::Required),
     ("DefaultBinder", Role::Required),
     (PREEMPTION, Role::Preempts),
@@ -33,6 +33,7 @@ const SUPPORTED: [(&str, Role); 19] = [
     ("ImageLocality", Role::Scores(1)),
     ("InterPodAffinity", Role::FiltersAndScores(2)),
     ("NodeAffinity", Role::FiltersAndScores(2)),
+    ("NodeDeclaredFeatures", Role::Filters),
     ("NodeName", Role::Required),
     ("NodePorts", Role::Filters),
     ("NodeResourcesBalancedAllocation", Role::Scores(1)),
@@ -46,8 +47,8 @@ const SUPPORTED: [(&str, Role); 19] = [
     ("VolumeRestrictions", Role::Filters),
 ];
 
-/// Upstream plugins that are not implemented. A profile may disable them, which has no effect.
-const UNIMPLEMENTED: [&str; 3] = ["NodeDeclaredFeatures", "NodeVolumeLimits", "VolumeZone"];
+/// Upstream plugins whose checks always run as part of `VolumeBinding`. A profile may disable them, which has no effect.
+const ALWAYS_ENABLED: [&str; 2] = ["NodeVolumeLimits", "VolumeZone"];
 
 /// The scheduler extension points at which a profile can disable a plugin. Enabling or disabling a plugin at any other
 /// extension point has no effect by itself.
@@ -172,7 +173,7 @@ fn check(point: &str, set: &Value, path: &str, diagnostics: &mut Diagnostics) {
         let field = format!("{path}.disabled[{index}].name");
         let errors = &mut diagnostics.errors;
         match role(name) {
-            _ if name == "*" || UNIMPLEMENTED.contains(&name) => {}
+            _ if name == "*" || ALWAYS_ENABLED.contains(&name) => {}
             None => errors.push(FieldError::not_supported(field, name, &supported)),
             Some(Role::Required) => {
                 let detail = "this plugin is required and cannot be disabled";

@@ -8,6 +8,7 @@ use trireme_model::scheduler::Scheduler;
 use trireme_reconcile::ObjectKey;
 
 use super::cluster::Cluster;
+use super::declared_features;
 use super::dra::Claims;
 use super::image_locality::Images;
 use super::interpod::PodAffinityState;
@@ -28,6 +29,8 @@ pub(super) struct CycleState<'a> {
     /// True if the pod has a node selector or required node affinity.
     pub selects_nodes: bool,
     pub prefers_nodes: bool,
+    /// The feature that the pod's node must support.
+    pub required_feature: Option<&'static str>,
     pub hard_spread: Vec<HardSpread>,
     pub soft_spread: Vec<SoftSpread>,
     /// True if a node that lacks one of the topology key labels gets a topology spread score of 0. This applies when
@@ -66,6 +69,7 @@ impl<'a> CycleState<'a> {
             tolerates_unschedulable: toleration::any_tolerates(tolerations, &unschedulable),
             selects_nodes: node_affinity::has_requirements(spec),
             prefers_nodes: node_affinity::has_preferences(spec, &scheduler),
+            required_feature: declared_features::required_by(spec),
             hard_spread,
             soft_spread,
             spread_needs_all_labels,

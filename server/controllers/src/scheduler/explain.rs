@@ -279,6 +279,7 @@ fn reasons_of(
             profile.scheduler.name
         ),
         Rejection::NodeAffinity => node_affinity::detail(profile.spec, state.node),
+        Rejection::MissingFeature(feature) => format!("the node does not declare {feature}"),
         Rejection::Ports => {
             let in_use = filter::conflicting_ports(profile, state);
             let in_use = in_use.map(|(protocol, _, number)| format!("{number}/{protocol}"));

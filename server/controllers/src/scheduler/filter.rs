@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::ops::ControlFlow;
 
 use super::cycle_state::CycleState;
+use super::declared_features;
 use super::node_state::NodeState;
 use super::rejection::Rejection;
 use super::shortage::{self, Shortage};
@@ -76,6 +77,11 @@ fn run_filters<'a, B>(
         && let Err(failure) = claims.evaluate(state, node)
     {
         reject(Rejection::Devices(failure))?;
+    }
+    if let Some(feature) = profile.required_feature
+        && !declared_features::is_supported(feature, state.node)
+    {
+        reject(Rejection::MissingFeature(feature))?;
     }
     ControlFlow::Continue(())
 }

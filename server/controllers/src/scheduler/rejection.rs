@@ -19,6 +19,8 @@ pub(super) enum Rejection<'a> {
     /// The node does not match the scheduler profile's `addedAffinity`.
     AddedAffinity,
     NodeAffinity,
+    /// The node does not declare this feature, which the pod needs.
+    MissingFeature(&'static str),
     Ports,
     Resources(Vec<Shortage>),
     /// Another pod already mounts one of the pod's `ReadWriteOncePod` PVCs.
@@ -44,6 +46,7 @@ impl Rejection<'_> {
             Rejection::Unschedulable => "NodeUnschedulable",
             Rejection::Taint(_) => "TaintToleration",
             Rejection::AddedAffinity | Rejection::NodeAffinity => "NodeAffinity",
+            Rejection::MissingFeature(_) => "NodeDeclaredFeatures",
             Rejection::Ports => "NodePorts",
             Rejection::Devices(_) => dra::PLUGIN,
             Rejection::Resources(_) => "NodeResourcesFit",
@@ -101,6 +104,7 @@ impl Rejection<'_> {
                 one("node(s) didn't match scheduler-enforced node affinity")
             }
             Rejection::NodeAffinity => one("node(s) didn't match Pod's node affinity/selector"),
+            Rejection::MissingFeature(_) => one("node(s) didn't match Pod's required features"),
             Rejection::Ports => one("node(s) didn't have free ports for the requested pod ports"),
             Rejection::Resources(insufficient) => {
                 insufficient.iter().map(Shortage::reason).collect()
@@ -132,6 +136,7 @@ impl Rejection<'_> {
             Rejection::Claim(_)
             | Rejection::Volumes(_)
             | Rejection::VolumeZone
+            | Rejection::MissingFeature(_)
             | Rejection::Unschedulable
             | Rejection::Taint(_)
             | Rejection::AddedAffinity

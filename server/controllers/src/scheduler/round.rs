@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use trireme_reconcile::{Intent, ObjectKey};
 
 use super::cluster::Cluster;
+use super::declared_features;
 use super::diagnosis::Diagnosis;
 use super::equivalent_pods::EquivalentPods;
 use super::preemption::{self, PreemptedPods};
@@ -139,6 +140,7 @@ pub(super) fn are_equivalent(cluster: &Cluster<'_>, one: &Pod, other: &Pod) -> b
             && one.affinity == other.affinity
             && one.tolerations == other.tolerations
             && one.topology_spread_constraints == other.topology_spread_constraints
+            && declared_features::required_by(one) == declared_features::required_by(other)
     };
     one.metadata.namespace == other.metadata.namespace
         && one.metadata.labels == other.metadata.labels

@@ -96,6 +96,11 @@ impl PodDemand {
             if list.contains_key("memory") {
                 total.memory_bytes = pod_level.memory_bytes;
             }
+            for (name, amount) in pod_level.extended {
+                if name.starts_with("hugepages-") {
+                    total.extended.insert(name, amount);
+                }
+            }
             total.add(&Resources::parse(spec.overhead.as_ref()));
             total.pods = 1;
             total.extended.retain(|_, amount| *amount != 0);

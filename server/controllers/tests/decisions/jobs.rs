@@ -136,3 +136,16 @@ fn unschedulable_condition_has_the_generation_of_the_pod() {
     assert_eq!(condition["reason"], "Unschedulable");
     assert_eq!(condition["observedGeneration"], 1);
 }
+
+#[test]
+fn job_of_another_manager_gets_no_pods_or_status() {
+    for (manager, is_managed) in [
+        ("example.com/queue", false),
+        ("kubernetes.io/job-controller", true),
+    ] {
+        let world = world_with_job(1, json!({"managedBy": manager}));
+        let job = world.get(kinds::JOB, "default", "sum").unwrap();
+        assert_eq!(world.all(kinds::POD).len(), usize::from(is_managed));
+        assert_eq!(job["status"]["startTime"].is_string(), is_managed);
+    }
+}

@@ -508,3 +508,60 @@ proptest! {
         world.assert_fixpoint();
     }
 }
+
+#[test]
+fn pod_level_huge_pages_must_fit() {
+    let allocatable = json!({"status": {"allocatable": {"hugepages-2Mi": "4Mi"}}});
+    for (request, bound) in [("4Mi", 1), ("6Mi", 0)] {
+        let spec = json!({"resources": {"requests": {"hugepages-2Mi": request}}});
+        let view = view(vec![node("a", allocatable.clone())], vec![pod("new", spec)]);
+        assert_eq!(bindings(&scheduler::plan(&view, 7)).len(), bound);
+    }
+}
+
+/// The pod cannot run on the empty node `b`. If that node counts as a domain, a second pod on `a` exceeds the skew.
+#[test]
+fn node_inclusion_policies_select_the_spread_domains() {
+    let in_pool = json!({"metadata": {"labels": {"pool": "web"}}});
+    let mut tainted = in_pool.clone();
+    tainted["spec"] = json!({"taints": [{"key": "reserved", "effect": "NoSchedule"}]});
+
+    for (field, excluded) in [
+        ("nodeAffinityPolicy", json!({})),
+        ("nodeTaintsPolicy", tainted),
+    ] {
+        for (policy, bound) in [("Honor", 1), ("Ignore", 0)] {
+            let spec = json!({"nodeSelector": {"pool": "web"}, "topologySpreadConstraints": [{
+                "maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule",
+                "labelSelector": {"matchLabels": {"app": "web"}}, field: policy,
+            }]});
+            let nodes = vec![node("a", in_pool.clone()), node("b", excluded.clone())];
+            let pods = vec![pod("old", json!({"nodeName": "a"})), pod("new", spec)];
+            let plan = scheduler::plan(&view(nodes, pods), 7);
+            assert_eq!(bindings(&plan).len(), bound, "{field}: {policy}");
+        }
+    }
+}
+
+#[test]
+fn pod_avoids_a_node_that_declares_only_other_features() {
+    let rule =
+        json!({"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}});
+    let spec =
+        json!({"containers": [{"name": "main", "image": "web:1", "restartPolicyRules": [rule]}]});
+    for (status, bound) in [
+        (json!({}), 1),
+        (
+            json!({"declaredFeatures": ["RestartAllContainersOnContainerExits"]}),
+            1,
+        ),
+        (
+            json!({"declaredFeatures": ["ExtendWebSocketsToKubelet"]}),
+            0,
+        ),
+    ] {
+        let nodes = vec![node("a", json!({"status": status}))];
+        let plan = scheduler::plan(&view(nodes, vec![pod("new", spec.clone())]), 7);
+        assert_eq!(bindings(&plan).len(), bound, "{status}");
+    }
+}

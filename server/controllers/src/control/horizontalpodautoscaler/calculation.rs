@@ -12,6 +12,7 @@ use k8s_openapi::api::autoscaling::v2::{
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as RawQuantity;
 use trireme_model::quantity::Quantity;
+use trireme_model::quota;
 use trireme_reconcile::ObjectKey;
 
 use super::custom_metrics;
@@ -335,6 +336,18 @@ pub(super) fn milli(quantity: &RawQuantity) -> Option<i64> {
     i64::try_from(quantity.milli()).ok()
 }
 
+/// Returns the total request of a pod that has pod-level requests, in milli-units and including the overhead.
+fn total_request(pod: &Pod, resource: &str) -> Result<i64, MetricError> {
+    let totals = quota::requests(&quota::spec_only(pod));
+    let Some(total) = totals.get(resource) else {
+        return Err(MetricError::MissingPodRequest {
+            resource: resource.to_owned(),
+            pod: pod.metadata.name.clone().unwrap_or_default(),
+        });
+    };
+    Ok(i64::try_from(total.milli()).unwrap_or(i64::MAX))
+}
+
 /// Returns each pod's request for the resource, including sidecar containers.
 fn requests(
     pods: &[Arc<Pod>],
@@ -349,9 +362,12 @@ fn requests(
     for pod in pods {
         let name = pod.metadata.name.clone().unwrap_or_default();
         let Some(spec) = &pod.spec else { continue };
-        let pod_level = request(spec.resources.as_ref()).filter(|_| container.is_none());
-        if let Some(pod_level) = pod_level {
-            all.insert(name, pod_level);
+        let pod_level = spec
+            .resources
+            .as_ref()
+            .and_then(|resources| resources.requests.as_ref());
+        if container.is_none() && pod_level.is_some_and(|requests| !requests.is_empty()) {
+            all.insert(name, total_request(pod, resource)?);
             continue;
         }
         let is_sidecar =
@@ -448,6 +464,9 @@ pub(super) fn calculate_replicas(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use trireme_model::typed::Typed;
+
     use super::*;
 
     /// Returns the replica count that the HPA calculates if each pod requests 100 units and the target utilization is
@@ -501,5 +520,36 @@ mod tests {
             1,
             "unready pods do not dampen a scale-down"
         );
+    }
+
+    #[test]
+    fn any_pod_level_request_selects_the_pod_total() {
+        let pod = json!({"metadata": {"name": "web"}, "spec": {
+            "resources": {"requests": {"memory": "1Gi"}},
+            "overhead": {"cpu": "50m"},
+            "containers": [{"name": "main", "resources": {"requests": {"cpu": "200m"}}}, {"name": "logs"}],
+        }});
+        let pods = [Arc::new(Pod::read(pod).unwrap())];
+        assert_eq!(requests(&pods, "cpu", None).unwrap()["web"], 250);
+        assert_eq!(requests(&pods, "cpu", Some("main")).unwrap()["web"], 200);
+    }
+
+    #[test]
+    fn each_direction_has_its_own_tolerance() {
+        let rules = |tolerance: &str| HPAScalingRules {
+            tolerance: Some(RawQuantity(tolerance.to_owned())),
+            ..HPAScalingRules::default()
+        };
+        let behavior = HorizontalPodAutoscalerBehavior {
+            scale_up: Some(rules("20m")),
+            scale_down: Some(rules("300m")),
+        };
+        for (ratio, expected) in [(0.65, false), (0.75, true), (1.01, true), (1.05, false)] {
+            assert_eq!(
+                within_tolerance(ratio, Some(&behavior)),
+                expected,
+                "{ratio}"
+            );
+        }
     }
 }

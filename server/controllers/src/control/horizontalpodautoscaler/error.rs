@@ -57,6 +57,8 @@ pub(super) enum MetricError {
         container: String,
         pod: String,
     },
+    #[error("missing pod-level request for {resource} in Pod {pod}")]
+    MissingPodRequest { resource: String, pod: String },
     /// `api` is `custom` or `external`.
     #[error(
         "unable to get metric {metric}: unable to fetch metrics from {api} metrics API: {source}"

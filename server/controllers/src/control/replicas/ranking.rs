@@ -130,3 +130,19 @@ fn pods_per_node<'a>(view: &'a View, workload: &ObjectMeta) -> BTreeMap<&'a str,
     }
     counts
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn similar_ages_rank_equally() {
+        let rank = |age_seconds: i64| {
+            let now = Timestamp::from_second(age_seconds).unwrap();
+            age_magnitude(Some(Timestamp::UNIX_EPOCH), now)
+        };
+        // One rank spans 2^36 to 2^37 nanoseconds, or about 69 to 137 seconds.
+        assert_eq!(rank(70), rank(130));
+        assert!(rank(130) < rank(140));
+    }
+}
