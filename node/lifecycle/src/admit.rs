@@ -1,6 +1,7 @@
 //! Kubelet admission: checks that a pod bound to this node fits on the node. The check is needed because the scheduler
 //! may have used stale data.
 
+use crate::resources;
 use crate::runtime::Outcome;
 use k8s_openapi::api::core::v1::{Node, NodeSelectorRequirement, NodeSelectorTerm, Pod};
 use std::collections::BTreeMap;
@@ -22,66 +23,15 @@ pub(crate) fn amount(
     Quantity::parse(&pod_list?.get(name)?.0).ok()
 }
 
-/// Returns a pod's effective requests. For each resource, this is the larger of two values:
-///
-/// - The sum of the requests of all app containers and sidecars.
-/// - The peak during initialization. While an init container runs, the pod needs that container's request plus the
-///   requests of the sidecars that start before it.
+/// Returns a pod's effective CPU and memory requests, as [`resources::pod_request`] defines them.
 pub fn requests(pod: &Pod) -> Requests {
     let Some(spec) = &pod.spec else {
         return Requests::default();
     };
-    let requests_of = |container: &k8s_openapi::api::core::v1::Container| {
-        let table = container
-            .resources
-            .as_ref()
-            .and_then(|r| r.requests.as_ref());
-        Requests {
-            cpu_milli: amount(table, "cpu").map_or(0, |q| q.milli()),
-            memory_bytes: amount(table, "memory").map_or(0, |q| q.value()),
-        }
-    };
-
-    let add = |a: Requests, b: Requests| Requests {
-        cpu_milli: a.cpu_milli.saturating_add(b.cpu_milli),
-        memory_bytes: a.memory_bytes.saturating_add(b.memory_bytes),
-    };
-    let max = |a: Requests, b: Requests| Requests {
-        cpu_milli: a.cpu_milli.max(b.cpu_milli),
-        memory_bytes: a.memory_bytes.max(b.memory_bytes),
-    };
-    let mut sidecars = Requests::default();
-    let mut peak = Requests::default();
-    for container in spec.init_containers.iter().flatten() {
-        if container.restart_policy.as_deref() == Some("Always") {
-            sidecars = add(sidecars, requests_of(container));
-            peak = max(peak, sidecars);
-        } else {
-            peak = max(peak, add(sidecars, requests_of(container)));
-        }
+    Requests {
+        cpu_milli: resources::pod_request(spec, "cpu").milli(),
+        memory_bytes: resources::pod_request(spec, "memory").value(),
     }
-
-    let total = spec.containers.iter().map(requests_of).fold(sidecars, add);
-    let mut total = max(total, peak);
-    // Pod-level requests replace the total computed from the containers.
-    let pod_level = spec
-        .resources
-        .as_ref()
-        .and_then(|resources| resources.requests.as_ref());
-    if let Some(cpu) = amount(pod_level, "cpu") {
-        total.cpu_milli = cpu.milli();
-    }
-    if let Some(memory) = amount(pod_level, "memory") {
-        total.memory_bytes = memory.value();
-    }
-
-    // Add the RuntimeClass's pod overhead.
-    let overhead = |name| amount(spec.overhead.as_ref(), name);
-    let pod_overhead = Requests {
-        cpu_milli: overhead("cpu").map_or(0, |q| q.milli()),
-        memory_bytes: overhead("memory").map_or(0, |q| q.value()),
-    };
-    add(total, pod_overhead)
 }
 
 /// The reason that a pod does not fit on the node.
@@ -102,7 +52,9 @@ fn reject(reason: &str, message: String) -> Result<(), Misfit> {
 ///
 /// `others` are the pods that the node has admitted and that have not terminated.
 pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
-    check_fit(node, others, pod).map_err(|misfit| Outcome {
+    let fit =
+        check_fit(node, others, pod).and_then(|()| check_storage_and_huge_pages(node, others, pod));
+    fit.map_err(|misfit| Outcome {
         phase: "Failed".to_owned(),
         reason: misfit.reason,
         message: format!("Pod was rejected: {}", misfit.message),
@@ -173,14 +125,59 @@ pub(crate) fn check_fit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), M
     ];
     for (resource, requested, used, capacity) in rows {
         let Some(capacity) = capacity else { continue };
-        if requested > 0 && used.saturating_add(requested) > capacity {
-            return reject(
-                &format!("OutOf{resource}"),
-                format!(
-                    "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, capacity: {capacity}"
-                ),
-            );
+        check_capacity(resource, requested, used, capacity)?;
+    }
+    Ok(())
+}
+
+/// Checks a new pod's requests for ephemeral storage and huge pages. A pod with a start time was admitted before, and is
+/// not rejected if the node now has less of them.
+fn check_storage_and_huge_pages(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Misfit> {
+    let was_admitted = pod
+        .status
+        .as_ref()
+        .is_some_and(|status| status.start_time.is_some());
+    if was_admitted {
+        return Ok(());
+    }
+    let Some(spec) = &pod.spec else { return Ok(()) };
+    let Some(allocatable) = node
+        .status
+        .as_ref()
+        .and_then(|status| status.allocatable.as_ref())
+    else {
+        return Ok(());
+    };
+
+    for name in resources::requested_names(spec) {
+        if name != "ephemeral-storage" && !name.starts_with("hugepages-") {
+            continue;
         }
+        let requested = resources::pod_request(spec, name);
+        let used = others
+            .iter()
+            .filter_map(|other| other.spec.as_ref())
+            .map(|other| resources::pod_request(other, name))
+            .fold(Quantity::ZERO, Quantity::add);
+        let capacity = amount(Some(allocatable), name).unwrap_or(Quantity::ZERO);
+        check_capacity(name, requested.value(), used.value(), capacity.value())?;
+    }
+    Ok(())
+}
+
+fn check_capacity(
+    resource: &str,
+    requested: i128,
+    used: i128,
+    capacity: i128,
+) -> Result<(), Misfit> {
+    if requested > 0 && used.saturating_add(requested) > capacity {
+        return reject(
+            &format!("OutOf{resource}"),
+            format!(
+                "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, capacity: {capacity}"
+            ),
+        );
     }
     Ok(())
 }

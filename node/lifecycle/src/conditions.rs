@@ -42,13 +42,11 @@ pub(crate) fn conditions(
         ("ContainersReady", containers_ready),
     ];
 
-    // Add the `DisruptionTarget` condition after a node-pressure eviction. A Job's pod failure policy uses this
-    // condition to recognize that the pod itself did not cause the failure.
-    if let Some(outcome) = runtime
-        .outcome
-        .as_ref()
-        .filter(|outcome| eviction::is_node_pressure_eviction(outcome))
-    {
+    // Add the `DisruptionTarget` condition after a node-pressure eviction or a node shutdown. A Job's pod failure
+    // policy uses this condition to recognize that the pod itself did not cause the failure.
+    if let Some(outcome) = runtime.outcome.as_ref().filter(|outcome| {
+        eviction::is_node_pressure_eviction(outcome) || **outcome == eviction::node_shutdown()
+    }) {
         let state = ConditionState(true, "TerminationByKubelet", outcome.message.clone());
         computed.push(("DisruptionTarget", state));
     }

@@ -235,6 +235,15 @@ pub(crate) fn is_node_pressure_eviction(outcome: &Outcome) -> bool {
     is_eviction(outcome) && outcome.message.starts_with(LOW_RESOURCE_MESSAGE)
 }
 
+/// Returns the final status of a pod that is terminated by a graceful node shutdown.
+pub fn node_shutdown() -> Outcome {
+    Outcome {
+        phase: "Failed".to_owned(),
+        reason: "Terminated".to_owned(),
+        message: "Pod was terminated in response to imminent node shutdown.".to_owned(),
+    }
+}
+
 /// Selects the pod to evict under node pressure. Returns its index in `pods`, and the final phase, reason and message
 /// for it. Pods whose usage exceeds their request are evicted first. Ties are broken by lowest priority, and then by
 /// largest usage above the request.

@@ -41,6 +41,8 @@ mod probes;
 pub mod qos;
 mod report;
 pub mod resize;
+mod resource_status;
+pub mod resources;
 mod restart;
 mod runtime;
 mod spec;

@@ -5,7 +5,7 @@ use crate::probes::has_started;
 use crate::runtime::{ContainerRuntime, Exit, ImageState, Instance, PodRuntime, VolumeState};
 use crate::spec::{self, ContainerClass, SpecContainer};
 use crate::time::api_time;
-use crate::{conditions, devices, phase, qos, resize};
+use crate::{conditions, devices, phase, qos, resize, resource_status};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
@@ -302,13 +302,8 @@ pub(crate) fn status(
         ephemeral_container_statuses: ephemeral,
         ..PodStatus::default()
     };
-    if let Some(allocated) = resize::allocated_pod_resources(pod, runtime).filter(|_| !rejected) {
-        status.allocated_resources = allocated.requests.clone();
-        let before = runtime
-            .resizing
-            .as_ref()
-            .and_then(|resizing| resizing.whole.clone());
-        status.resources = Some(before.unwrap_or(allocated));
+    if !rejected {
+        resource_status::report(pod, runtime, &mut status);
     }
 
     status.conditions = Some(conditions::conditions(

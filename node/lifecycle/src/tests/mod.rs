@@ -7,6 +7,7 @@ mod probes;
 mod properties;
 mod recovery;
 mod resize;
+mod resources;
 mod restart_policy;
 mod restarts;
 mod sidecars;

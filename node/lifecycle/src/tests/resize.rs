@@ -58,6 +58,14 @@ impl Harness {
         })));
     }
 
+    /// Returns the pod's allocated and actual CPU request.
+    fn pod_cpu(&self) -> (String, String) {
+        let status = self.status();
+        let allocated = status.allocated_resources.unwrap();
+        let actual = status.resources.unwrap().requests.unwrap();
+        (allocated["cpu"].0.clone(), actual["cpu"].0.clone())
+    }
+
     /// Returns a container's allocated and actual CPU request.
     fn cpu(&self, container: usize) -> (String, String) {
         let status = &self.status().container_statuses.unwrap()[container];
@@ -298,4 +306,68 @@ fn observed_generation_waits_for_admission() {
         harness.pod.metadata.generation
     );
     assert_eq!(harness.condition("PodResizeInProgress"), "True ");
+}
+
+#[test]
+fn pod_status_totals_follow_a_resize() {
+    let mut harness = resizable_pod();
+    harness.request_resize(1, requesting("2", "1Gi"));
+    harness.step();
+    assert_eq!(harness.pod_cpu(), ("2".into(), "2".into()));
+
+    harness.evaluate_resize(None);
+    harness.step();
+    assert_eq!(harness.pod_cpu(), ("3".into(), "2".into()));
+
+    harness.resized(&[("b", 0)], true, None);
+    harness.step();
+    assert_eq!(harness.pod_cpu(), ("3".into(), "3".into()));
+    assert_eq!(json!(harness.status().resources), requesting("3", "2Gi"));
+}
+
+#[test]
+fn pod_level_resize_applies_without_restart() {
+    let with_cpu = |cpu: &str| {
+        pod(
+            json!({"resources": requesting(cpu, "1Gi"), "containers": [{"name": "a", "image": "x"}]}),
+        )
+    };
+    let mut harness = Harness::running(with_cpu("1"));
+    harness.runtime.allocated = Some(Allocation::of(&harness.pod));
+
+    harness.pod = with_cpu("2");
+    harness.evaluate_resize(None);
+    assert_eq!(harness.actions(), ["Resize a final"]);
+    assert_eq!(harness.pod_cpu(), ("2".into(), "1".into()));
+
+    harness.resized(&[("a", 0)], true, None);
+    assert_eq!(harness.actions(), [""; 0]);
+    assert_eq!(harness.pod_cpu(), ("2".into(), "2".into()));
+}
+
+#[test]
+fn running_init_container_is_resized() {
+    let with_cpu = |cpu: &str| {
+        pod(json!({
+            "initContainers": [{"name": "init", "image": "x", "resources": requesting(cpu, "1Gi")}],
+            "containers": [{"name": "a", "image": "x"}],
+        }))
+    };
+    let mut harness = Harness::new(with_cpu("1"));
+    harness.runtime.allocated = Some(Allocation::of(&harness.pod));
+    harness.step();
+    harness.report(Report::VolumesReady);
+    harness.sandbox_ready("10.42.0.5");
+    harness.image_ready("init");
+    harness.step();
+    harness.started("init", 0);
+
+    harness.pod = with_cpu("2");
+    harness.evaluate_resize(None);
+    assert_eq!(harness.actions(), ["Resize init final"]);
+
+    harness.resized(&[("init", 0)], true, None);
+    assert_eq!(harness.actions(), [""; 0]);
+    let statuses = harness.status().init_container_statuses.unwrap();
+    assert_eq!(json!(statuses[0].resources), requesting("2", "1Gi"));
 }

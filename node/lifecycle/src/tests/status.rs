@@ -1,7 +1,7 @@
 //! Tests of the pod status: conditions, IP addresses, the QoS class and exit reasons.
 
 use super::harness::{Harness, pod};
-use crate::{Report, qos};
+use crate::{Report, eviction, qos};
 use serde_json::json;
 
 #[test]
@@ -116,4 +116,17 @@ fn oom_kill_is_reported() {
     assert_eq!(terminated.message.as_deref(), Some("last words"));
     assert_eq!(terminated.exit_code, 137);
     assert!(!harness.actions().iter().any(|a| a.starts_with("Start")));
+}
+
+#[test]
+fn node_shutdown_is_a_disruption() {
+    let mut harness = Harness::running(pod(json!({"containers": [{"name": "app", "image": "x"}]})));
+    assert_eq!(harness.condition("DisruptionTarget"), "");
+
+    harness.report(Report::Evicted(eviction::node_shutdown()));
+    harness.step();
+    assert_eq!(
+        harness.condition("DisruptionTarget"),
+        "True TerminationByKubelet"
+    );
 }
