@@ -3,6 +3,7 @@
 use crate::devices::ContainerEdits;
 use crate::host::checkpoint::PodDirectory;
 use crate::host::container_id::container_id;
+use crate::host::machine;
 use crate::pod::PodManager;
 use crate::pod::environment::{self, Sources};
 use crate::security::{apparmor, security_context, selinux};
@@ -15,7 +16,7 @@ use trireme_container::{
 };
 use trireme_image::Image;
 use trireme_model::quantity::Quantity;
-use trireme_node_lifecycle::{StartFailure, qos};
+use trireme_node_lifecycle::{StartFailure, qos, resources};
 
 /// The CFS period for CPU limits, in microseconds. `CPU_QUOTA_MIN_US` is the smallest CFS quota that the kernel
 /// accepts.
@@ -38,13 +39,6 @@ pub(crate) fn qos_of(pod: &Pod) -> Qos {
     }
 }
 
-fn amount(
-    table: Option<&BTreeMap<String, k8s_openapi::apimachinery::pkg::api::resource::Quantity>>,
-    name: &str,
-) -> Option<Quantity> {
-    Quantity::parse(&table?.get(name)?.0).ok()
-}
-
 fn shares(milli: i128) -> u64 {
     u64::try_from((milli * CPU_SHARES / 1000).max(CPU_SHARES_MIN)).unwrap_or(u64::MAX)
 }
@@ -53,101 +47,46 @@ fn quota(milli: i128) -> Option<u64> {
     u64::try_from((milli * CPU_PERIOD_US / 1000).max(CPU_QUOTA_MIN_US)).ok()
 }
 
-/// Returns the cgroup limits from a container's own resources.
-fn limits(container: &Container) -> Limits {
-    let resources = container.resources.clone().unwrap_or_default();
-    let limits = resources.limits.as_ref();
-    let requests = resources.requests.as_ref();
-    let cpu_limit = amount(limits, "cpu").map(|q| q.milli()).filter(|m| *m > 0);
-    let cpu_request = amount(requests, "cpu")
-        .map(|q| q.milli())
-        .or(cpu_limit)
-        .unwrap_or(0);
+fn cgroup_limits(
+    cpu_request: Quantity,
+    cpu_limit: Option<Quantity>,
+    memory_limit: Option<Quantity>,
+) -> Limits {
     Limits {
-        memory_bytes: amount(limits, "memory")
-            .and_then(|q| u64::try_from(q.value()).ok())
-            .filter(|bytes| *bytes > 0),
-        cpu_shares: Some(shares(cpu_request)),
-        cpu_quota_us: cpu_limit.and_then(quota),
+        memory_bytes: memory_limit.and_then(|limit| u64::try_from(limit.value()).ok()),
+        cpu_shares: Some(shares(cpu_request.milli())),
+        cpu_quota_us: cpu_limit.and_then(|limit| quota(limit.milli())),
         cpu_period_us: cpu_limit.and_then(|_| u64::try_from(CPU_PERIOD_US).ok()),
         pids: None,
     }
 }
 
 /// Returns a container's effective limits. A limit that the container does not set is inherited from the pod-level
-/// limits, so that processes in the container can read the limit from their own cgroup.
+/// limits, so that processes in the container can read the limit from their own cgroup. Without a CPU request, the
+/// container's CPU shares follow from its effective CPU limit.
 pub(crate) fn effective_limits(pod: &Pod, container: &Container) -> Limits {
-    let own = limits(container);
-    let resources = pod.spec.as_ref().and_then(|spec| spec.resources.clone());
-    let pod_level = limits(&Container {
-        resources,
-        ..Container::default()
-    });
-    Limits {
-        memory_bytes: own.memory_bytes.or(pod_level.memory_bytes),
-        cpu_quota_us: own.cpu_quota_us.or(pod_level.cpu_quota_us),
-        cpu_period_us: own.cpu_period_us.or(pod_level.cpu_period_us),
-        ..own
-    }
+    let own = container.resources.as_ref();
+    let pod_level = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+    let limit =
+        |name: &str| resources::limit(own, name).or_else(|| resources::limit(pod_level, name));
+
+    let cpu_limit = limit("cpu");
+    let cpu_request = resources::request(own, "cpu")
+        .or(cpu_limit)
+        .unwrap_or(Quantity::ZERO);
+    cgroup_limits(cpu_request, cpu_limit, limit("memory"))
 }
 
-/// Returns the limits of the pod cgroup. If every container has a limit for a resource, the pod's limit is the sum of
-/// those limits. CPU shares are derived from the pod's total request.
+/// Returns the limits of the pod cgroup.
 pub(crate) fn pod_limits(pod: &Pod) -> Limits {
     let Some(spec) = &pod.spec else {
         return Limits::default();
     };
-    let requests = trireme_node_lifecycle::admit::requests(pod);
-    let all: Vec<Limits> = spec
-        .containers
-        .iter()
-        .chain(spec.init_containers.iter().flatten())
-        .map(limits)
-        .collect();
-
-    // The sum includes the init containers. They do not run at the same time as the app containers, so the sum
-    // overestimates the pod's limit. This is acceptable, because the limit only has to be large enough.
-    let sum = |of: &dyn Fn(&Limits) -> Option<u64>| -> Option<u64> {
-        all.iter()
-            .map(of)
-            .try_fold(0u64, |total, one| Some(total.saturating_add(one?)))
-    };
-
-    // Pod-level limits are shared by all containers.
-    let own = spec
-        .resources
-        .as_ref()
-        .and_then(|resources| resources.limits.as_ref());
-    let pod_cpu = amount(own, "cpu").and_then(|cpu| quota(cpu.milli()));
-    let pod_memory = amount(own, "memory").and_then(|memory| u64::try_from(memory.value()).ok());
-    let quota = pod_cpu.or_else(|| sum(&|l| l.cpu_quota_us));
-    Limits {
-        memory_bytes: pod_memory.or_else(|| sum(&|l| l.memory_bytes)),
-        cpu_shares: Some(shares(requests.cpu_milli)),
-        cpu_quota_us: quota,
-        cpu_period_us: quota.and_then(|_| u64::try_from(CPU_PERIOD_US).ok()),
-        pids: None,
-    }
-}
-
-/// Returns the container's `oom_score_adj`, using the kubelet's formula.
-fn oom_score(pod: &Pod, container: &Container, node_memory_bytes: i128) -> i32 {
-    let priority = pod
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.priority_class_name.as_deref());
-    match qos::class(pod) {
-        _ if priority == Some("system-node-critical") => -997,
-        "Guaranteed" => -997,
-        "BestEffort" => 1000,
-        _ => {
-            let resources = container.resources.clone().unwrap_or_default();
-            let request = amount(resources.requests.as_ref(), "memory").map_or(0, |q| q.value());
-            let node = node_memory_bytes.max(1);
-            let score = 1000 - 1000 * request / node;
-            i32::try_from(score.clamp(3, 999)).unwrap_or(999)
-        }
-    }
+    cgroup_limits(
+        resources::pod_request(spec, "cpu"),
+        resources::pod_limit(spec, "cpu"),
+        resources::pod_limit(spec, "memory"),
+    )
 }
 
 /// Returns the command line from the container spec, or else from the image, with `$(VAR)` references expanded.
@@ -486,6 +425,7 @@ pub(crate) async fn build_spec(
         ("trireme.image", image.id.clone()),
     ];
     let labels = labels.map(|(name, value)| (name.to_owned(), value));
+    let memory_capacity_bytes = machine::memory_bytes().map_or(0, |(_, total)| total);
     Ok(ContainerSpec {
         id: container_id(&uid, &container.name, attempt),
         labels: edits.annotations.into_iter().chain(labels).collect(),
@@ -507,7 +447,7 @@ pub(crate) async fn build_spec(
         devices: edits.nodes.into_iter().chain(disks).collect(),
         hooks: edits.hooks,
         limits: effective_limits(pod, container),
-        oom_score_adj: oom_score(pod, container, manager.context.node_memory_bytes()),
+        oom_score_adj: qos::oom_score(pod, container, memory_capacity_bytes),
         tty: container.tty == Some(true),
         stdin: container.stdin == Some(true),
         stdin_once: container.stdin_once == Some(true),
@@ -546,6 +486,7 @@ mod tests {
 
     #[test]
     fn converts_resources_to_cgroup_limits() {
+        let limits = |container: &Container| effective_limits(&Pod::default(), container);
         let result = limits(&container(json!({"name": "a", "resources": {
             "limits": {"cpu": "250m", "memory": "64Mi"}, "requests": {"cpu": "100m"}}})));
         assert_eq!(result.memory_bytes, Some(64 << 20));
@@ -572,5 +513,20 @@ mod tests {
         );
         assert_eq!(pod_limits(&pod(json!({}))).memory_bytes, None);
         assert_eq!(pod_limits(&pod(json!({}))).cpu_quota_us, None);
+    }
+
+    #[test]
+    fn cpu_shares_fall_back_to_the_pod_level_limit() {
+        let spec = json!({"resources": {"limits": {"cpu": "2"}}, "containers": []});
+        let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
+        let without_request = container(json!({"name": "a"}));
+        assert_eq!(
+            effective_limits(&pod, &without_request).cpu_shares,
+            Some(2048)
+        );
+
+        let with_request =
+            container(json!({"name": "a", "resources": {"requests": {"cpu": "500m"}}}));
+        assert_eq!(effective_limits(&pod, &with_request).cpu_shares, Some(512));
     }
 }

@@ -36,6 +36,8 @@ const NODE_OWNED_FIELDS: &[&str] = &[
     "initContainerStatuses",
     "containerStatuses",
     "ephemeralContainerStatuses",
+    "resources",
+    "allocatedResources",
 ];
 
 /// A pod status to write to the API server, with a counter that is incremented each time the status changes.
@@ -280,6 +282,9 @@ pub(crate) fn status_patch(old: &Value, new: &Value) -> Option<Value> {
                 }
                 patch.insert(key.clone(), list.into());
             }
+            "resources" | "allocatedResources" => {
+                patch.insert(key.clone(), replacing(old.get(key), value));
+            }
             _ => {
                 patch.insert(key.clone(), value.clone());
             }
@@ -292,6 +297,19 @@ pub(crate) fn status_patch(old: &Value, new: &Value) -> Option<Value> {
         }
     }
     (!patch.is_empty()).then_some(Value::Object(patch))
+}
+
+/// Returns a merge patch that replaces `old` with `new`: every key that only `old` has is set to null.
+fn replacing(old: Option<&Value>, new: &Value) -> Value {
+    let (Some(Value::Object(old_fields)), Value::Object(new_fields)) = (old, new) else {
+        return new.clone();
+    };
+    let mut patch = new_fields.clone();
+    for (key, old_value) in old_fields {
+        let new_value = new_fields.get(key).unwrap_or(&Value::Null);
+        patch.insert(key.clone(), replacing(Some(old_value), new_value));
+    }
+    Value::Object(patch)
 }
 
 fn changed_conditions(old: Option<&Value>, new: &Value) -> Option<Value> {
@@ -385,5 +403,13 @@ mod tests {
             status_patch(&resizing, &json!({"conditions": []})),
             Some(json!({"conditions": [{"type": "PodResizeInProgress", "$patch": "delete"}]}))
         );
+    }
+
+    #[test]
+    fn removes_resources_that_are_no_longer_reported() {
+        let old = json!({"resources": {"requests": {"cpu": "1", "memory": "1Gi"}}});
+        let new = json!({"resources": {"requests": {"cpu": "2"}}});
+        let patch = json!({"resources": {"requests": {"cpu": "2", "memory": null}}});
+        assert_eq!(status_patch(&old, &new), Some(patch));
     }
 }

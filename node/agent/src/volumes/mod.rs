@@ -35,7 +35,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use trireme_model::quantity::{Quantity, QuantityError};
-use trireme_node_lifecycle::EventRecord;
+use trireme_node_lifecycle::{EventRecord, resources};
 
 /// Initial delay before retrying volume removal, for example while a driver restarts. It doubles each time.
 const INITIAL_REMOVE_BACKOFF: Duration = Duration::from_secs(1);
@@ -275,15 +275,36 @@ async fn set_up_local(
     }
 
     match &volume.empty_dir {
-        Some(source) => set_up_empty_dir(sources.pod, source, path).await,
+        Some(source) => {
+            let node_memory_bytes = sources.downward_values.node_memory_bytes;
+            set_up_empty_dir(sources.pod, source, path, node_memory_bytes).await
+        }
         None => Err(SetUpError::UnsupportedType),
     }
+}
+
+/// Returns the size of an emptyDir in memory: the smallest of its `sizeLimit`, the pod's memory limit and the node's
+/// allocatable memory.
+fn tmpfs_bytes(pod: &Pod, size_limit: Option<Quantity>, node_memory_bytes: i128) -> Option<u64> {
+    let pod_limit = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| resources::pod_limit(spec, "memory"));
+    let smallest = size_limit
+        .into_iter()
+        .chain(pod_limit)
+        .map(|limit| limit.value())
+        .chain([node_memory_bytes])
+        .filter(|bytes| *bytes > 0)
+        .min()?;
+    u64::try_from(smallest).ok()
 }
 
 async fn set_up_empty_dir(
     pod: &Pod,
     source: &EmptyDirVolumeSource,
     path: PathBuf,
+    node_memory_bytes: i128,
 ) -> Result<(), SetUpError> {
     let memory = match source.medium.as_deref().unwrap_or_default() {
         "" => false,
@@ -299,15 +320,12 @@ async fn set_up_empty_dir(
         }
         other => return Err(SetUpError::UnsupportedMedium(other.to_owned())),
     };
-    let limit = match &source.size_limit {
-        Some(quantity) => {
-            let parsed = Quantity::parse(&quantity.0)?;
-            u64::try_from(parsed.value())
-                .ok()
-                .filter(|bytes| *bytes > 0)
-        }
-        None => None,
-    };
+    let size_limit = source
+        .size_limit
+        .as_ref()
+        .map(|quantity| Quantity::parse(&quantity.0))
+        .transpose()?;
+    let limit = tmpfs_bytes(pod, size_limit, node_memory_bytes);
     let group = fs_group(pod);
     blocking(move || {
         std::fs::create_dir_all(&path)?;
@@ -328,7 +346,11 @@ async fn set_up_empty_dir(
 
 /// Replaces the volumes in memory that were unmounted while no agent was running, so that nothing meant for memory is
 /// written to disk. Returns one message for each.
-pub(crate) async fn replace_unmounted(directory: &PodDirectory, pod: &Pod) -> Vec<String> {
+pub(crate) async fn replace_unmounted(
+    directory: &PodDirectory,
+    pod: &Pod,
+    node_memory_bytes: i128,
+) -> Vec<String> {
     let mut messages = Vec::new();
     for volume in volumes(pod) {
         let empty_dir = volume.empty_dir.as_ref();
@@ -347,7 +369,7 @@ pub(crate) async fn replace_unmounted(directory: &PodDirectory, pod: &Pod) -> Ve
 
         // The next refresh mounts a Secret.
         if let Some(source) = in_memory
-            && let Err(cause) = set_up_empty_dir(pod, source, path).await
+            && let Err(cause) = set_up_empty_dir(pod, source, path, node_memory_bytes).await
         {
             messages.push(cause.event_message(volume));
         }
@@ -619,5 +641,17 @@ mod tests {
         check(&root.join("made-file"), "FileOrCreate").unwrap();
         assert!(root.join("made-file").is_file());
         assert!(check(root, "Nonsense").is_err());
+    }
+
+    #[test]
+    fn memory_empty_dir_gets_the_smallest_limit() {
+        let spec =
+            serde_json::json!({"resources": {"limits": {"memory": "200"}}, "containers": []});
+        let limited: Pod = serde_json::from_value(serde_json::json!({"spec": spec})).unwrap();
+        let size_limit = |text: &str| Quantity::parse(text).ok();
+        assert_eq!(tmpfs_bytes(&Pod::default(), None, 900), Some(900));
+        assert_eq!(tmpfs_bytes(&limited, size_limit("0"), 900), Some(200));
+        assert_eq!(tmpfs_bytes(&limited, size_limit("300"), 900), Some(200));
+        assert_eq!(tmpfs_bytes(&limited, size_limit("100"), 900), Some(100));
     }
 }

@@ -80,7 +80,14 @@ impl PodBackend for LinuxPod {
         self.refresh.due_at = Some(trireme_client::now());
         Box::pin(async move {
             if has_live_containers && state.runtime.volumes == VolumeState::Ready {
-                for message in volumes::replace_unmounted(&self.directory, &state.pod).await {
+                let node_memory_bytes = self.manager.context.node_memory_bytes();
+                let messages = volumes::replace_unmounted(
+                    &self.directory,
+                    &state.allocated_pod,
+                    node_memory_bytes,
+                )
+                .await;
+                for message in messages {
                     let event = EventRecord::warning("FailedMount", message, None);
                     self.manager.context.events.pod(&state.pod, event);
                 }
