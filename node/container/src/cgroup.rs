@@ -236,6 +236,14 @@ impl Cgroup {
         }
     }
 
+    /// On cgroup v2, keeps the cgroup's memory out of swap, like the kubelet's `NoSwap` behaviour.
+    pub(crate) fn disable_swap(&self) {
+        if is_unified() {
+            // Ignore errors, because `memory.swap.max` does not exist if swap accounting is disabled.
+            let _ = self.write("memory", "memory.swap.max", "0");
+        }
+    }
+
     /// Returns the sum of the numeric value of `file` over all direct child cgroups.
     pub(crate) fn sum_over_children(&self, controller: &str, file: &str) -> u64 {
         let directory = self.controller(controller).map(fs::read_dir);
@@ -270,9 +278,7 @@ impl Cgroup {
     fn apply_unified(&self, limits: &Limits) -> Result<(), ContainerError> {
         if let Some(bytes) = limits.memory_bytes {
             self.write("memory", "memory.max", &bytes.to_string())?;
-            // Disable swap for the cgroup. Ignore errors, because `memory.swap.max` does not exist if swap accounting
-            // is disabled.
-            let _ = self.write("memory", "memory.swap.max", "0");
+            self.disable_swap();
         }
         if let Some(shares) = limits.cpu_shares {
             self.write("cpu", "cpu.weight", &shares_to_weight(shares).to_string())?;

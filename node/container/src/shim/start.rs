@@ -63,6 +63,7 @@ pub(crate) fn start(
         ..spec.limits.clone()
     })?;
     cgroup.enable_oom_group_kill();
+    cgroup.disable_swap();
     if let Some(rules) = bundle::device_rules(spec)? {
         cgroup.restrict_devices(&rules)?;
     }

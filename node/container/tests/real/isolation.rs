@@ -18,6 +18,7 @@ cases![
     read_only_rootfs_rejects_writes,
     image_volumes_are_writable,
     proc_is_masked_unless_privileged,
+    unmasked_proc_has_no_mounts_below_it,
     only_requested_devices_are_accessible,
     limits_are_set,
     qos_weights_follow_cpu_requests,
@@ -326,6 +327,19 @@ async fn proc_is_masked_unless_privileged() {
     let (_, text) = fixture.run(&spec).await;
     assert_eq!(text[0], "open");
     assert_ne!(text[1], "CapEff:00000000a80425fb");
+    fixture.finish().await;
+}
+
+async fn unmasked_proc_has_no_mounts_below_it() {
+    let fixture = Fixture::new().await;
+    let script = "grep ' /proc/' /proc/mounts | wc -l";
+    let (_, text) = fixture.run(&fixture.spec("default", script)).await;
+    assert_ne!(text[0], "0");
+
+    let mut spec = fixture.spec("unmasked", script);
+    spec.unmasked_proc = true;
+    let (_, text) = fixture.run(&spec).await;
+    assert_eq!(text[0], "0");
     fixture.finish().await;
 }
 
