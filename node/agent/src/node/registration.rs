@@ -245,18 +245,22 @@ fn status(
         "declaredFeatures": DECLARED_FEATURES,
         "daemonEndpoints": {"kubeletEndpoint": {"Port": reporter.context.config.listen.port()}},
         "images": images(reporter),
-        "nodeInfo": {
-            "machineID": machine.machine_id,
-            "systemUUID": machine.system_uuid,
-            "bootID": machine.boot_id,
-            "kernelVersion": machine.kernel,
-            "osImage": machine.os_image,
-            "containerRuntimeVersion": RUNTIME_VERSION,
-            "kubeletVersion": format!("{KUBELET_VERSION_PREFIX}{}", reporter.context.config.version),
-            "kubeProxyVersion": "",
-            "operatingSystem": "linux",
-            "architecture": machine.architecture,
-        },
+        "nodeInfo": node_info(machine, &reporter.context.config.version),
+    })
+}
+
+fn node_info(machine: &Machine, version: &str) -> Value {
+    json!({
+        "machineID": machine.machine_id,
+        "systemUUID": machine.system_uuid,
+        "bootID": machine.boot_id,
+        "kernelVersion": machine.kernel,
+        "osImage": machine.os_image,
+        "containerRuntimeVersion": RUNTIME_VERSION,
+        "kubeletVersion": format!("{KUBELET_VERSION_PREFIX}{version}"),
+        "kubeProxyVersion": "",
+        "operatingSystem": "linux",
+        "architecture": machine.architecture,
     })
 }
 
@@ -604,5 +608,12 @@ mod tests {
         );
         assert_eq!(parse_taint("dedicated:Sometimes"), None);
         assert_eq!(parse_taint("dedicated"), None);
+    }
+
+    #[test]
+    fn kube_proxy_version_is_empty() {
+        let info = node_info(&Machine::read("/".as_ref()), "1");
+        assert_eq!(info["kubeProxyVersion"], "");
+        assert_eq!(info["kubeletVersion"], format!("{KUBELET_VERSION_PREFIX}1"));
     }
 }

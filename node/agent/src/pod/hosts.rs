@@ -212,4 +212,13 @@ mod tests {
         let text = hosts(&own, "h", "", &[], None);
         assert!(text.ends_with("10.42.0.5\th\nfd42::5\th\n"));
     }
+
+    #[test]
+    fn hostname_override_replaces_hostname_and_subdomain() {
+        let spec = json!({"containers": [], "hostname": "h", "subdomain": "s", "hostnameOverride": "a.example"});
+        let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
+        let (hostname, fqdn) = hostname_and_fqdn(&pod, "node-1", "cluster.local");
+        assert_eq!(hostname, "a.example");
+        assert_eq!(fqdn, "");
+    }
 }

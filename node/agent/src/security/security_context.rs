@@ -61,18 +61,31 @@ pub(crate) fn identity(
     let gid = group
         .and_then(|gid| u32::try_from(gid).ok())
         .unwrap_or(resolved.gid);
+
+    Ok(Identity {
+        user: User {
+            uid: resolved.uid,
+            gid,
+            supplemental_gids: supplemental_groups(gid, &resolved.supplemental_gids, pod_context),
+        },
+        home: resolved.home,
+    })
+}
+
+/// Returns the supplementary groups of a container whose primary group is `gid`. The `supplementalGroupsPolicy` `Strict`
+/// omits the groups that the image defines for the user.
+fn supplemental_groups(
+    gid: u32,
+    image_groups: &[u32],
+    pod_context: &PodSecurityContext,
+) -> Vec<u32> {
     let strict = pod_context.supplemental_groups_policy.as_deref() == Some("Strict");
 
     // Add the primary group to the supplementary groups. Otherwise, a process could drop its primary group by running a
     // setgid binary, and then access files whose permissions deny access to that group.
     let mut groups = vec![gid];
     if !strict {
-        groups.extend(
-            resolved
-                .supplemental_gids
-                .iter()
-                .filter(|group| **group != gid),
-        );
+        groups.extend(image_groups.iter().filter(|group| **group != gid));
     }
 
     let more = pod_context
@@ -85,15 +98,7 @@ pub(crate) fn identity(
             groups.push(gid);
         }
     }
-
-    Ok(Identity {
-        user: User {
-            uid: resolved.uid,
-            gid,
-            supplemental_gids: groups,
-        },
-        home: resolved.home,
-    })
+    groups
 }
 
 /// Returns a container's seccomp profile. The container's setting takes precedence over the pod's. The container is
@@ -191,5 +196,16 @@ mod tests {
             ),
             Seccomp::Unconfined
         );
+    }
+
+    #[test]
+    fn strict_policy_omits_the_groups_of_the_image() {
+        let groups = |policy: &str| {
+            let context = json!({"supplementalGroupsPolicy": policy, "supplementalGroups": [30], "fsGroup": 40});
+            let context: PodSecurityContext = serde_json::from_value(context).unwrap();
+            supplemental_groups(10, &[10, 20], &context)
+        };
+        assert_eq!(groups("Merge"), [10, 20, 30, 40]);
+        assert_eq!(groups("Strict"), [10, 30, 40]);
     }
 }

@@ -278,13 +278,7 @@ impl MountRequest<'_> {
         let mut secrets = secrets(manager, volume.publish_secret.as_ref()).await?;
         let mut context = volume.volume_context(self.pod, self.driver_spec);
         if let Some(tokens) = self.tokens().await? {
-            let use_secrets = self
-                .driver_spec
-                .and_then(|spec| spec.service_account_token_in_secrets);
-            match use_secrets == Some(true) {
-                true => secrets.insert(TOKENS_KEY.to_owned(), tokens),
-                false => context.insert(TOKENS_KEY.to_owned(), tokens),
-            };
+            add_tokens(self.driver_spec, tokens, &mut secrets, &mut context);
         }
 
         // Create only the parent, because the driver creates the target path.
@@ -429,5 +423,38 @@ fn require_unmounted(path: &Path) -> Result<(), CsiError> {
     match is_mounted(path)? {
         true => Err(CsiError::StillMounted(path.to_owned())),
         false => Ok(()),
+    }
+}
+
+/// Adds a pod's service account tokens to the secrets of a `NodePublishVolume` request if the driver sets
+/// `serviceAccountTokenInSecrets`, and otherwise to its volume context.
+fn add_tokens(
+    driver: Option<&CSIDriverSpec>,
+    tokens: String,
+    secrets: &mut BTreeMap<String, String>,
+    volume_context: &mut BTreeMap<String, String>,
+) {
+    let use_secrets = driver.and_then(|spec| spec.service_account_token_in_secrets) == Some(true);
+    let destination = if use_secrets { secrets } else { volume_context };
+    destination.insert(TOKENS_KEY.to_owned(), tokens);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tokens_are_either_in_the_secrets_or_in_the_volume_context() {
+        for use_secrets in [false, true] {
+            let driver = CSIDriverSpec {
+                service_account_token_in_secrets: Some(use_secrets),
+                ..CSIDriverSpec::default()
+            };
+            let mut secrets = BTreeMap::new();
+            let mut context = BTreeMap::new();
+            add_tokens(Some(&driver), "{}".to_owned(), &mut secrets, &mut context);
+            assert_eq!(secrets.contains_key(TOKENS_KEY), use_secrets);
+            assert_eq!(context.contains_key(TOKENS_KEY), !use_secrets);
+        }
     }
 }
