@@ -9,6 +9,8 @@ use tokio::sync::Notify;
 /// Returns a `Notify` that the server or node agent triggers when it is ready. A background task then sends `READY=1`
 /// to systemd. If the process does not run under systemd, triggering the `Notify` has no effect.
 pub fn ready() -> Arc<Notify> {
+    warn_about_watchdog();
+
     let is_ready = Arc::new(Notify::new());
     if let Some(socket) = std::env::var("NOTIFY_SOCKET")
         .ok()
@@ -23,6 +25,16 @@ pub fn ready() -> Arc<Notify> {
         });
     }
     is_ready
+}
+
+/// Warns if the unit sets `WatchdogSec=`, because Trireme sends no keep-alive notifications.
+fn warn_about_watchdog() {
+    if std::env::var_os("WATCHDOG_USEC").is_some() {
+        tracing::warn!(
+            "the systemd watchdog is not supported, so systemd will kill this process when it expires; \
+             remove WatchdogSec= from the unit"
+        );
+    }
 }
 
 fn send_ready(socket: &str) -> std::io::Result<()> {

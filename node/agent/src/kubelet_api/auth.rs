@@ -42,6 +42,7 @@ fn required_subresources(path: &str) -> &'static [&'static str] {
         Some("stats") => &["stats"],
         Some("pods" | "runningpods") => &["pods", "proxy"],
         Some("configz") => &["configz", "proxy"],
+        Some("healthz") => &["healthz", "proxy"],
         _ => &[],
     }
 }
@@ -165,6 +166,9 @@ mod tests {
         assert_eq!(required_subresources("/metrics/cadvisor"), ["metrics"]);
         assert_eq!(required_subresources("/stats/summary"), ["stats"]);
         assert_eq!(required_subresources("/pods"), ["pods", "proxy"]);
+        assert_eq!(required_subresources("/runningpods/"), ["pods", "proxy"]);
+        assert_eq!(required_subresources("/configz"), ["configz", "proxy"]);
+        assert_eq!(required_subresources("/healthz"), ["healthz", "proxy"]);
         for closed in ["/exec/default/web/main", "/", "/containerLogs/a/b/c"] {
             assert_eq!(required_subresources(closed), [""; 0], "{closed}");
         }

@@ -212,7 +212,8 @@ async fn handle_request(
     allowed: bool,
 ) -> Response<Body> {
     let path = request.uri().path().to_owned();
-    if path == "/healthz" {
+    // A health check needs no credentials. A token that it does send is authorized, as by the kubelet.
+    if path == "/healthz" && !request.headers().contains_key(http::header::AUTHORIZATION) {
         return text(StatusCode::OK, "ok");
     }
     if has_certificate && !allowed {
@@ -266,6 +267,11 @@ async fn handle_request(
         ["runningpods"] | ["runningpods", ""] if get => {
             json_response(&pods(&server, |snapshot| snapshot.runtime.any_alive()))
         }
+        ["healthz"] => text(StatusCode::OK, "ok"),
+        ["checkpoint", ..] => text(
+            StatusCode::NOT_IMPLEMENTED,
+            "container checkpoints are not supported",
+        ),
         ["configz"] if get => json_response(&configz::settings(&server.context.config)),
         ["logs", ref segments @ ..] if get => node_logs::serve(
             &kubelet_dir::log_dir(&server.context.config.data),
