@@ -68,7 +68,6 @@ pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
             "persistentvolumeclaims",
             mounts(&["persistentVolumeClaim", "ephemeral"]),
         ),
-        ("csidrivers (via CSI volumes)", mounts(&["csi"])),
         ("endpoints (via glusterFS volumes)", mounts(&["glusterfs"])),
         ("resourceclaims", !items(&spec["resourceClaims"]).is_empty()),
         (
@@ -128,10 +127,8 @@ mod tests {
         );
         assert_eq!(of(json!({"imagePullSecrets": [{}]})), Some("secrets"));
         assert_eq!(volume(json!({"configMap": {}})), Some("configmaps"));
-        assert_eq!(
-            volume(json!({"csi": {}})),
-            Some("csidrivers (via CSI volumes)")
-        );
+        // Unlike the kubelet, release 0.2.0 runs such a static pod, and an upgrade must not stop it.
+        assert_eq!(volume(json!({"csi": {}})), None);
         assert_eq!(volume(json!({"iscsi": {}})), None);
         assert_eq!(
             volume(json!({"iscsi": {"secretRef": {"name": "chap"}}})),
