@@ -235,8 +235,13 @@ fn insufficient_capacity(kubectl: &Kubectl) -> Result<()> {
         let request = format!("{milli}m");
         json!({"requests": {"cpu": request}, "limits": {"cpu": limit}})
     };
-    patch(kubectl, "main", cpu(milli + 1001))?;
-    pending("Infeasible", "Node didn't have enough capacity: cpu")?;
+    let rejection = patch(kubectl, "main", cpu(milli + 1001))
+        .err()
+        .context("a resize beyond the node's allocatable CPU was accepted")?;
+    ensure!(
+        format!("{rejection:#}").contains("allocatable"),
+        "{rejection:#}"
+    );
     patch(kubectl, "main", cpu(milli - 51))?;
     pending("Deferred", "Node didn't have enough resource: cpu")?;
     ensure!(status(kubectl, "main")?["allocatedResources"]["cpu"] == "150m");
