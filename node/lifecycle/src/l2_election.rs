@@ -5,6 +5,9 @@
 //! nodes ranked above it whether they announce the address. When none of them confirms, the standby takes over the
 //! address. A failed node is thus replaced long before the cluster marks it as not ready.
 //!
+//! A node also stops confirming while its agent restarts, but its kernel keeps forwarding the traffic. Moving the address
+//! would reset the open connections, so a standby waits longer while that kernel answers ARP probes.
+//!
 //! Two nodes can announce the same address after a partition heals, or if their API state is stale. In that case the
 //! lower-ranked node stops announcing. The higher-ranked node then repeats its announcement, so that the last
 //! announcement that the network sees comes from the higher-ranked node.
@@ -25,6 +28,9 @@ pub const POLL_INTERVAL_MS: u64 = 150;
 /// announces the IP. The timeout tolerates three lost poll replies. Failover to the first standby takes at most one
 /// poll interval longer, which is well under a second.
 const FAILOVER_TIMEOUT_MS: u64 = 600;
+/// How long a standby node waits for an announcer that does not reply to polls, but whose machine is reachable. A busy
+/// machine can need seconds to replace the process. Meanwhile, clients without a cached ARP entry cannot connect.
+const RESTART_TIMEOUT_MS: u64 = 5_000;
 /// Extra time per rank that a standby node waits before it takes over a load balancer IP, so that only the
 /// highest-ranked standby takes over. The value is two poll intervals, because the timers of the standbys can differ by
 /// that much.
@@ -71,7 +77,9 @@ enum State {
     /// This node does not announce the address. Either a higher-ranked node announces it, or this node is waiting for a
     /// higher-ranked node to start announcing it.
     Waiting {
+        /// The last sign that a higher-ranked node serves the address.
         confirmed_ms: Option<u64>,
+        /// The time of the last confirming reply, or else the start of the wait.
         since_ms: u64,
         declined: bool,
     },
@@ -160,6 +168,29 @@ impl Election {
             && let State::Waiting { declined, .. } = &mut entry.state
         {
             *declined = true;
+        }
+    }
+
+    /// Returns true if the address's announcer has missed a poll, and may be restarting.
+    pub fn is_announcer_silent(&self, address: IpAddr, now_ms: u64) -> bool {
+        match self.addresses.get(&address).map(|entry| entry.state) {
+            Some(State::Waiting {
+                confirmed_ms: Some(_),
+                since_ms,
+                ..
+            }) => (POLL_INTERVAL_MS * 3 / 2..RESTART_TIMEOUT_MS)
+                .contains(&now_ms.saturating_sub(since_ms)),
+            _ => false,
+        }
+    }
+
+    /// Postpones the takeover of an address, because the machine of its silent announcer has answered an ARP probe.
+    pub fn on_announcer_reachable(&mut self, address: IpAddr, now_ms: u64) {
+        if self.is_announcer_silent(address, now_ms)
+            && let Some(entry) = self.addresses.get_mut(&address)
+            && let State::Waiting { confirmed_ms, .. } = &mut entry.state
+        {
+            *confirmed_ms = Some(now_ms);
         }
     }
 

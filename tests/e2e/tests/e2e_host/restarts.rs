@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use e2e::cluster::trireme;
 use e2e::drift::shell;
 use e2e::eventually;
@@ -27,8 +27,8 @@ fn no_request_fails_without_agents_or_servers() -> Result<()> {
     Application::start(&["--servers", "3"])?.run(|application| {
         let load_balancer = expose(application)?;
         let request = || {
-            application.client.call()?;
-            traffic::get(load_balancer)
+            application.client.call().context("by name")?;
+            traffic::get(load_balancer).context("to the load balancer address")
         };
         let tally = traffic::during(request, || {
             restart_every_machine(application)?;

@@ -56,6 +56,8 @@ struct State {
     nonce_hasher: RandomState,
     query_count: u64,
     nonces: VecDeque<u64>,
+    /// For each load balancer IP, the address of the node that last confirmed that it announces the IP.
+    announcers: BTreeMap<Ipv4Addr, IpAddr>,
 }
 
 impl Announcer {
@@ -72,6 +74,7 @@ impl Announcer {
             nonce_hasher: RandomState::new(),
             query_count: 0,
             nonces: VecDeque::new(),
+            announcers: BTreeMap::new(),
         };
         let assignments = self.assignments.borrow_and_update().clone();
         self.assign(&mut state, assignments);
@@ -103,6 +106,7 @@ impl Announcer {
                 next_ms = now_ms + POLL_INTERVAL_MS;
                 state.open(self.address);
                 state.query_peers();
+                state.probe_silent_announcers();
                 for effect in state.election.tick(now_ms) {
                     self.execute(&mut state, effect, None);
                 }
@@ -119,6 +123,9 @@ impl Announcer {
         for effect in state.election.assign(&ranks.collect(), now_ms) {
             self.execute(state, effect, None);
         }
+        state
+            .announcers
+            .retain(|address, _| assignments.contains_key(address));
         state.assignments = assignments;
         state.reopen_ms = now_ms;
         if state.assignments.is_empty() {
@@ -289,6 +296,33 @@ impl State {
         }
     }
 
+    /// Sends an ARP probe for the own address of each announcer that has stopped replying. Its kernel answers unless the
+    /// machine or its link has failed.
+    fn probe_silent_announcers(&self) {
+        let now_ms = self.now_ms();
+        let mut probed = BTreeSet::new();
+        for (address, assignment) in self.assignments.iter() {
+            if let Some(IpAddr::V4(node)) = self.announcers.get(address)
+                && self.election.is_announcer_silent((*address).into(), now_ms)
+                && probed.insert((node, &assignment.links))
+            {
+                self.broadcast((*address).into(), |_, local_mac| {
+                    vec![Packet::probe(*node, local_mac, None)]
+                });
+            }
+        }
+    }
+
+    fn handle_probe_reply(&mut self, link: u32, node: IpAddr) {
+        let now_ms = self.now_ms();
+        for (address, assignment) in self.assignments.iter() {
+            if self.announcers.get(address) == Some(&node) && assignment.links.contains(&link) {
+                self.election
+                    .on_announcer_reachable((*address).into(), now_ms);
+            }
+        }
+    }
+
     fn send(&self, message: &Message, to: SocketAddr) {
         if let Some(socket) = &self.peer_socket
             && let Err(error) = socket.send_to(&message.encode(), to)
@@ -330,8 +364,12 @@ impl State {
                 continue;
             }
             if *is_held {
+                self.announcers.insert(*ipv4, from.ip());
                 effects.extend(self.election.on_confirmed(*address, now_ms));
             } else {
+                if self.announcers.get(ipv4) == Some(&from.ip()) {
+                    self.announcers.remove(ipv4);
+                }
                 self.election.on_declined(*address);
             }
         }
@@ -387,6 +425,10 @@ impl State {
         else {
             return Vec::new();
         };
+        if !packet.is_request() && packet.target.is_unspecified() {
+            self.handle_probe_reply(link, packet.sender.into());
+        }
+
         let is_here = |address: &Ipv4Addr| {
             let assignment = self.assignments.get(address);
             assignment.is_some_and(|assignment| assignment.links.contains(&link))

@@ -48,6 +48,13 @@ impl Topology {
         run_in(&self.path(name), work).unwrap()
     }
 
+    /// Sets the state of a test host's bridge port to `up` or `down`.
+    fn set_link(&self, name: &str, state: &str) {
+        let mut command = std::process::Command::new("ip");
+        command.args(["link", "set", name, state]);
+        assert!(self.run("bridge", || command.status()).unwrap().success());
+    }
+
     /// Opens an ARP socket in the network namespace of the test host `name`. Returns the socket and the index of its
     /// network interface.
     fn listen(&self, name: &str) -> (ArpSocket, u32) {
@@ -93,7 +100,7 @@ impl Node {
         }
     }
 
-    /// Stops the node without notifying its peers, as in a power failure.
+    /// Stops the announcer without notifying its peers.
     fn stop(self) {
         drop(self.assignments);
         self.thread.join().unwrap();
@@ -174,8 +181,10 @@ fn fails_over_within_a_second_and_fails_back() {
         let first = assignment(0, Vec::new(), link_one);
         let node = Node::start(&runtime, &lab.path("one"), one, first);
         wait_for_owner(&client, mac_one);
-        node.stop();
+        lab.set_link("one", "down");
         durations.push(wait_for_owner(&client, mac_two));
+        node.stop();
+        lab.set_link("one", "up");
     }
 
     assert!(
@@ -184,6 +193,41 @@ fn fails_over_within_a_second_and_fails_back() {
     );
     standby.stop();
     assert!(arp_responders(&client).is_empty());
+}
+
+#[test]
+fn waits_for_a_restart_while_the_announcers_machine_is_reachable() {
+    /// Long enough for the standby to receive several replies to its polls.
+    const POLLING_TIME: Duration = Duration::from_secs(1);
+    if !require_root() {
+        return;
+    }
+    let [one, two] = [Ipv4Addr::new(10, 99, 0, 2), Ipv4Addr::new(10, 99, 0, 3)];
+    let lab = Topology::new(&[("one", one), ("two", two), ("client", CLIENT)]);
+    let runtime = Runtime::new().unwrap();
+    let (client, _) = lab.listen("client");
+    let (socket_one, link_one) = lab.listen("one");
+    let (socket_two, link_two) = lab.listen("two");
+
+    let first = Assignment {
+        rank: 0,
+        predecessors: Vec::new(),
+        links: vec![link_one],
+    };
+    let announcer = Node::start(&runtime, &lab.path("one"), one, first);
+    wait_for_owner(&client, socket_one.hardware().unwrap());
+    let second = Assignment {
+        rank: 1,
+        predecessors: vec![(one, 10250).into()],
+        links: vec![link_two],
+    };
+    let standby = Node::start(&runtime, &lab.path("two"), two, second);
+    std::thread::sleep(POLLING_TIME);
+
+    announcer.stop();
+    let delay = wait_for_owner(&client, socket_two.hardware().unwrap());
+    assert!((3..10).contains(&delay.as_secs()), "{delay:?}");
+    standby.stop();
 }
 
 #[test]
