@@ -7,8 +7,16 @@ use crate::value::Value;
 
 /// Makes the authorization decisions for `authorizer` checks.
 pub trait CelAuthorizer: Debug {
-    /// Returns whether the request is allowed, and the reason.
-    fn decide(&self, attributes: &CheckAttributes) -> (bool, String);
+    fn decide(&self, attributes: &CheckAttributes) -> CheckDecision;
+}
+
+/// The result of an `authorizer` check.
+#[derive(Clone, Debug)]
+pub struct CheckDecision {
+    pub allowed: bool,
+    pub reason: String,
+    /// The failure of an authorizer, such as an unreachable webhook.
+    pub error: Option<String>,
 }
 
 /// Attributes of the request to authorize.
@@ -45,7 +53,7 @@ pub(crate) enum Stage {
     Path,
     Group,
     Resource,
-    Decided { allowed: bool, reason: String },
+    Decided(CheckDecision),
 }
 
 impl<'a> AuthzCheck<'a> {
@@ -80,7 +88,7 @@ impl<'a> AuthzCheck<'a> {
             Stage::Path => "kubernetes.authorization.PathCheck",
             Stage::Group => "kubernetes.authorization.GroupCheck",
             Stage::Resource => "kubernetes.authorization.ResourceCheck",
-            Stage::Decided { .. } => "kubernetes.authorization.Decision",
+            Stage::Decided(_) => "kubernetes.authorization.Decision",
         }
     }
 }

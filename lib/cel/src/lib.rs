@@ -43,7 +43,7 @@ use std::sync::Arc;
 
 use expression::{Constant, Expression, Node};
 
-pub use authorization::{AuthzCheck, CelAuthorizer, CheckAttributes};
+pub use authorization::{AuthzCheck, CelAuthorizer, CheckAttributes, CheckDecision};
 pub use meter::{EvalError, Meter};
 pub use shape::{ANY, Field, ListSemantics, Shape, ShapeKind, escape};
 pub use types::Type;

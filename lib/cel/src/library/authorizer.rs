@@ -58,15 +58,18 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
         }
         (Stage::Path | Stage::Resource, "check", [verb]) => {
             attributes.verb = (*verb).to_owned();
-            let (allowed, reason) = check.authorizer.decide(attributes);
-            next.stage = Stage::Decided { allowed, reason };
+            next.stage = Stage::Decided(check.authorizer.decide(attributes));
         }
-        (Stage::Decided { allowed, .. }, "allowed", []) => return Ok(Value::Bool(*allowed)),
-        (Stage::Decided { reason, .. }, "reason", []) => return Ok(Value::text(reason.as_str())),
-        // `CelAuthorizer::decide` cannot fail, so a decision's `errored()` is always false and its `error()` is always
-        // empty.
-        (Stage::Decided { .. }, "errored", []) => return Ok(Value::Bool(false)),
-        (Stage::Decided { .. }, "error", []) => return Ok(Value::text("")),
+        (Stage::Decided(decision), "allowed", []) => return Ok(Value::Bool(decision.allowed)),
+        (Stage::Decided(decision), "reason", []) => {
+            return Ok(Value::text(decision.reason.as_str()));
+        }
+        (Stage::Decided(decision), "errored", []) => {
+            return Ok(Value::Bool(decision.error.is_some()));
+        }
+        (Stage::Decided(decision), "error", []) => {
+            return Ok(Value::text(decision.error.as_deref().unwrap_or_default()));
+        }
         _ => return no_such_overload(call, &values),
     }
     Ok(Value::AuthzCheck(Rc::new(next)))

@@ -1,7 +1,7 @@
 //! Tests for admission policy evaluation, match conditions and request matching.
 
 use serde_json::{Value, json};
-use trireme_cel::{CelAuthorizer, CheckAttributes};
+use trireme_cel::{CelAuthorizer, CheckAttributes, CheckDecision};
 use trireme_model::kinds::{self, Kind, Kinds};
 
 use super::*;
@@ -11,10 +11,14 @@ use super::*;
 struct GetPodsAuthorizer;
 
 impl CelAuthorizer for GetPodsAuthorizer {
-    fn decide(&self, evaluate: &CheckAttributes) -> (bool, String) {
+    fn decide(&self, evaluate: &CheckAttributes) -> CheckDecision {
         let allowed =
             evaluate.resource == "pods" && evaluate.verb == "get" && evaluate.account.is_none();
-        (allowed, "as it is".to_owned())
+        CheckDecision {
+            allowed,
+            reason: "as it is".to_owned(),
+            error: (evaluate.resource == "failing").then(|| "the webhook is down".to_owned()),
+        }
     }
 }
 

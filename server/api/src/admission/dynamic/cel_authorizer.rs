@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use trireme_cel::{CelAuthorizer, CheckAttributes};
+use trireme_cel::{CelAuthorizer, CheckAttributes, CheckDecision};
 
 use crate::auth::authorize::{Authorizer, DeferredChecks};
 use crate::request::attributes::Attributes;
@@ -24,7 +24,7 @@ impl fmt::Debug for RequestAuthorizer<'_> {
 }
 
 impl CelAuthorizer for RequestAuthorizer<'_> {
-    fn decide(&self, check: &CheckAttributes) -> (bool, String) {
+    fn decide(&self, check: &CheckAttributes) -> CheckDecision {
         let account = check.account.as_ref();
         let account = account.map(|(space, name)| Identity::of_service_account(space, name, ""));
         let identity = account.as_ref().unwrap_or(self.identity);
@@ -41,6 +41,10 @@ impl CelAuthorizer for RequestAuthorizer<'_> {
             ..Attributes::default()
         };
         let decision = self.checks.decide(self.authorizer, identity, &attributes);
-        (decision.allowed, decision.reason)
+        CheckDecision {
+            allowed: decision.allowed,
+            reason: decision.reason,
+            error: decision.error,
+        }
     }
 }
