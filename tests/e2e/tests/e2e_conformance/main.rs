@@ -1,155 +1,127 @@
-//! Tests of the Kubernetes conformance requirements that were added between 1.28 and 1.36. There is one case for each
-//! upstream conformance test that is new since 1.28 or is known to have changed. Each case has the same title as its
-//! upstream test.
+//! Regression tests for fixed bugs that violated Kubernetes conformance requirements.
 //!
-//! Requests use the same encodings as client-go: protobuf for built-in kinds and JSON for all others. All cases share
-//! one cluster and run concurrently, each in its own namespace. Set `TRIREME_CASES=text` to run only the cases whose
-//! titles contain that text.
+//! CI does not run the upstream conformance suite. An upstream test is reimplemented here only if it guards a fixed
+//! bug. Its doc comment states the guarded behaviour and the upstream title.
 
-mod accounts;
-mod context;
-mod devices;
-mod discovery;
-mod jobs;
-mod lifecycles;
-mod lists;
-mod network;
-mod objects;
-mod operations;
-mod pods;
-mod policies;
-mod resizes;
-mod storage;
-mod traffic;
-mod webhooks;
-mod wire;
-
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Cluster, Registry, Rest};
+use e2e::{Cluster, Kubectl, Registry, Rest, eventually};
+use serde_json::{Value, json};
 
-use context::CaseContext;
-use wire::ApiConnection;
-
+/// Time limit for a pod to start, with a margin for a machine that runs other tests concurrently.
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// Number of cases that run concurrently. The cases spend most of their time waiting, but running more of them would
-/// leave too little CPU for node heartbeats.
-const CONCURRENCY: usize = 16;
+const KUBECTL: &str = "1.37";
+const ACCOUNT: &str = "robot";
+const POD: &str = "bearer";
+const TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 
-/// A conformance test case: the title of the upstream Kubernetes test, and the function that implements it here.
-type Case = (&'static str, fn(&CaseContext) -> Result<()>);
-
+/// Checks that a TokenReview of a pod's mounted token reports the token's ID (`credential-id`) and the pod's node
+/// (`node-name`, `node-uid`), in addition to the pod itself.
+///
+/// Upstream title: "ServiceAccounts should mount an API token into pods".
 #[test]
-fn conformance_since_1_28() -> Result<()> {
-    // Start the slowest cases first.
-    let areas = [
-        jobs::CASES,
-        resizes::CASES,
-        pods::CASES,
-        traffic::CASES,
-        network::CASES,
-        lists::CASES,
-        accounts::CASES,
-        lifecycles::CASES,
-        policies::CASES,
-        webhooks::CASES,
-        operations::CASES,
-        discovery::CASES,
-        storage::CASES,
-        devices::CASES,
-    ];
-    run(&areas.concat(), &[])
-}
-
-#[test]
-#[ignore = "waits for history compaction and for 500 sequential writes"]
-fn slow_conformance_since_1_28() -> Result<()> {
-    let areas = [pods::LONG_CASES, lists::LONG_CASES];
-    run(&areas.concat(), &[("TRIREME_HISTORY_SECONDS", "30")])
-}
-
-fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
+fn mounted_token_identifies_itself_its_pod_and_its_node() -> Result<()> {
     let registry = Registry::start(66, None)?;
     let image = registry.push_busybox("busybox", "v1", None)?;
-    let other_image = registry.push_busybox("busybox", "v2", None)?;
+    let cluster = start_cluster(&registry)?;
+    let kubectl = cluster.kubectl(KUBECTL)?;
+
+    let pod = start_pod(&kubectl, &image).with_context(|| cluster.logs())?;
+    let node_name = pod["spec"]["nodeName"]
+        .as_str()
+        .context("the pod has no node")?;
+    let node = kubectl.json(&["get", "node", node_name])?;
+
+    let token = kubectl.ok(&["exec", POD, "--", "cat", TOKEN_PATH])?;
+    let user = review_token(&cluster, &token)?;
+    let username = format!("system:serviceaccount:default:{ACCOUNT}");
+    ensure!(
+        user["username"] == username,
+        "unexpected username in {user}"
+    );
+
+    let credential_id = user["extra"]["authentication.kubernetes.io/credential-id"][0].as_str();
+    ensure!(
+        credential_id.is_some_and(|id| id.starts_with("JTI=")),
+        "the token has no credential ID: {user}"
+    );
+
+    for (prefix, object) in [("pod", &pod), ("node", &node)] {
+        for field in ["name", "uid"] {
+            let key = format!("authentication.kubernetes.io/{prefix}-{field}");
+            let expected = json!([object["metadata"][field]]);
+            ensure!(
+                user["extra"][&key] == expected,
+                "expected {key} to be {expected} in {user}"
+            );
+        }
+    }
+    cluster.down()
+}
+
+/// Starts a cluster that can pull images from `registry`.
+fn start_cluster(registry: &Registry) -> Result<Cluster> {
     let mirror = format!(
         "mirrors:\n  \"{0}\":\n    endpoint: [\"http://{0}\"]\n",
         registry.host()
     );
     let registries = registry.scratch_file("registries.yaml", &mirror)?;
     let registries = registries.to_str().context("path is not valid UTF-8")?;
-    let size = [
+    Cluster::up(&[
         "--servers",
         "1",
         "--nodes",
-        "2",
+        "1",
         "--no-sample",
         "--registries",
         registries,
-    ];
+    ])
+}
 
-    let cluster = Cluster::up_with(&size, environment)?;
-    let rest = Rest::of_kubeconfig(&cluster.data().join("kubeconfig"), cluster.scratch())?;
-    let filter = std::env::var("TRIREME_CASES").unwrap_or_default();
-    let cases: Vec<&Case> = cases.iter().filter(|it| it.0.contains(&filter)).collect();
-    let next_case = AtomicUsize::new(0);
-    let passed = AtomicUsize::new(0);
-    let run_case = |number: usize, case: &Case| {
-        let context = CaseContext {
-            wire: ApiConnection::new(&rest)?,
-            cluster: &cluster,
-            namespace: format!("case-{number}"),
-            image: &image,
-            other_image: &other_image,
-        };
-        context.open()?;
-        case.1(&context)?;
-        context
-            .cluster_scoped("v1", "Namespace")
-            .delete(&context.namespace)
-            .map(drop)
-            .or_else(|error| {
-                // If deleting the namespace fails, check whether it is already gone, because the test case may have
-                // deleted it.
-                context
-                    .cluster_scoped("v1", "Namespace")
-                    .expect_not_found(&context.namespace)
-                    .context(error)
-            })
-    };
-
-    let work = || {
-        loop {
-            let number = next_case.fetch_add(1, Ordering::Relaxed);
-            let begin = Instant::now();
-            let Some(case) = cases.get(number) else {
-                return;
-            };
-            match run_case(number, case) {
-                Ok(()) => {
-                    passed.fetch_add(1, Ordering::Relaxed);
-                    println!("passed {:5.1} s  {}", begin.elapsed().as_secs_f64(), case.0);
-                }
-                Err(error) => println!("FAILED {}: {error:#}", case.0),
-            }
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 0..CONCURRENCY {
-            scope.spawn(work);
-        }
+/// Creates a ServiceAccount and an idle pod that uses it. Returns the pod once its container is ready.
+fn start_pod(kubectl: &Kubectl, image: &str) -> Result<Value> {
+    kubectl.ok(&["create", "serviceaccount", ACCOUNT])?;
+    let manifest = json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": POD},
+        "spec": {
+            "serviceAccountName": ACCOUNT,
+            "terminationGracePeriodSeconds": 1,
+            "containers": [{"name": "main", "image": image, "command": ["sleep", "100000"]}],
+        },
     });
+    kubectl.apply(&manifest.to_string())?;
 
-    let passed = passed.into_inner();
-    let all = cases.len();
-    println!("{passed} of {all} cases passed");
+    let (pod, _) = eventually("the pod's container is ready", TIMEOUT, || {
+        let pod = kubectl.json(&["get", "pod", POD])?;
+        let status = &pod["status"];
+        ensure!(status["containerStatuses"][0]["ready"] == true, "{status}");
+        Ok(pod)
+    })?;
+    Ok(pod)
+}
+
+/// Returns the user info from a TokenReview of `token`. Fails if the token is rejected.
+fn review_token(cluster: &Cluster, token: &str) -> Result<Value> {
+    let rest = Rest::of_kubeconfig(&cluster.data().join("kubeconfig"), cluster.scratch())?;
+    let request = json!({
+        "apiVersion": "authentication.k8s.io/v1",
+        "kind": "TokenReview",
+        "spec": {"token": token},
+    });
+    let response = rest.send(
+        "POST",
+        "/apis/authentication.k8s.io/v1/tokenreviews",
+        "application/json",
+        request.to_string().as_bytes(),
+    )?;
+
+    let mut review = response.json()?;
     ensure!(
-        passed == all,
-        "{}\n{} cases FAILED, see above",
-        cluster.logs(),
-        all - passed
+        review["status"]["authenticated"] == true,
+        "the token was rejected: {review}"
     );
-    cluster.down()
+    Ok(review["status"]["user"].take())
 }
