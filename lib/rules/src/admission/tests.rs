@@ -160,6 +160,15 @@ fn expressions_can_query_the_authorizer() {
             false,
         ),
         ("authorizer.requestResource.check('get').allowed()", true),
+        ("authorizer.requestResource.check('get').errored()", false),
+        (
+            "authorizer.group('').resource('failing').check('get').errored()",
+            true,
+        ),
+        (
+            "authorizer.group('').resource('failing').check('get').error() == 'the webhook is down'",
+            true,
+        ),
         (
             "authorizer.requestResource.check('get').reason() == 'as it is'",
             true,

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use trireme_model::json::{items, text};
 use trireme_model::meta::{self, map_mut};
 use trireme_model::status::{Errors, FieldError};
-use trireme_model::validate::{FieldFormat, FieldFormats, name, scheduling};
+use trireme_model::validate::{FieldFormat, FieldFormats, scheduling};
 
 use crate::checks::address::strict_cidr;
 use crate::checks::resources;
