@@ -56,7 +56,7 @@ impl ExecReport {
         let writer = OwnedFd::from(writer);
         let executor = ProgramExecutor {
             report: writer.as_raw_fd(),
-            environment: RefCell::new(Vec::new()),
+            environment: RefCell::default(),
             size,
         };
         Ok((
@@ -82,7 +82,7 @@ impl ExecReport {
 #[derive(Clone)]
 pub(crate) struct ProgramExecutor {
     report: RawFd,
-    environment: RefCell<Vec<CString>>,
+    environment: RefCell<HashMap<String, String>>,
     size: Option<TerminalSize>,
 }
 
@@ -105,15 +105,7 @@ impl Executor for ProgramExecutor {
     }
 
     fn setup_envs(&self, variables: HashMap<String, String>) -> Result<(), ExecutorSetEnvsError> {
-        let mut list: Vec<String> = variables
-            .iter()
-            .map(|(name, value)| format!("{name}={value}"))
-            .collect();
-        list.sort();
-        *self.environment.borrow_mut() = list
-            .into_iter()
-            .filter_map(|entry| CString::new(entry).ok())
-            .collect();
+        self.environment.replace(variables);
         Ok(())
     }
 
@@ -139,7 +131,8 @@ impl Executor for ProgramExecutor {
             // soon as it starts.
             terminal::set_size(&std::io::stdin(), size);
         }
-        let Err(cause) = nix::unistd::execve(&program, &args, &self.environment.borrow());
+        let environment = in_declared_order(self.environment.take(), declared_variables(spec));
+        let Err(cause) = nix::unistd::execve(&program, &args, &environment);
         fail(ExecError::System { path, cause })
     }
 }
@@ -164,6 +157,27 @@ fn arguments(spec: &Spec) -> &[String] {
         .unwrap_or_default()
 }
 
+fn declared_variables(spec: &Spec) -> &[String] {
+    spec.process()
+        .as_ref()
+        .and_then(|process| process.env().as_deref())
+        .unwrap_or_default()
+}
+
+/// Returns the environment in the order of the `declared` entries, as runc does. The variables that libcontainer has added
+/// come last.
+fn in_declared_order(mut variables: HashMap<String, String>, declared: &[String]) -> Vec<CString> {
+    let mut ordered: Vec<(String, String)> = declared
+        .iter()
+        .filter_map(|entry| variables.remove_entry(entry.split_once('=')?.0))
+        .collect();
+    ordered.extend(variables);
+    ordered
+        .iter()
+        .filter_map(|(name, value)| CString::new(format!("{name}={value}")).ok())
+        .collect()
+}
+
 /// Resolves the executable like `execvp`, using the container's `PATH`, root and user.
 fn find_executable(spec: &Spec) -> Result<String, ExecError> {
     let name = arguments(spec).first().cloned().unwrap_or_default();
@@ -178,12 +192,7 @@ fn find_executable(spec: &Spec) -> Result<String, ExecError> {
         };
     }
 
-    let variables = spec
-        .process()
-        .as_ref()
-        .and_then(|p| p.env().clone())
-        .unwrap_or_default();
-    let path = variables
+    let path = declared_variables(spec)
         .iter()
         .rev()
         .find_map(|v| v.strip_prefix("PATH="))
@@ -217,4 +226,22 @@ fn check_executable(path: &str) -> Result<(), nix::Error> {
         AccessFlags::X_OK,
         nix::fcntl::AtFlags::AT_EACCESS,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_environment_keeps_its_declared_order() {
+        let declared = ["Z=old", "A=b=c", "Z=new"].map(str::to_owned);
+        let mut variables = libcontainer::utils::parse_env(&declared);
+        variables.insert("HOME".to_owned(), "/".to_owned());
+
+        let environment = in_declared_order(variables, &declared);
+        assert_eq!(
+            environment,
+            [c"Z=new", c"A=b=c", c"HOME=/"].map(CString::from)
+        );
+    }
 }
