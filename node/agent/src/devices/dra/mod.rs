@@ -49,6 +49,9 @@ pub(crate) enum ClaimError {
     NotOwned,
     #[error("the claim is not reserved for this pod")]
     NotReserved,
+    /// The message is the kubelet's.
+    #[error("old ResourceClaim with same name {name} and different UID {uid} still exists")]
+    PredecessorPrepared { name: String, uid: String },
     #[error("DRA driver {0} is not registered on this node")]
     DriverNotRegistered(String),
     #[error(transparent)]
@@ -56,7 +59,7 @@ pub(crate) enum ClaimError {
     #[error(transparent)]
     SaveCheckpoint(FileError),
     #[error(transparent)]
-    RemoveCheckpoint(#[from] std::io::Error),
+    Io(#[from] std::io::Error),
 }
 
 /// Prepares and unprepares ResourceClaims through the registered DRA drivers.
@@ -162,6 +165,28 @@ impl ClaimCheckpoint {
             .map_err(|cause| ClaimError::SaveCheckpoint(FileError::new(&file, cause)))
     }
 
+    /// Fails if another pod still has a deleted claim of the same name prepared. This happens after a force deletion,
+    /// and the two claims can then have the same devices.
+    fn check_no_predecessor(&self, directory: &PodDirectory) -> Result<(), ClaimError> {
+        let data = directory.data();
+        let pods = checkpoint::pod_uids(data)?;
+        let predecessor = pods
+            .iter()
+            .filter(|uid| uid.as_str() != directory.uid())
+            .flat_map(|uid| ClaimCheckpoint::all(&PodDirectory::new(data, uid)))
+            .find(|other| {
+                other.namespace == self.namespace
+                    && other.name == self.name
+                    && other.uid != self.uid
+            });
+        match predecessor {
+            Some(ClaimCheckpoint { name, uid, .. }) => {
+                Err(ClaimError::PredecessorPrepared { name, uid })
+            }
+            None => Ok(()),
+        }
+    }
+
     fn claim(&self) -> Claim {
         Claim {
             namespace: self.namespace.clone(),
@@ -231,6 +256,7 @@ async fn prepare_one(
             .collect(),
         devices: Vec::new(),
     };
+    claim_state.check_no_predecessor(directory)?;
 
     // Look up the drivers before writing the checkpoint. Every driver in the checkpoint must be called to unprepare the
     // claim when the pod is deleted. If the checkpoint listed a driver that never registers, the pod's deletion would
@@ -352,4 +378,29 @@ async fn release_one(
     }
     std::fs::remove_file(claim_state.file(directory))?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recreated_claim_waits_until_its_predecessor_is_unprepared() {
+        let claim = |uid: &str| ClaimCheckpoint {
+            namespace: "default".to_owned(),
+            name: "gpu".to_owned(),
+            uid: uid.to_owned(),
+            drivers: BTreeSet::new(),
+            devices: Vec::new(),
+        };
+        let data = tempfile::tempdir().unwrap();
+        let old_pod = PodDirectory::new(data.path(), "old-pod");
+        let new_pod = PodDirectory::new(data.path(), "new-pod");
+        claim("old").save(&old_pod).unwrap();
+        assert!(claim("old").check_no_predecessor(&new_pod).is_ok());
+        assert!(claim("new").check_no_predecessor(&new_pod).is_err());
+
+        std::fs::remove_file(claim("old").file(&old_pod)).unwrap();
+        assert!(claim("new").check_no_predecessor(&new_pod).is_ok());
+    }
 }
