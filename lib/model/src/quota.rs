@@ -1,7 +1,9 @@
 //! ResourceQuota usage calculation, shared by quota admission and the quota controller so that both count the same way.
 
+mod extended;
 mod scope;
 
+pub use extended::{ExtendedUsage, is_extended_request};
 pub use scope::SCOPES;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,10 +102,19 @@ impl<'a> Tally<'a> {
     }
 
     pub fn add(&mut self, kind: &Kind, subject: Subject<'_>, now: Timestamp) {
-        if !selects(self.spec, subject) {
-            return;
+        if selects(self.spec, subject) {
+            self.add_amounts(usage(kind, subject, now));
         }
-        for (name, amount) in usage(kind, subject, now) {
+    }
+
+    /// Returns true if the [`ExtendedUsage`] of ResourceClaims counts towards the quota.
+    pub fn counts_extended_usage(&self) -> bool {
+        !scope::has_any(self.spec) && self.names.iter().copied().any(is_extended_request)
+    }
+
+    /// Adds the amounts of the tracked quota resources, regardless of the quota's scopes.
+    pub fn add_amounts(&mut self, amounts: Amounts) {
+        for (name, amount) in amounts {
             if let Some(used) = self.used.get_mut(&name) {
                 *used = used.add(amount);
             }

@@ -627,3 +627,46 @@ async fn device_status_needs_the_permission_for_its_driver_and_node() {
         assert_eq!(response.code, code, "{account}: {}", response.body);
     }
 }
+
+#[tokio::test]
+async fn quota_on_an_extended_resource_exempts_only_one_claim_of_a_pod() {
+    let cluster = Cluster::start().await;
+    let class = named("gpu", json!({"extendedResourceName": "example.com/gpu"}));
+    cluster
+        .call("POST", &collection(kinds::DEVICE_CLASS), class)
+        .await
+        .ok();
+    let quotas = "/api/v1/namespaces/default/resourcequotas";
+    let hard = json!({"hard": {"requests.example.com/gpu": "1"}});
+    cluster
+        .call("POST", quotas, named("q", hard.clone()))
+        .await
+        .ok();
+    cluster
+        .patch(
+            &format!("{quotas}/q/status"),
+            MERGE,
+            json!({"status": hard}),
+        )
+        .await
+        .ok();
+
+    let mut owner = pod("p");
+    owner["spec"]["containers"][0]["resources"] = json!({"limits": {"example.com/gpu": "1"}});
+    let owner = cluster.call("POST", PODS, owner).await.ok();
+    let mut generated = named("first", claim_spec(json!({})));
+    meta::set_annotation(&mut generated, dra::EXTENDED_ANNOTATION, "true");
+    generated["metadata"]["ownerReferences"] = json!([
+        {"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": meta::uid(&owner), "controller": true}
+    ]);
+    cluster.call("POST", CLAIMS, generated.clone()).await.ok();
+
+    meta::set_name(&mut generated, "second");
+    for claim in [generated, named("plain", claim_spec(json!({})))] {
+        cluster.call("POST", CLAIMS, claim).await.assert_error(
+            403,
+            "Forbidden",
+            "requested: requests.example.com/gpu=1",
+        );
+    }
+}

@@ -4,7 +4,10 @@
 
 use k8s_openapi::api::core::v1::{Pod, ResourceQuota, ResourceQuotaStatus};
 use trireme_model::kinds::{self, Kind};
-use trireme_model::quota::{Subject, Tally, charges, read, usage_ends_at, write};
+use trireme_model::quota::{
+    Amounts, ExtendedUsage, Subject, Tally, charges, is_extended_request, read, usage_ends_at,
+    write,
+};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
 use super::Controller;
@@ -30,6 +33,15 @@ impl Controller for ResourceQuotaController {
         let Some(key) = after.or(before).map(Object::key) else {
             return Vec::new();
         };
+        if kind == kinds::DEVICE_CLASS {
+            return view
+                .objects
+                .resource_quotas
+                .iter()
+                .filter(|(_, quota)| limits_extended_resources(quota))
+                .map(|(key, _)| key.clone())
+                .collect();
+        }
         if key.namespace.is_empty() {
             return Vec::new();
         }
@@ -37,6 +49,7 @@ impl Controller for ResourceQuotaController {
         let counts = |quota: &ResourceQuota| {
             let hard = quota.spec.as_ref().and_then(|spec| spec.hard.as_ref());
             hard.is_some_and(|hard| hard.keys().any(|name| charges(kind, name)))
+                || (kind == kinds::RESOURCE_CLAIM && limits_extended_resources(quota))
         };
         let mut keys: Vec<ObjectKey> = view
             .objects
@@ -72,6 +85,9 @@ impl Controller for ResourceQuotaController {
             if kind.is_namespaced() && tally.track(kind) {
                 count(view, kind, &key.namespace, &mut tally, &mut plan);
             }
+        }
+        if tally.counts_extended_usage() {
+            tally.add_amounts(extended_usage(view, &key.namespace));
         }
 
         let used = tally.used();
@@ -134,4 +150,23 @@ fn count(view: &View, kind: &Kind, namespace: &str, tally: &mut Tally<'_>, plan:
             tally.add(kind, Subject::Other, now);
         }
     }
+}
+
+fn limits_extended_resources(quota: &ResourceQuota) -> bool {
+    let hard = quota.spec.as_ref().and_then(|spec| spec.hard.as_ref());
+    hard.is_some_and(|hard| hard.keys().any(|name| is_extended_request(name)))
+}
+
+fn extended_usage(view: &View, namespace: &str) -> Amounts {
+    let mut extended = ExtendedUsage::default();
+    for class in view.objects.device_classes.values() {
+        extended.add_class(class);
+    }
+    for (_, pod) in in_namespace(&view.objects.pods, namespace) {
+        extended.add_pod(pod, view.now());
+    }
+    for (_, claim) in view.objects.resource_claims.in_namespace(namespace) {
+        extended.add_claim(claim);
+    }
+    extended.take_used()
 }

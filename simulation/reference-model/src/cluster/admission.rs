@@ -4,7 +4,9 @@
 use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind, Kinds};
 use trireme_model::meta;
-use trireme_model::quota::{Amounts, Quota, Subject, Tally, read, selects, usage, write};
+use trireme_model::quota::{
+    Amounts, ExtendedUsage, Quota, Subject, Tally, read, selects, usage, write,
+};
 use trireme_model::typed::Typed;
 use trireme_model::volumes::{CLAIM_PROTECTION, VOLUME_PROTECTION};
 
@@ -103,6 +105,23 @@ impl World {
                     .expect("objects stored by the API should parse");
             }
         }
+        if tally.counts_extended_usage() {
+            tally.add_amounts(self.extended_usage(meta::namespace(stored)));
+        }
         stored["status"]["used"] = json!(write(&tally.used()));
+    }
+
+    fn extended_usage(&self, namespace: &str) -> Amounts {
+        let mut extended = ExtendedUsage::default();
+        for kind in [kinds::DEVICE_CLASS, kinds::POD, kinds::RESOURCE_CLAIM] {
+            for object in self.all(kind) {
+                if !kind.is_namespaced() || meta::namespace(object) == namespace {
+                    extended
+                        .add_object(kind, object.clone(), self.now)
+                        .expect("objects stored by the API should parse");
+                }
+            }
+        }
+        extended.take_used()
     }
 }

@@ -1,16 +1,20 @@
 //! ResourceQuota admission plugin. An object's usage is added to the quota's status in the transaction that writes the
 //! object, so concurrent writes cannot exceed the quota.
 
-use trireme_model::Value;
+use trireme_model::dra::EXTENDED_ANNOTATION;
+use trireme_model::json::text;
 use trireme_model::kinds::{
-    EVENT, Kind, PERSISTENT_VOLUME_CLAIM, POD, RESOURCE_CLAIM, RESOURCE_QUOTA, SERVICE,
+    DEVICE_CLASS, EVENT, Kind, PERSISTENT_VOLUME_CLAIM, POD, RESOURCE_CLAIM, RESOURCE_QUOTA,
+    SERVICE,
 };
 use trireme_model::quantity::Quantity;
 use trireme_model::quota::{
-    Amounts, Quota, Subject, Tally, charges, missing_requirements, read, selects, usage,
+    Amounts, ExtendedUsage, Quota, Subject, Tally, charges, is_extended_request,
+    missing_requirements, read, selects, usage,
 };
 use trireme_model::status::Status;
 use trireme_model::typed::Typed;
+use trireme_model::{Value, meta};
 use trireme_state::Operation as Change;
 
 use crate::admission::BuiltinPlugin;
@@ -76,10 +80,14 @@ fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status>
     let now = clock::now();
     let status = quota.status.clone().unwrap_or_default();
     let hard = read(status.hard.as_ref());
+    let mut extended = Amounts::new();
+    if kind == RESOURCE_CLAIM && hard.keys().any(|name| is_extended_request(name)) {
+        extended = extended_usage_of_new_claim(review)?;
+    }
     let limited: Vec<&str> = hard
         .keys()
         .map(String::as_str)
-        .filter(|name| charges(kind, name))
+        .filter(|name| charges(kind, name) || extended.contains_key(*name))
         .collect();
     let spec = quota.spec.clone().unwrap_or_default();
     if limited.is_empty() {
@@ -113,6 +121,7 @@ fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status>
         }
     }
 
+    delta.extend(extended);
     delta.retain(|name, amount| !amount.is_zero() && hard.contains_key(name));
     if delta.is_empty() && review.operation() == Operation::Update {
         return Ok(None);
@@ -184,6 +193,14 @@ impl BuiltinPlugin for Recount {
                 count(review, kind, &mut tally)?;
             }
         }
+        if tally.counts_extended_usage() {
+            let mut extended = ExtendedUsage::default();
+            for kind in [DEVICE_CLASS, POD, RESOURCE_CLAIM] {
+                add_stored(review, kind, &mut extended)?;
+            }
+            tally.add_amounts(extended.take_used());
+        }
+
         let used = tally.used();
         let current = review.old().map(|old| &old["status"]["used"]);
         // If the quantities are unchanged, keep their stored formatting, so that the write causes no spurious watch
@@ -216,6 +233,45 @@ fn count(review: &Review<'_>, kind: &Kind, tally: &mut Tally<'_>) -> Result<(), 
             tally.add(kind, Subject::Other, now);
         }
         Ok(())
+    })?;
+    Ok(())
+}
+
+/// Returns the extended resources that the ResourceClaim under review adds to the usage of its namespace.
+fn extended_usage_of_new_claim(review: &Review<'_>) -> Result<Amounts, Status> {
+    let now = clock::now();
+    let claim = review.object();
+    let store = &review.context().store;
+    let mut extended = ExtendedUsage::default();
+    add_stored(review, DEVICE_CLASS, &mut extended)?;
+
+    if meta::annotation(claim, EXTENDED_ANNOTATION).is_some()
+        && let Some(owner) = meta::controller_of(claim)
+        && let Some(pod) = store.read_value(&POD.key(review.namespace(), text(owner, "name")))?
+    {
+        extended.add_object(POD, pod, now).map_err(usage_error)?;
+        // The pod's requests may already cover a stored claim. The usage of stored claims is not charged again.
+        add_stored(review, RESOURCE_CLAIM, &mut extended)?;
+        extended.take_used();
+    }
+
+    extended
+        .add_object(RESOURCE_CLAIM, claim.clone(), now)
+        .map_err(usage_error)?;
+    Ok(extended.take_used())
+}
+
+/// Adds the stored objects of a kind. For a namespaced kind, adds only those in the request's namespace.
+fn add_stored(
+    review: &Review<'_>,
+    kind: &Kind,
+    extended: &mut ExtendedUsage,
+) -> Result<(), Status> {
+    let now = clock::now();
+    let prefix = kind.prefix(kind.is_namespaced().then_some(review.namespace()));
+    review.context().store.scan(prefix_range(&prefix), |kv| {
+        let object = Stored::new(kv).value()?;
+        extended.add_object(kind, object, now).map_err(usage_error)
     })?;
     Ok(())
 }
