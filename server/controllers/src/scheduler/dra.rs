@@ -26,9 +26,9 @@ use super::cluster::Cluster;
 use super::node_state::NodeState;
 use super::scheduler_name_of;
 use crate::dra::{allocation_of, eviction};
-use crate::node_affinity;
 use crate::references::{consumers, key_in_pod_namespace};
 use crate::view::View;
+use crate::{node_affinity, toleration};
 
 pub(super) use allocation::{allocate, keep_last_writes, release_claims};
 pub(super) use binding::deadline;
@@ -41,6 +41,9 @@ pub(super) const PLUGIN: &str = "DynamicResources";
 
 /// Score for a request's first `firstAvailable` alternative. Each later alternative scores one point less.
 const FIRST_ALTERNATIVE_SCORE: i64 = 8;
+/// Maximum number of nodes on which a pod's selectors are checked for errors before filtering. This is the smallest
+/// sample of nodes that filtering uses, so the check's cost does not grow with the cluster.
+const MAX_SELECTOR_CHECK_NODES: usize = 100;
 
 /// The state of DRA device allocation during one scheduling pass. It is cheap to clone, so that a tentative placement
 /// can be rolled back.
@@ -112,6 +115,8 @@ pub(super) struct Claims {
     inventory: Rc<Inventory>,
     availability: Rc<Availability>,
     budget: SearchBudget,
+    /// A CEL runtime error that makes the pod unschedulable on every node.
+    selector_error: Option<Rc<AllocationFailure>>,
     /// The DRA score or allocation failure of each node that has been evaluated, by node index. It is cached because
     /// preemption evaluates a node repeatedly.
     results: RefCell<BTreeMap<usize, Result<i64, Rc<AllocationFailure>>>>,
@@ -164,14 +169,65 @@ impl Claims {
                 (Some(Rc::new(inventory)), Rc::new(availability));
         }
 
-        Some(Box::new(Claims {
+        let mut claims = Box::new(Claims {
             classes,
             requests: pod_requests,
             inventory: devices.inventory.clone().unwrap_or_default(),
             availability: devices.availability.clone(),
             budget: SearchBudget::within(devices.spent.clone()),
+            selector_error: None,
             results: RefCell::default(),
-        }))
+        });
+        if searches {
+            claims.selector_error = claims.find_selector_error(&cluster.nodes, pod).map(Rc::new);
+        }
+        Some(claims)
+    }
+
+    /// Returns the first CEL runtime error on a node that the pod may run on. As in kube-scheduler, such an error stops
+    /// the pod's scheduling, because using another node would hide the faulty selector.
+    fn find_selector_error(&self, nodes: &[NodeState<'_>], pod: &Pod) -> Option<AllocationFailure> {
+        let spec = pod.spec.as_ref()?;
+        let tolerations = spec.tolerations.as_deref().unwrap_or_default();
+        let eligible = nodes.iter().filter(|state| {
+            !state.unschedulable
+                && node_affinity::allows(spec, state.node)
+                && state
+                    .taints
+                    .iter()
+                    .all(|taint| toleration::any_tolerates(tolerations, taint))
+        });
+        let failure = eligible
+            .take(MAX_SELECTOR_CHECK_NODES)
+            .find_map(|state| self.check_selectors(state).err())?;
+
+        // A general failure means that the search budget is exhausted, which filtering reports.
+        if failure.is_general {
+            return None;
+        }
+        Some(AllocationFailure {
+            is_general: true,
+            ..failure
+        })
+    }
+
+    /// Evaluates the selectors of each request's preferred alternative on the devices of a node.
+    fn check_selectors(&self, state: &NodeState<'_>) -> Result<(), AllocationFailure> {
+        let resources = extended::without_device_plugin(&self.classes, state);
+        let Ok(pod_requests) = &self.requests[&resources] else {
+            return Ok(());
+        };
+        let devices = self.inventory.accessible_from(state.node);
+        let preferred = pod_requests
+            .requests
+            .iter()
+            .filter_map(|request| request.alternatives.first());
+        for alternative in preferred {
+            for &device in &devices {
+                alternative.selects(device, &self.inventory.pool_devices[device], &self.budget)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns true if a ResourceClaim can provide this extended resource on a node that does not advertise it.
@@ -186,6 +242,9 @@ impl Claims {
         state: &NodeState<'_>,
         node: usize,
     ) -> Result<i64, Rc<AllocationFailure>> {
+        if let Some(error) = &self.selector_error {
+            return Err(error.clone());
+        }
         let compute = || {
             let (pod_requests, picks) = self.allocate_on(state).map_err(Rc::new)?;
             let chosen = picks

@@ -437,7 +437,10 @@ fn extended_resource_uses_device_plugin_or_device_class() {
         .collect();
     assert_eq!(
         mappings,
-        yaml("[[init, device-0], [init, device-1], [one, device-0], [two, device-1]]")
+        yaml(
+            "[[init, container-1-request-0], [init, container-2-request-0], \
+             [one, container-1-request-0], [two, container-2-request-0]]"
+        )
     );
 
     let mut node = fixture.0.get(kinds::NODE, "", "b").unwrap().clone();
@@ -478,4 +481,95 @@ fn what_if_allocates_each_device_once() {
         .collect();
     nodes.sort();
     assert_eq!(nodes, [None, Some("a"), Some("a")]);
+}
+
+#[test]
+fn selector_error_on_an_eligible_node_keeps_the_pod_pending() {
+    let mut fixture = Fixture::new();
+    fixture.slice("a", &numbered([1]));
+    fixture.slice("b", "{devices: [{name: plain}]}");
+    assert_eq!(
+        fixture.request("p", &cel_selector("n == 1")),
+        "with device plain of x.io"
+    );
+
+    fixture.pod("q", "p", "{nodeSelector: {kubernetes.io/hostname: a}}");
+    assert_eq!(fixture.node("q"), "a");
+}
+
+/// Returns a cluster in which the DeviceClass `gpu` provides four devices as the extended resource `x.io/gpu`.
+fn gpu_fixture() -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.slice("a", &numbered([0; 4]));
+    fixture.create(
+        kinds::DEVICE_CLASS,
+        "gpu",
+        json!({"extendedResourceName": "x.io/gpu"}),
+    );
+    fixture
+}
+
+fn gpu_container(name: &str, count: u32) -> Value {
+    json!({"name": name, "image": "x", "resources": {"limits": {"x.io/gpu": count}}})
+}
+
+#[test]
+fn init_containers_share_one_request_for_additional_devices() {
+    let mut fixture = gpu_fixture();
+    let spec = json!({
+        "initContainers": [gpu_container("small", 2), gpu_container("large", 4)],
+        "containers": [gpu_container("main", 1)],
+    });
+    fixture.create(kinds::POD, "p", spec);
+    assert_eq!(fixture.node("p"), "a");
+
+    let claim = fixture.0.all(kinds::RESOURCE_CLAIM)[0];
+    let requests = claim["spec"]["devices"]["requests"].as_array().unwrap();
+    let counts: Value = requests
+        .iter()
+        .map(|request| json!([request["name"], request["exactly"]["count"]]))
+        .collect();
+    assert_eq!(
+        counts,
+        json!([["container-2-request-0", 1], ["container-1-request-0", 3]])
+    );
+}
+
+#[test]
+fn request_for_zero_devices_creates_no_claim() {
+    let mut fixture = gpu_fixture();
+    fixture.create(
+        kinds::POD,
+        "p",
+        json!({"containers": [gpu_container("main", 0)]}),
+    );
+    assert!(fixture.node("p").is_string());
+    assert!(fixture.0.all(kinds::RESOURCE_CLAIM).is_empty());
+}
+
+#[test]
+fn quota_counts_each_device_once_under_every_name_of_its_class() {
+    let amounts = |count: &str| {
+        json!({
+            "requests.x.io/gpu": count,
+            "requests.deviceclass.resource.kubernetes.io/gpu": count,
+            "gpu.deviceclass.resource.k8s.io/devices": count,
+        })
+    };
+    let mut fixture = gpu_fixture();
+    fixture.create(
+        kinds::RESOURCE_QUOTA,
+        "quota",
+        json!({"hard": amounts("9")}),
+    );
+    fixture.create(
+        kinds::POD,
+        "p",
+        json!({"containers": [gpu_container("main", 2)]}),
+    );
+    fixture.claim("q", &ONE.replace("any", "gpu, count: 1"));
+    assert_eq!(
+        fixture.field(kinds::RESOURCE_QUOTA, "quota", "/status/used"),
+        amounts("3")
+    );
 }
