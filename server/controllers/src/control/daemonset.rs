@@ -83,6 +83,11 @@ impl Controller for DaemonSetController {
             kind: kinds::DAEMON_SET,
             metadata: &set.metadata,
         };
+        // The garbage collector removes revisions and pods in any order, so no status computed from them is reliable.
+        if parent.is_terminating() {
+            return plan;
+        }
+
         let collisions = set
             .status
             .as_ref()
@@ -111,9 +116,6 @@ impl Controller for DaemonSetController {
         let status = status(view, set, &placements, collisions, &mut plan);
         if set.status.as_ref() != Some(&status) {
             plan.push(update_status(set, status));
-        }
-        if parent.is_terminating() {
-            return plan;
         }
 
         let is_live = |hash: &str| pods.iter().any(|pod| hash_of(pod) == Some(hash));

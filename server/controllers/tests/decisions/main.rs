@@ -4,6 +4,7 @@
 
 mod addresses;
 mod budgets;
+mod daemonsets;
 mod dra;
 mod endpoints;
 mod explanations;

@@ -33,13 +33,19 @@ pub(super) fn steps<'v>(
 ) -> Steps<'v> {
     let mut steps = Steps::default();
     let bounds = Bounds::of(spec, placements);
+    let strategy = spec.update_strategy.as_ref();
+    let is_rolling = strategy.and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete");
+    // `maxSurge` allows two pods on a node, so a replacement need not wait for a terminating pod.
+    let may_overlap = is_rolling && bounds.surge > 0;
+    let occupies_node = |pod: &&Arc<Pod>| !(may_overlap && is_terminating(pod));
+
     let mut candidates = Vec::new();
     for placement in placements {
         if !placement.should_continue_running {
             let reason = "the node is no longer eligible for the DaemonSet";
             let pods = placement.pods.iter().filter(|pod| !is_terminating(pod));
             steps.deleted.extend(pods.map(|pod| (*pod, reason)));
-        } else if placement.pods.is_empty() {
+        } else if !placement.pods.iter().any(occupies_node) {
             if placement.should_run {
                 steps.created.push(placement.node);
             }
@@ -48,11 +54,7 @@ pub(super) fn steps<'v>(
         }
     }
 
-    let on_delete = spec
-        .update_strategy
-        .as_ref()
-        .and_then(|strategy| strategy.type_.as_deref());
-    if on_delete != Some("OnDelete") {
+    if is_rolling {
         bounds.rolling_update(view, spec, &candidates, &mut steps);
     }
     steps
