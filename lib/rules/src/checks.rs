@@ -12,6 +12,7 @@ pub(crate) mod istio;
 pub(crate) mod pod;
 mod pod_exclusions;
 pub(crate) mod pod_status;
+pub(crate) mod pod_warnings;
 mod probe;
 pub(crate) mod resources;
 pub(crate) mod service;

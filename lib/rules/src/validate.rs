@@ -20,7 +20,7 @@ use trireme_model::status::{Errors, FieldError, FieldErrorKind};
 use trireme_model::validate::{field_format, not_negative};
 use trireme_model::{certificates, mirror_pod};
 
-use crate::checks::{address, pod};
+use crate::checks::{address, pod, pod_warnings};
 use crate::expression_cost;
 use crate::kinds::KindRules;
 
@@ -49,6 +49,7 @@ pub fn with_warnings(
     }
     let mut warnings = kind.rules().validate_with_warnings(new, old, &mut errors);
     warnings.extend(crate::checks::unsupported_volumes::warnings(kind, new));
+    warnings.extend(pod_warnings::warnings(kind, new, old));
     check_field_formats(kind, false, new, &mut errors);
     // Ignore errors that the stored object already has (ratcheting). Validation may have become stricter since the
     // object was stored, and it must still be possible to scale, label and delete the object. Custom resources do their

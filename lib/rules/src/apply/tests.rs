@@ -575,3 +575,12 @@ fn versions_and_uids_in_a_configuration_are_preconditions() {
     assert!(with("uid", "u").is_ok());
     assert_eq!(with("uid", "other").unwrap_err().code, 409);
 }
+
+#[test]
+fn pull_secret_without_a_name_can_be_applied() {
+    let mut config = deployment(None, "web:1");
+    config["spec"]["template"]["spec"]["imagePullSecrets"] = json!([{}]);
+    let created = applied(kinds::DEPLOYMENT, None, &config, "me");
+    let updated = applied(kinds::DEPLOYMENT, Some(&created), &config, "me");
+    assert_eq!(updated["spec"], config["spec"]);
+}

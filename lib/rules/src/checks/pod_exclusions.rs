@@ -60,11 +60,27 @@ fn windows_options(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Rejects an affinity term that has a key in both `matchLabelKeys` and `mismatchLabelKeys`, and so matches no pod.
-fn label_keys(spec: &Value, path: &str, errors: &mut Errors) {
+/// Returns the field path and the value of each pod affinity and anti-affinity term.
+pub(super) fn affinity_terms<'a>(spec: &'a Value, path: &str) -> Vec<(String, &'a Value)> {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
-    let mut check_term = |term: &Value, path: String| {
+    let mut terms = Vec::new();
+    for field in ["podAffinity", "podAntiAffinity"] {
+        let affinity = &spec["affinity"][field];
+        for (index, term) in items(&affinity[REQUIRED]).iter().enumerate() {
+            terms.push((format!("{path}.affinity.{field}.{REQUIRED}[{index}]"), term));
+        }
+        for (index, weighted) in items(&affinity[PREFERRED]).iter().enumerate() {
+            let path = format!("{path}.affinity.{field}.{PREFERRED}[{index}].podAffinityTerm");
+            terms.push((path, &weighted["podAffinityTerm"]));
+        }
+    }
+    terms
+}
+
+/// Rejects an affinity term that has a key in both `matchLabelKeys` and `mismatchLabelKeys`, and so matches no pod.
+fn label_keys(spec: &Value, path: &str, errors: &mut Errors) {
+    for (path, term) in affinity_terms(spec, path) {
         let mismatched: BTreeSet<_> = items(&term["mismatchLabelKeys"])
             .iter()
             .map(Value::as_str)
@@ -78,16 +94,6 @@ fn label_keys(spec: &Value, path: &str, errors: &mut Errors) {
                     detail,
                 ));
             }
-        }
-    };
-    for field in ["podAffinity", "podAntiAffinity"] {
-        let affinity = &spec["affinity"][field];
-        for (index, term) in items(&affinity[REQUIRED]).iter().enumerate() {
-            check_term(term, format!("{path}.affinity.{field}.{REQUIRED}[{index}]"));
-        }
-        for (index, weighted) in items(&affinity[PREFERRED]).iter().enumerate() {
-            let path = format!("{path}.affinity.{field}.{PREFERRED}[{index}].podAffinityTerm");
-            check_term(&weighted["podAffinityTerm"], path);
         }
     }
 }

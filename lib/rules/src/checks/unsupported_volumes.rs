@@ -4,6 +4,8 @@ use serde_json::Value;
 use trireme_model::json::items;
 use trireme_model::kinds::Kind;
 
+use super::pod_warnings::pod_spec;
+
 /// The fields of a volume that nodes support.
 const VOLUME_FIELDS: [&str; 12] = [
     "name",
@@ -23,14 +25,7 @@ const PROJECTION_FIELDS: [&str; 4] = ["configMap", "downwardAPI", "secret", "ser
 
 /// Returns a warning for each unsupported volume or volume setting of a pod or a pod template.
 pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
-    let path = match kind.kind() {
-        _ if kind.is_custom() => return Vec::new(),
-        "Pod" => "spec",
-        "PodTemplate" => "template.spec",
-        "CronJob" => "spec.jobTemplate.spec.template.spec",
-        _ => "spec.template.spec",
-    };
-    let spec = path.split('.').fold(object, |parent, field| &parent[field]);
+    let (path, spec) = pod_spec(kind, object);
 
     let mut warnings = Vec::new();
     if spec["securityContext"]["seLinuxChangePolicy"] == "MountOption" {

@@ -162,6 +162,7 @@ pub fn status(status: &Value, errors: &mut Errors) {
         "availableReplicas",
         "unavailableReplicas",
         "updatedReplicas",
+        "terminatingReplicas",
         "observedGeneration",
     ];
     not_negative(status, "status", &numbers, errors);

@@ -51,6 +51,8 @@ impl<'a> List<'a> {
     /// Returns the default value of a list key, for items that omit it.
     pub fn default_key(self, name: &str) -> Option<Value> {
         match self {
+            // The name of a pull secret is optional. Helm charts often render an entry without one.
+            List::BuiltIn(field) if field.name == "imagePullSecrets" => Some("".into()),
             List::BuiltIn(_) => default_key(name).map(Value::from),
             List::Custom(schema) => schema.items.as_ref()?.child(name)?.default.clone(),
         }
@@ -152,7 +154,7 @@ pub(crate) fn field<'a>(fields: Fields<'a>, name: &str) -> Option<Shape<'a>> {
 }
 
 fn default_key(name: &str) -> Option<&'static str> {
-    // `protocol` is the only list key with a default in the Kubernetes API.
+    // `protocol` is the only list key with a non-empty default in the Kubernetes API.
     (name == "protocol").then_some("TCP")
 }
 

@@ -5,5 +5,6 @@ mod golden;
 mod istio_types;
 mod limits;
 mod odd_values;
+mod parity;
 mod protobuf;
 mod status;

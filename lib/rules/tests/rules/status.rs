@@ -91,3 +91,37 @@ fn job_records_a_pod_once_and_only_until_it_finishes() {
     let (_, errors) = update_status(kinds::JOB, json!({}), finished);
     assert_eq!(errors, ["status.uncountedTerminatedPods"]);
 }
+
+#[test]
+fn storage_is_the_only_built_in_resource_of_a_claim() {
+    for (name, error_count) in [("storage", 0), ("example.com/iops", 0), ("cpu", 2)] {
+        let status = json!({"allocatedResourceStatuses": {name: "NodeResizePending"}, "allocatedResources": {name: "1"}});
+        let (_, fields) = update_status(kinds::PERSISTENT_VOLUME_CLAIM, json!({}), status);
+        assert_eq!(fields.len(), error_count, "{name}");
+    }
+}
+
+#[test]
+fn conditions_of_an_admission_policy_are_validated() {
+    let condition = json!({"type": "A", "status": "True", "reason": "*", "lastTransitionTime": "2026-01-01T00:00:00Z"});
+    let status = json!({"conditions": [condition]});
+    let (_, fields) = update_status(kinds::VALIDATING_ADMISSION_POLICY, json!({}), status);
+    assert_eq!(fields, ["status.conditions[0].reason"]);
+}
+
+#[test]
+fn error_code_of_an_attachment_is_not_negative() {
+    let status = json!({"attachError": {"errorCode": -1}, "detachError": {"errorCode": 0}});
+    let (_, fields) = update_status(kinds::VOLUME_ATTACHMENT, json!({}), status);
+    assert_eq!(fields, ["status.attachError.errorCode"]);
+}
+
+#[test]
+fn terminating_replicas_are_not_negative() {
+    let (_, fields) = update_status(
+        kinds::DEPLOYMENT,
+        json!({}),
+        json!({"terminatingReplicas": -1}),
+    );
+    assert_eq!(fields, ["status.terminatingReplicas"]);
+}

@@ -3,6 +3,7 @@
 use serde_json::Value;
 use trireme_model::json::{items, text};
 use trireme_model::status::{Errors, FieldError};
+use trireme_model::validate::{FieldFormat, FieldFormats};
 
 use super::{default_match_resources, policy_cells, policy_columns};
 use crate::checks::admission;
@@ -32,6 +33,10 @@ impl Rules for ValidatingAdmissionPolicy {
 
     fn tracks_generation(&self) -> bool {
         true
+    }
+
+    fn field_formats(&self) -> FieldFormats {
+        &[("status.conditions", FieldFormat::CONDITIONS)]
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {

@@ -157,6 +157,14 @@ impl Rules for DaemonSet {
     }
 }
 
+/// Validates a percentage of the nodes.
+fn percentage_problems(amount: &str) -> Vec<String> {
+    match amount.strip_suffix('%').map(str::parse::<u64>) {
+        Some(Ok(101..)) => vec!["must not be greater than 100%".to_owned()],
+        _ => name::percent(amount),
+    }
+}
+
 fn check_strategy(strategy: &Value, errors: &mut Errors) {
     const PATH: &str = "spec.updateStrategy.rollingUpdate";
     let rolling = &strategy["rollingUpdate"];
@@ -171,7 +179,7 @@ fn check_strategy(strategy: &Value, errors: &mut Errors) {
             for field in ["maxUnavailable", "maxSurge"] {
                 match rolling[field].as_str() {
                     Some(amount) => {
-                        for problem in name::percent(amount) {
+                        for problem in percentage_problems(amount) {
                             errors.push(FieldError::invalid(
                                 format!("{PATH}.{field}"),
                                 amount,

@@ -82,13 +82,24 @@ impl Rules for StatefulSet {
             one_of(retention, path, when, &["Retain", "Delete"], errors);
         }
         workload::selector(spec, "statefulset", errors);
-        workload::template(&with_volumes(spec), errors);
+
+        let mut effective = with_volumes(spec);
+        // The controller overwrites these fields in every pod.
+        if let Some(Value::Object(pod_spec)) = effective.pointer_mut("/template/spec") {
+            pod_spec.remove("hostname");
+            pod_spec.remove("subdomain");
+        }
+        workload::template(&effective, errors);
     }
 
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         let immutable_fields = |object: &Value| {
             let mut spec = object["spec"].clone();
             map_mut(&mut spec).retain(|field, _| !MUTABLE.contains(&field.as_str()));
+            // A claim template always describes a PersistentVolumeClaim, whatever type it states.
+            for claim in each(spec.as_object_mut(), "volumeClaimTemplates") {
+                map_mut(claim).retain(|field, _| field != "apiVersion" && field != "kind");
+            }
             spec
         };
         if immutable_fields(new) != immutable_fields(old) {

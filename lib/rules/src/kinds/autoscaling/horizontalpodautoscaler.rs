@@ -94,7 +94,8 @@ impl Rules for HorizontalPodAutoscaler {
         let target = &spec["scaleTargetRef"];
         check_reference(target, "spec.scaleTargetRef", errors);
         let version = text(target, "apiVersion");
-        if !version.contains('/') && target["kind"] != "ReplicationController" {
+        let has_group = version.contains('/') && !version.starts_with('/');
+        if !has_group && target["kind"] != "ReplicationController" {
             let path = "spec.scaleTargetRef.apiVersion";
             let detail = "apiVersion must specify API group";
             errors.push(FieldError::invalid(path, version, detail));

@@ -71,7 +71,7 @@ impl Rules for Node {
         }
     }
 
-    /// `podCIDRs` and `providerID` are immutable once set.
+    /// `podCIDRs` and `providerID` are immutable once set, and `externalID` always is.
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         let before = items(&old["spec"]["podCIDRs"]);
         let now = items(&new["spec"]["podCIDRs"]);
@@ -83,6 +83,12 @@ impl Rules for Node {
         if !before.is_empty() && text(&new["spec"], "providerID") != before {
             let detail = "node updates may not change providerID except from \"\" to valid";
             errors.push(FieldError::forbidden("spec.providerID", detail));
+        }
+        if text(&new["spec"], "externalID") != text(&old["spec"], "externalID") {
+            errors.push(FieldError::forbidden(
+                "spec.externalID",
+                "may not be updated",
+            ));
         }
     }
 

@@ -152,6 +152,10 @@ impl Rules for PersistentVolume {
             }
             _ => {}
         }
+        if !spec["volumeAttributesClassName"].is_null() && spec["csi"].is_null() {
+            let detail = "has to be specified when using volumeAttributesClassName";
+            errors.push(FieldError::required("spec.csi", detail));
+        }
         claim::mode_and_class(spec, "spec", errors);
     }
 

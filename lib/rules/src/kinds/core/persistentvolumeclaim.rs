@@ -18,6 +18,16 @@ const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
 pub(in crate::kinds) struct PersistentVolumeClaim;
 
+/// Checks the keys of a map by resource name. `storage` is the only built-in resource of a claim.
+fn check_resource_names(resources: &Value, path: &str, errors: &mut Errors) {
+    for name in resources.as_object().into_iter().flat_map(Map::keys) {
+        let is_built_in = !name.contains('/') || name.contains("kubernetes.io/");
+        if is_built_in && name != "storage" {
+            errors.push(FieldError::not_supported(path, name.as_str(), &["storage"]));
+        }
+    }
+}
+
 impl Rules for PersistentVolumeClaim {
     fn default(&self, object: &mut Value) {
         default(child(object, "spec"), "volumeMode", "Filesystem");
@@ -44,6 +54,14 @@ impl Rules for PersistentVolumeClaim {
         const FORMATS: FieldFormats = &[
             ("status.capacity", RESOURCE_LIST),
             ("status.allocatedResources", RESOURCE_LIST),
+            (
+                "status.allocatedResources",
+                FieldFormat::Custom(check_resource_names),
+            ),
+            (
+                "status.allocatedResourceStatuses",
+                FieldFormat::Custom(check_resource_names),
+            ),
             (
                 "status.allocatedResourceStatuses.storage",
                 FieldFormat::OneOf(&[

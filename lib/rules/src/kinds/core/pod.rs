@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use trireme_model::json::{items, text};
-use trireme_model::meta::map_mut;
+use trireme_model::meta::{self, map_mut};
 use trireme_model::mirror_pod;
 use trireme_model::status::{Errors, FieldError};
 use trireme_model::validate::FieldFormats;
@@ -43,7 +43,18 @@ impl Rules for Pod {
     }
 
     fn initial_status(&self, object: &Value) -> Option<Value> {
-        Some(json!({"phase": "Pending", "qosClass": quality_of_service(object)}))
+        let mut status = json!({"phase": "Pending", "qosClass": quality_of_service(object)});
+        // kube-scheduler does not report gated pods, so the pods of a second scheduler get this condition only here.
+        if !items(&object["spec"]["schedulingGates"]).is_empty() {
+            status["conditions"] = json!([{
+                "type": "PodScheduled",
+                "status": "False",
+                "reason": "SchedulingGated",
+                "message": "Scheduling is blocked due to non-empty scheduling gates",
+                "lastTransitionTime": meta::creation_timestamp(object),
+            }]);
+        }
+        Some(status)
     }
 
     fn prepare_update(&self, new: &mut Value, old: &Value) {

@@ -24,14 +24,6 @@ pub fn check(value: &Value, path: &str, errors: &mut Errors) {
         }
     }
 
-    if let Some(resources) = spec.if_set("resources") {
-        resources.forbid(
-            "claims",
-            "claims can only be used by containers, not in pod-level resources",
-            errors,
-        );
-    }
-
     let names = index_by(&value["resourceClaims"], "name");
     for list in ["initContainers", "containers"] {
         for (index, container) in items(&value[list]).iter().enumerate() {

@@ -49,6 +49,13 @@ impl Rules for CsiDriver {
         }
     }
 
+    /// As in Kubernetes, a CSIDriver has no generation until its spec changes.
+    fn prepare_update(&self, new: &mut Value, old: &Value) {
+        if new["spec"] != old["spec"] {
+            meta::set_generation(new, meta::generation(old) + 1);
+        }
+    }
+
     fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         for mode in items(&spec["volumeLifecycleModes"]) {

@@ -22,6 +22,8 @@ impl Rules for VolumeAttachment {
         const FORMATS: FieldFormats = &[
             ("spec.nodeName", FieldFormat::SUBDOMAIN),
             ("spec.source.persistentVolumeName", FieldFormat::SUBDOMAIN),
+            ("status.attachError.errorCode", FieldFormat::NotNegative),
+            ("status.detachError.errorCode", FieldFormat::NotNegative),
         ];
         FORMATS
     }
