@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the Python package outside the checkout, installs it next to the other test clients, and runs the linter and the
-# type checker. e2e_grpc runs the package's tests.
+# type checker on it and on tests/apiserver-parity. e2e_grpc runs the package's tests.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 venv="${TRIREME_PEERS:-$HOME/.cache/trireme/peers}/trireme-python"
@@ -12,6 +12,7 @@ hash -r
 # The linters are pinned, because a new release can add checks.
 pip install build grpcio-reflection mypy==2.5.0 pytest pytest-timeout ruff==0.17.8 types-grpcio types-protobuf types-PyYAML types-setuptools
 python proto/generate_k8s.py --check
+(cd tests/apiserver-parity && ruff check && ruff format --check && mypy .)
 cp -rL clients/python "$work/package"
 cp proto/generate_k8s.py "$work/package"
 cd "$work/package"

@@ -12,15 +12,21 @@ Each line of expressions.txt is a CRD validation rule. Both servers must reject 
 result: true, false or an error. differences.txt lists the known differences and their reasons.
 """
 
-import collections
+import itertools
 import pathlib
 import re
 import sys
 import tempfile
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
 
 import yaml
 
 import servers
+from mutations import FieldPath
+from report import Difference, Report
+from servers import Object, Response, Server
 
 HERE = pathlib.Path(__file__).parent
 NAMESPACE = "parity"
@@ -29,8 +35,13 @@ MISSING = object()
 # Longer than any valid name.
 LONG = "a" * 300
 
+# The method, path, body and media type of a request.
+Request = tuple[str, str, Any, str]
+# The name of a comparison, and the result of each server if they differ.
+Comparison = tuple[str, list[str] | None]
 
-def variants(value):
+
+def variants(value: Any) -> Iterator[tuple[str, Any]]:
     """Yields named replacements for a value."""
     yield "missing", MISSING
     if isinstance(value, bool):
@@ -45,7 +56,7 @@ def variants(value):
         yield "empty", {}
 
 
-def changes(value, field_path=()):
+def changes(value: Any, field_path: FieldPath = ()) -> Iterator[tuple[FieldPath, str, Any]]:
     """Yields (field path, variant name, variant) for every value nested in `value`."""
     children = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
     for step, inner in children:
@@ -55,7 +66,7 @@ def changes(value, field_path=()):
         yield from changes(inner, (*field_path, step))
 
 
-def changed(obj, field_path, variant):
+def changed(obj: Any, field_path: FieldPath, variant: Any) -> Any:
     obj = obj.copy()
     if len(field_path) > 1:
         obj[field_path[0]] = changed(obj[field_path[0]], field_path[1:], variant)
@@ -66,25 +77,26 @@ def changed(obj, field_path, variant):
     return obj
 
 
-def fields(response):
+def fields(response: Object) -> list[list[str]]:
     """Returns the segments of each field path in a rejection, without list indices."""
     causes = response.get("details", {}).get("causes", [])
     return [re.sub(r"\[[^]]*\]", "", cause["field"]).lower().split(".") for cause in causes if cause.get("field")]
 
 
-def is_subsequence(short, long):
+def is_subsequence(short: list[str], long: list[str]) -> bool:
     rest = iter(long)
     return all(step in rest for step in short)
 
 
-def equivalent(ours, theirs):
-    if ours[0] < 300 or ours[0] != theirs[0]:
-        return ours[0] == theirs[0]
-    left, right = fields(ours[1]), fields(theirs[1])
+def equivalent(ours: Response, theirs: Response) -> bool:
+    if ours.code < 300 or ours.code != theirs.code:
+        return ours.code == theirs.code
+    left = fields(ours.body)
+    right = fields(theirs.body)
     return left == right or any(is_subsequence(a, b) or is_subsequence(b, a) for a in left for b in right)
 
 
-def collection(server, obj):
+def collection(server: Server, obj: Object) -> str | None:
     """Returns the collection URL for the object's kind, or None if the kind cannot be created."""
     version = obj["apiVersion"]
     base = f"/apis/{version}" if "/" in version else "/api/v1"
@@ -94,22 +106,23 @@ def collection(server, obj):
     return None
 
 
-def writes(clients, obj):
+def writes(clients: list[Server], obj: Object) -> Iterator[tuple[str, Request]]:
     """Yields (name, request) for each write. Stores the object after the creates and before the updates."""
     for server in clients:
-        path = servers.until(f"{obj['kind']} is served", lambda: collection(server, obj))
+        path = servers.until(f"{obj['kind']} is served", partial(collection, server, obj))
     status = obj.pop("status", None)
     title = f"{obj['kind']}/{obj['metadata'].get('name', '')}"
     mutations = [it for it in changes(obj) if it[0][0] not in ("apiVersion", "kind")]
 
-    def name(verb, field_path, variant):
+    def name(verb: str, field_path: FieldPath, variant: str) -> str:
         return f"{title} {verb} {'.'.join(map(str, field_path))} {variant}"
 
-    def patch(part, operation):
+    def patch(part: str, operation: Object) -> Request:
         return "PATCH", f"{path}/{obj['metadata']['name']}{part}?dryRun=All", [operation], "application/json-patch+json"
 
     for field_path, variant_name, variant in mutations:
-        yield name("create", field_path, variant_name), ("POST", f"{path}?dryRun=All", changed(obj, field_path, variant))
+        body = changed(obj, field_path, variant)
+        yield name("create", field_path, variant_name), ("POST", f"{path}?dryRun=All", body, "application/json")
     for server in clients:
         server.request_ok("POST", path, obj)
     if "name" not in obj["metadata"]:
@@ -117,7 +130,11 @@ def writes(clients, obj):
     for field_path, variant_name, variant in mutations:
         if field_path[0] != "stringData":
             pointer = "".join("/" + str(step).replace("/", "~1") for step in field_path)
-            operation = {"op": "remove"} if variant is MISSING else {"op": "replace" if isinstance(field_path[-1], int) else "add", "value": variant}
+            operation = (
+                {"op": "remove"}
+                if variant is MISSING
+                else {"op": "replace" if isinstance(field_path[-1], int) else "add", "value": variant}
+            )
             yield name("update", field_path, variant_name), patch("", {"path": pointer, **operation})
     applied = f"{path}/{obj['metadata']['name']}?dryRun=All&fieldManager=parity&force=true&fieldValidation=Ignore"
     yield f"{title} apply unknown", ("PATCH", applied, {**obj, "unknown": 1}, "application/apply-patch+yaml")
@@ -125,20 +142,26 @@ def writes(clients, obj):
         for server in clients:
             server.request_ok(*patch("/status", {"op": "add", "path": "/status", "value": status}))
         for field_path, variant_name, variant in changes(status):
-            yield name("status", field_path, variant_name), patch("/status", {"op": "add", "path": "/status", "value": changed(status, field_path, variant)})
+            yield (
+                name("status", field_path, variant_name),
+                patch("/status", {"op": "add", "path": "/status", "value": changed(status, field_path, variant)}),
+            )
 
 
-def objects(clients, kinds):
+def objects(clients: list[Server], kinds: list[str]) -> Iterator[Comparison]:
     """Yields the name of each write with both responses if they differ, or with None if they match."""
     for file in ("pods.yaml", "objects.yaml"):
         for obj in yaml.safe_load((HERE / file).read_text()):
             for name, request in writes(clients, obj) if not kinds or obj["kind"] in kinds else ():
-                responses = [server.request(*request) for server in clients]
-                text = [f"{code} {it.get('message', '') if code >= 300 else ''}".replace(LONG, "aaa…") for code, it in responses]
+                responses = [server.send(*request) for server in clients]
+                text = [
+                    f"{code} {body.get('message', '') if code >= 300 else ''}".replace(LONG, "aaa…")
+                    for code, body, _ in responses
+                ]
                 yield name, None if equivalent(*responses) else text
 
 
-def crd(rules):
+def crd(rules: list[Object]) -> Object:
     string_schema = {"type": "string", "maxLength": 100}
     properties = {
         "text": string_schema,
@@ -171,17 +194,25 @@ def crd(rules):
     }
 
 
-def evaluate_rules(server, lines):
+def evaluate_rules(server: Server, lines: list[str]) -> dict[str, tuple[str, str]]:
     """Returns a server's result for each expression."""
     spec = {"text": "Hello, world", "x-y": "a", "namespace": "b", "number": 7, "real": 2.5, "flag": True, "either": "10%"}
-    spec |= {"time": "2026-03-04T05:06:07Z", "span": "90m", "raw": "YWJj", "list": [3, 1, 2], "set": ["a", "b"], "map": {"a": "1", "b": "2"}}
+    spec |= {
+        "time": "2026-03-04T05:06:07Z",
+        "span": "90m",
+        "raw": "YWJj",
+        "list": [3, 1, 2],
+        "set": ["a", "b"],
+        "map": {"a": "1", "b": "2"},
+    }
     found = {}
     for line in lines:
         code, response = server.request("POST", f"{CRDS}?dryRun=All", crd([{"rule": line}]))
         found[line] = ("true", "") if code == 201 else ("refused", response["message"][-300:])
     rules = [{"rule": line, "message": f"<{index}>"} for index, line in enumerate(lines) if found[line][0] == "true"]
     server.request_ok("POST", CRDS, crd(rules))
-    path, obj = "/apis/parity.example.com/v1/rules", {"apiVersion": "parity.example.com/v1", "kind": "Rule", "metadata": {"name": "a"}}
+    path = "/apis/parity.example.com/v1/rules"
+    obj = {"apiVersion": "parity.example.com/v1", "kind": "Rule", "metadata": {"name": "a"}}
     servers.until("the CRD is served", lambda: server.request("GET", path)[0] == 200)
     for cause in server.request("POST", f"{path}?dryRun=All", {**obj, "spec": spec})[1]["details"]["causes"]:
         text = cause["message"]
@@ -190,36 +221,35 @@ def evaluate_rules(server, lines):
     return found
 
 
-def expressions(clients):
+def expressions(clients: list[Server]) -> Iterator[Comparison]:
     lines = [line for line in (HERE / "expressions.txt").read_text().splitlines() if line and not line.startswith("#")]
     ours, theirs = (evaluate_rules(server, lines) for server in clients)
     for line in lines:
         yield f"CEL {line}", None if ours[line][0] == theirs[line][0] else [" ".join(it[line]) for it in (ours, theirs)]
 
 
-def compare(clients, kinds):
-    """Returns True if all differences are known and every known difference still occurs."""
+def create_namespace(clients: list[Server]) -> None:
     for server in clients:
-        server.request_ok("POST", "/api/v1/namespaces", {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}})
+        server.request_ok(
+            "POST", "/api/v1/namespaces", {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}
+        )
         # Create the default ServiceAccount, because kube-apiserver runs without controllers.
         server.request("POST", f"/api/v1/namespaces/{NAMESPACE}/serviceaccounts", {"metadata": {"name": "default"}})
-    known = [line for line in (HERE / "differences.txt").read_text().splitlines() if line and not line.startswith("#")]
-    counts, unused = collections.Counter(), set() if kinds else set(known)
-    parts = {"writes": objects(clients, kinds), "expressions": expressions(clients) if not kinds or "CEL" in kinds else ()}
-    for part, results in parts.items():
-        for name, difference in results:
-            counts[part] += 1
-            if not difference:
-                continue
-            matches = {line for line in known if re.fullmatch(line, f"{name}: {difference[0].split()[0]} {difference[1].split()[0]}")}
-            unused -= matches
-            counts["known differences" if matches else "unknown differences"] += 1
-            if not matches:
-                print(f"{name}\n  ours:   {difference[0][:600]!r}\n  theirs: {difference[1][:600]!r}", flush=True)
-    for line in sorted(unused):
-        print(f"known difference no longer occurs: {line}")
-    print(", ".join(f"{counts[it]} {it}" for it in (*parts, "known differences", "unknown differences")))
-    return not unused and not counts["unknown differences"]
+
+
+def compare(clients: list[Server], kinds: list[str]) -> bool:
+    """Returns True if all differences are known and every known difference still occurs."""
+    create_namespace(clients)
+    report = Report("writes")
+    results = itertools.chain(objects(clients, kinds), expressions(clients) if not kinds or "CEL" in kinds else ())
+    for name, responses in results:
+        differences = []
+        if responses:
+            ours, theirs = responses
+            summary = f"{name}: {ours.split()[0]} {theirs.split()[0]}"
+            differences.append(Difference(summary, f"ours:   {ours[:600]!r}\n  theirs: {theirs[:600]!r}"))
+        report.record(differences)
+    return report.finish(exhaustive=not kinds)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 //! Checks Trireme's API against independent Kubernetes software:
 //!
-//! - kube-apiserver
+//! - kube-apiserver, kube-controller-manager and kube-scheduler
 //! - a controller from kube-controller-manager
 //! - a controller built with kube-rs
 //! - the Python package `kubernetes-validate`
@@ -20,6 +20,13 @@ use e2e::{Cluster, eventually};
 use super::TIMEOUT;
 
 const UP: [&str; 5] = ["--servers", "1", "--nodes", "0", "--no-sample"];
+const API_SERVER: [&str; 2] = ["etcd", "kube-apiserver"];
+const CONTROL_PLANE: [&str; 4] = [
+    "etcd",
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-scheduler",
+];
 
 /// Returns the directory that is named by the environment variable `variable`. If the variable is unset, the download
 /// directory of the third-party tool `peer` is used. If any file in `required` is missing from the directory, reports
@@ -66,17 +73,36 @@ fn run(peer: &str, program: &str, arguments: &[&OsStr]) -> Result<()> {
     cluster.down()
 }
 
+/// Runs the script `program`, which starts the Kubernetes binaries in `required` and compares a new cluster with them.
+fn compare_with_kubernetes(program: &str, required: &[&str]) -> Result<()> {
+    match folder("TRIREME_KUBERNETES", "kubernetes", required) {
+        Some(programs) => run("python", program, &[programs.as_os_str()]),
+        None => Ok(()),
+    }
+}
+
 #[test]
 #[ignore = "sends 14,000 writes to two servers; scripts/test.sh long runs it"]
 fn write_validation_matches_kube_apiserver() -> Result<()> {
-    match folder(
-        "TRIREME_KUBERNETES",
-        "kubernetes",
-        &["kube-apiserver", "etcd"],
-    ) {
-        Some(programs) => run("python", "compare.py", &[programs.as_os_str()]),
-        None => Ok(()),
-    }
+    compare_with_kubernetes("compare.py", &API_SERVER)
+}
+
+#[test]
+#[ignore = "sends thousands of writes to two servers; scripts/test.sh long runs it"]
+fn generated_objects_match_kube_apiserver() -> Result<()> {
+    compare_with_kubernetes("generated.py", &API_SERVER)
+}
+
+#[test]
+#[ignore = "runs two control planes for minutes; scripts/test.sh long runs it"]
+fn controllers_and_scheduler_match_kubernetes() -> Result<()> {
+    compare_with_kubernetes("sequences.py", &CONTROL_PLANE)
+}
+
+#[test]
+#[ignore = "needs the Kubernetes binaries; scripts/test.sh long runs it"]
+fn access_control_matches_kubernetes() -> Result<()> {
+    compare_with_kubernetes("access.py", &CONTROL_PLANE)
 }
 
 #[test]
