@@ -36,8 +36,8 @@ UNWATCHED = {"Node", "PriorityClass", "StorageClass"}
 # The label that assigns a cluster-scoped object to the namespace of a sequence.
 SEQUENCE_LABEL = "parity.example.com/sequence"
 NODE_LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
-# Well below the 40 to 50 seconds after which a node is unreachable.
-HEARTBEAT_INTERVAL_SECONDS = 8
+# Well below Trireme's minimum grace period of 10 seconds, after which a node is unreachable.
+HEARTBEAT_INTERVAL_SECONDS = 2
 # The time of every pod transition. It is in the past, so no Job waits for a backoff and no pod for `minReadySeconds`.
 LONG_AGO = "2020-01-01T00:00:00Z"
 
