@@ -300,18 +300,31 @@ impl<'a> Review<'a> {
     /// Runs the object through the mutating and validating admission plugins. `decisions` holds the cached results of
     /// external plugins such as webhooks.
     ///
-    /// Returns false if the request is an update that changes nothing. Such an update is not validated, because the
-    /// validation rules may have become stricter since the object was stored.
+    /// Returns false if the request is an update that changes nothing. Such an update skips built-in validation,
+    /// because the rules may have become stricter since the object was stored. Policies and webhooks can reject it.
     pub(crate) fn admit(&mut self, decisions: &Decisions, track: bool) -> Result<bool, Halt> {
         self.prepare_and_mutate(decisions, track)?;
         if self
             .old
             .is_some_and(|old| equal_ignoring_version(&self.object, old))
         {
+            self.validate_externally(decisions)?;
             return Ok(false);
         }
         self.validate(decisions)?;
         Ok(true)
+    }
+
+    /// Runs only the validating admission policies and webhooks.
+    fn validate_externally(&mut self, decisions: &Decisions) -> Result<(), Halt> {
+        for plugin in &self.context().chain.validating {
+            if let Plugin::External(plugin) = plugin
+                && plugin.handles(self)
+            {
+                decisions.apply_cached(plugin, false, self)?;
+            }
+        }
+        Ok(())
     }
 
     /// Applies the defaults and runs the mutating plugins.

@@ -446,3 +446,19 @@ async fn connect_requests_pass_through_webhooks() {
     let rejected = cluster.as_user(&admin, "GET", path, Value::Null).await;
     rejected.assert_error(400, "", "denied the request: no entry");
 }
+
+#[tokio::test]
+async fn validating_webhook_can_reject_a_no_op_update() {
+    let cluster = Cluster::start().await;
+    let stored = cluster.call("POST", MAPS, map("a")).await.ok();
+    let server = Server::start(|review| {
+        respond(
+            &review,
+            json!({"allowed": false, "status": {"message": "frozen"}}),
+        )
+    })
+    .await;
+    register(&cluster, VALIDATING, vec![webhook(&server, |_| {})]).await;
+    let rejected = cluster.call("PUT", &format!("{MAPS}/a"), stored).await;
+    rejected.assert_error(400, "", "denied the request: frozen");
+}
