@@ -240,7 +240,9 @@ fn apply_decision(view: &View, pod: &Arc<Pod>, decision: Decision<'_>, plan: &mu
             }
         }
         Decision::Unschedulable(message) => {
-            mark_not_scheduled(view, pod, UNSCHEDULABLE, message, None, plan);
+            if !dra::awaits_generated_claim(pod) {
+                mark_not_scheduled(view, pod, UNSCHEDULABLE, message, None, plan);
+            }
             plan.intents.extend(dra::release_claims(view, pod));
         }
     }

@@ -143,14 +143,6 @@ fn csi_driver_gets_warnings_about_selinux_and_tokens() {
 }
 
 #[test]
-fn quota_on_the_extended_resource_of_a_device_class_gets_a_warning() {
-    let hard = json!({"requests.cpu": "1", "requests.deviceclass.resource.kubernetes.io/gpu": "1"});
-    let warnings = validate::warnings(kinds::RESOURCE_QUOTA, &json!({"spec": {"hard": hard}}));
-    assert_eq!(warnings.len(), 1);
-    assert!(warnings[0].contains("gpu.deviceclass.resource.k8s.io/devices"));
-}
-
-#[test]
 fn service_cidr_writes_ignore_the_status() {
     let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
     let mut request = json!({"metadata": {"name": "extra"}, "status": status});

@@ -174,7 +174,7 @@ impl Devices {
                 // An extended resource that an administrator added to the node status has no device plugin. Such a
                 // resource is only counted, and no devices are allocated for it.
                 let is_managed = self.state().ledger.manages(&resource);
-                if !is_managed {
+                if !is_managed || dra::provides_resource(pod, &resource) {
                     continue;
                 }
                 let reusable = reusable_by_resource.entry(resource.clone()).or_default();

@@ -334,3 +334,22 @@ async fn newest_plugin_wins_and_expires_after_grace_period() {
     devices.remove_resources(&late.expired);
     assert!(!devices.has_resource(DONGLE));
 }
+
+#[tokio::test]
+async fn resource_from_a_claim_is_not_allocated_from_the_plugin() {
+    let data = tempfile::tempdir().unwrap();
+    let fake = FakePlugin::new(Behavior::Works);
+    let plugin = fake.serve_and_connect(data.path(), LONG_TIMEOUTS).await;
+    let devices = Devices::open(data.path(), NOW);
+    let number = devices.register(DONGLE, plugin).unwrap();
+    assert!(devices.update_devices(DONGLE, number, four_devices()));
+
+    let mapping = json!({"containerName": "app", "resourceName": DONGLE, "requestName": "r"});
+    let claim = json!({"resourceClaimName": "c", "requestMappings": [mapping]});
+    let mut claiming_pod = pod("p", &[("app", 1)]);
+    claiming_pod.status =
+        serde_json::from_value(json!({"extendedResourceClaimStatus": claim})).unwrap();
+    let directory = PodDirectory::new(data.path(), "p");
+    devices.allocate(&claiming_pod, &directory).await.unwrap();
+    assert!(fake.calls().is_empty());
+}

@@ -417,3 +417,9 @@ pub(super) fn are_equivalent(view: &View, one: &Pod, other: &Pod) -> bool {
             .iter()
             .all(|pod| view.claims_reserved_for(pod).is_empty())
 }
+
+/// Returns true if a claim of the pod has not been generated from its template yet. Like kube-scheduler, the scheduler
+/// does not write the status of such a pod, which would conflict with the write that records the claim.
+pub(super) fn awaits_generated_claim(pod: &Pod) -> bool {
+    claims_of(pod).any(|(_, name)| name.is_none())
+}

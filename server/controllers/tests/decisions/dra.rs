@@ -573,3 +573,14 @@ fn quota_counts_each_device_once_under_every_name_of_its_class() {
         amounts("3")
     );
 }
+
+#[test]
+fn pod_gets_no_condition_before_its_claim_is_generated() {
+    let mut fixture = Fixture::new();
+    let spec = pod_spec("{resourceClaims: [{name: c, resourceClaimTemplateName: missing}]}");
+    fixture.create(kinds::POD, "p", spec);
+    assert_eq!(
+        fixture.field(kinds::POD, "p", "/status/conditions"),
+        Value::Null
+    );
+}

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use trireme_model::dra::CLASS_RESOURCE_PREFIX;
 use trireme_model::json::{items, text};
 use trireme_model::meta;
 use trireme_model::quota::SCOPES;
@@ -73,21 +72,6 @@ impl Rules for ResourceQuota {
         for field in ["hard", "used"] {
             resources::quota_resources(&new["status"][field], &format!("status.{field}"), errors);
         }
-    }
-
-    /// Warns about limits on the implicit extended resource of a DeviceClass, to which Kubernetes also charges
-    /// ResourceClaims.
-    fn warnings(&self, object: &Value) -> Vec<String> {
-        let hard = object["spec"]["hard"].as_object().into_iter().flatten();
-        hard.filter_map(|(resource, _)| {
-            let requested = resource.strip_prefix("requests.")?;
-            let class = requested.strip_prefix(CLASS_RESOURCE_PREFIX)?;
-            Some(format!(
-                "spec.hard[{resource}]: ResourceClaims do not count against this limit; \
-                 limit {class}.deviceclass.resource.k8s.io/devices too"
-            ))
-        })
-        .collect()
     }
 
     fn columns(&self) -> Vec<Column<'_>> {

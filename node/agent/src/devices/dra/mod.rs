@@ -279,6 +279,16 @@ async fn prepare_one(
     claim_state.save(directory)
 }
 
+/// Returns true if the pod gets an extended resource from a ResourceClaim. The node can still know a device plugin for
+/// that resource, for example one that was just uninstalled.
+pub(super) fn provides_resource(pod: &Pod, resource: &str) -> bool {
+    pod.status
+        .iter()
+        .flat_map(|status| &status.extended_resource_claim_status)
+        .flat_map(|claim| &claim.request_mappings)
+        .any(|mapping| mapping.resource_name == resource)
+}
+
 /// Returns the CDI names of the devices that a container gets from its pod's claims.
 pub(crate) fn devices(
     pod: &Pod,
