@@ -86,7 +86,7 @@ fn update(fields: &mut Value, source: &Value, field: &str) {
 fn read(path: &Path) -> Result<Value> {
     let parse = || -> Result<Value> {
         let text = std::fs::read_to_string(path)?;
-        Ok(trireme_yaml::from_str(text.trim_start_matches('\u{feff}'))?)
+        Ok(trireme_yaml::from_str(&text)?)
     };
     parse().with_context(|| format!("failed to read {}", path.display()))
 }

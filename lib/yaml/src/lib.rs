@@ -91,6 +91,8 @@ pub struct Checked<'a>(Cow<'a, str>);
 
 impl<'a> Checked<'a> {
     pub fn new(text: &'a str) -> Result<Checked<'a>, LimitError> {
+        // The deserializer would count a byte order mark as indentation of the first line.
+        let text = text.trim_start_matches('\u{feff}');
         check_directives(text)?;
         let (usage, end) = Usage::measure(text)?;
         if usage.redefinition.is_none() {
@@ -289,6 +291,12 @@ mod tests {
 
     fn exceeded(text: &str) -> Option<Limit> {
         Checked::new(text).err().map(|error| error.limit)
+    }
+
+    #[test]
+    fn ignores_a_byte_order_mark() {
+        let parsed: BTreeMap<String, u8> = from_str("\u{feff}a: 1\r\nb: 2\r\n").unwrap();
+        assert_eq!(parsed, BTreeMap::from([("a".into(), 1), ("b".into(), 2)]));
     }
 
     #[test]
