@@ -59,6 +59,8 @@ pub(crate) struct Write<'a> {
     pub operation: Operation,
     /// True if the request that causes an update is a patch or a server-side apply.
     pub is_patch: bool,
+    /// True if an update does not change the object's metadata, so that most of it need not be decoded or re-encoded.
+    pub keeps_metadata: bool,
     pub options: Options<'a>,
     /// The UID of the object being created.
     pub uid: &'a str,
@@ -81,6 +83,7 @@ impl<'a> Write<'a> {
             kind: target.kind.working_version(),
             operation,
             is_patch: false,
+            keeps_metadata: false,
             options,
             uid: "",
             generated_name: None,

@@ -102,7 +102,9 @@ async fn apply_binding(
         return Err(Status::invalid_kind("", "Binding", &target.name, errors));
     }
 
-    let write = caller.write(target, Operation::Create, Options::Write(options));
+    let mut write = caller.write(target, Operation::Create, Options::Write(options));
+    write.keeps_metadata =
+        meta::labels(&binding).is_empty() && meta::annotations(&binding).is_empty();
     guaranteed_update(caller.registry, &write, |_, pod| {
         check_preconditions(
             &target.kind,

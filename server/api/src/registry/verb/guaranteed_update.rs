@@ -48,9 +48,7 @@ pub(crate) async fn guaranteed_update(
     let kind = &write.kind;
     let store = &registry.store;
     let converts = conversion::is_needed(kind);
-    // Binding a pod to a node does not change the pod's metadata, so most of the metadata need not be decoded or
-    // re-encoded.
-    let content_only = write.target.subresource_name() == "binding";
+    let content_only = write.keeps_metadata;
     let key = write.target.key();
     let mut attempts = Attempts::begin(write.context).await?;
 
