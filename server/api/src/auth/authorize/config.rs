@@ -33,7 +33,7 @@ const DEFAULT_UNAUTHORIZED_TTL: Duration = Duration::from_secs(30);
 /// The reason that an AuthorizationConfiguration cannot be applied.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidAuthorizationConfig {
-    #[error("{0}")]
+    #[error(transparent)]
     Parse(#[from] serde_yaml_ng::Error),
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Fields(Vec<FieldError>),

@@ -96,6 +96,13 @@ struct ReviewStatus {
 /// Parses a webhook's response body.
 pub(super) fn decision(body: &[u8]) -> Result<Decision, serde_json::Error> {
     let mut review: Map<String, Value> = serde_json::from_slice(body)?;
+    if let Some(kind) = review.get("kind").and_then(Value::as_str)
+        && !matches!(kind, "" | "SubjectAccessReview")
+    {
+        return Err(serde::de::Error::custom(
+            "the response is not a SubjectAccessReview",
+        ));
+    }
     // Require an object, because serde would also read the fields of a struct from an array.
     let status: Option<Map<String, Value>> =
         serde_json::from_value(review.remove("status").unwrap_or_default())?;
@@ -110,4 +117,19 @@ pub(super) fn decision(body: &[u8]) -> Result<Decision, serde_json::Error> {
         reason: status.reason.unwrap_or_default(),
         error: (allowed && denied).then(|| contradiction.to_owned()),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_of_another_kind_allows_nothing() {
+        assert!(decision(br#"{"kind": "Pod", "status": {"allowed": true}}"#).is_err());
+        assert!(
+            decision(br#"{"status": {"allowed": true}}"#)
+                .unwrap()
+                .allowed
+        );
+    }
 }
