@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 use trireme_model::json::{items, text};
 use trireme_model::meta::{self, map_mut, metadata_mut};
+use trireme_model::quantity::Quantity;
 use trireme_model::status::FieldError;
 use trireme_model::{kinds, mirror_pod};
 
@@ -83,15 +84,10 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
     crate::validate::ratcheted_errors(kinds::POD, new, old, &mut errors);
     let after = &new["spec"];
     let before = &old["spec"];
-    for list in CONTAINER_LISTS {
-        let after = items(&after[list]);
-        let before = items(&before[list]);
-        let same = |(new, old): (&Value, &Value)| new["name"] == old["name"];
-        if after.len() != before.len() || !after.iter().zip(before).all(same) {
-            let detail = "containers may not be added or removed on resize";
-            errors.push(FieldError::forbidden(format!("spec.{list}"), detail));
-            return errors;
-        }
+    let mismatches = container_mismatches(after, before);
+    if !mismatches.is_empty() {
+        errors.extend(mismatches);
+        return errors;
     }
 
     let class = quality_of_service(new);
@@ -140,6 +136,30 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
     errors
 }
 
+/// Returns an error for each list of containers whose length differs, and for each container whose name differs.
+fn container_mismatches(new_spec: &Value, old_spec: &Value) -> Vec<FieldError> {
+    let mut errors = Vec::new();
+    for list in CONTAINER_LISTS {
+        let after = items(&new_spec[list]);
+        let before = items(&old_spec[list]);
+        if after.len() != before.len() {
+            let detail = format!("{list} may not be added or removed on resize");
+            errors.push(FieldError::forbidden(format!("spec.{list}"), detail));
+            continue;
+        }
+        for (index, (new, old)) in after.iter().zip(before).enumerate() {
+            if new["name"] != old["name"] {
+                let detail = format!("{list} may not be renamed or reordered on resize");
+                errors.push(FieldError::forbidden(
+                    format!("spec.{list}[{index}].name"),
+                    detail,
+                ));
+            }
+        }
+    }
+    errors
+}
+
 /// Returns false if the pod's node runs an older release that does not support resizing and would ignore a resize. Such
 /// a node can be recognized because it reports no container resources in the pod status.
 fn node_supports_resize(pod: &Value) -> bool {
@@ -152,11 +172,20 @@ fn node_supports_resize(pod: &Value) -> bool {
 fn forbid_removal(new: &Value, old: &Value, path: &str, errors: &mut Vec<FieldError>) {
     for side in ["requests", "limits"] {
         let mut names = old[side].as_object().into_iter().flatten();
-        if names.any(|(name, _)| new[side][name].is_null()) {
+        let is_removed = |(name, old_amount): (&String, &Value)| {
+            let new_amount = &new[side][name];
+            // A limit of 0 means no limit.
+            new_amount.is_null() || side == "limits" && is_zero(new_amount) && !is_zero(old_amount)
+        };
+        if names.any(is_removed) {
             let detail = format!("resource {side} cannot be removed");
             errors.push(FieldError::forbidden(format!("{path}.{side}"), detail));
         }
     }
+}
+
+fn is_zero(amount: &Value) -> bool {
+    Quantity::parse(amount.as_str().unwrap_or_default()).is_ok_and(|quantity| quantity.is_zero())
 }
 
 /// Returns the requests and limits that are not resizable.

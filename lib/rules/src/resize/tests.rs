@@ -178,3 +178,24 @@ fn effective_resources_are_the_maximum_of_spec_and_status() {
     let containers = &plain.spec.as_ref().expect("a spec").containers;
     assert!(effective_resources(&plain, &containers[0], Side::Requests).is_empty());
 }
+
+#[test]
+fn a_limit_of_zero_counts_as_removed() {
+    let (_, errors) = resized(|pod| {
+        let resources = &mut pod["spec"]["containers"][0]["resources"];
+        resources["requests"]["memory"] = "0".into();
+        resources["limits"]["memory"] = "0".into();
+    });
+    assert_eq!(
+        errors,
+        ["spec.containers[0].resources.limits: Forbidden: resource limits cannot be removed"]
+    );
+}
+
+#[test]
+fn containers_cannot_be_renamed() {
+    let (_, errors) = resized(|pod| pod["spec"]["containers"][0]["name"] = "other".into());
+    let expected =
+        "spec.containers[0].name: Forbidden: containers may not be renamed or reordered on resize";
+    assert!(errors.iter().any(|error| error == expected), "{errors:?}");
+}

@@ -66,7 +66,12 @@ fn cgroup_limits(
 /// container's CPU shares follow from its effective CPU limit.
 pub(crate) fn effective_limits(pod: &Pod, container: &Container) -> Limits {
     let own = container.resources.as_ref();
-    let pod_level = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+    // An ephemeral container is never resized, so only the pod's cgroup limits it.
+    let pod_level = pod.spec.as_ref().and_then(|spec| {
+        let mut ephemeral = spec.ephemeral_containers.iter().flatten();
+        let is_ephemeral = ephemeral.any(|other| other.name == container.name);
+        spec.resources.as_ref().filter(|_| !is_ephemeral)
+    });
     let limit =
         |name: &str| resources::limit(own, name).or_else(|| resources::limit(pod_level, name));
 
@@ -513,6 +518,19 @@ mod tests {
         );
         assert_eq!(pod_limits(&pod(json!({}))).memory_bytes, None);
         assert_eq!(pod_limits(&pod(json!({}))).cpu_quota_us, None);
+    }
+
+    #[test]
+    fn an_ephemeral_container_inherits_no_limit() {
+        let spec = json!({
+            "resources": {"limits": {"cpu": "2", "memory": "1Gi"}},
+            "containers": [],
+            "ephemeralContainers": [{"name": "debug"}],
+        });
+        let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
+        let limits = effective_limits(&pod, &container(json!({"name": "debug"})));
+        assert_eq!(limits.cpu_quota_us, None);
+        assert_eq!(limits.memory_bytes, None);
     }
 
     #[test]
