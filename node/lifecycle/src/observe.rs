@@ -59,7 +59,10 @@ impl PodRuntime {
                 let record = self.record(container);
                 record.replace = false;
                 record.still = None;
-                record.started_image = Some(image.clone());
+                let previous_image = record.started_image.replace(image.clone());
+                if previous_image.is_some_and(|previous| previous != *image) {
+                    record.back_off = None;
+                }
                 if let Some(exit) = &record.last_exit {
                     record.back_off =
                         Some(BackOff::next(record.back_off.as_ref(), exit.finished_at));

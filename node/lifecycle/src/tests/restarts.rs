@@ -101,3 +101,17 @@ fn changed_image_is_pulled_immediately() {
         harness.image_ready("app");
     }
 }
+
+#[test]
+fn changed_image_resets_the_restart_backoff() {
+    let mut harness = Harness::running(pod(json!({"containers": [{"name": "app", "image": "x"}]})));
+    harness.exited("app", 0, 1);
+    harness.settle(|_| {});
+    harness.exited("app", 1, 1);
+
+    harness.pod.spec.as_mut().unwrap().containers[0].image = Some("y".to_owned());
+    harness.settle(|_| {});
+    assert_eq!(harness.restart_count("app"), 2);
+    let back_off = harness.runtime.containers["app"].back_off.as_ref().unwrap();
+    assert_eq!(back_off.delay_s, crate::backoff::INITIAL_S);
+}
