@@ -80,6 +80,16 @@ pub(crate) fn avoid(
     Ok(())
 }
 
+/// Has conntrack keep an idle, half-closed TCP connection for an hour, as kube-proxy does. With the kernel's default, a
+/// response that takes more than a minute loses its NAT mapping. A value that the operator has set is kept.
+pub fn extend_close_wait_timeout() -> Result<(), NetworkError> {
+    avoid(
+        "net/netfilter/nf_conntrack_tcp_timeout_close_wait",
+        "60",
+        "3600",
+    )
+}
+
 fn belongs_to(name: &str, interface: &str) -> bool {
     name.split('/').nth(3) == Some(interface)
 }

@@ -149,6 +149,8 @@ fn the_standby_restores_the_network_until_the_node_leaves() -> Result<()> {
         std::fs::remove_dir_all(&directory)?;
         application.cluster.stop_machine(NODE, Signal::SIGTERM)?;
         let namespace = application.namespace_of(NODE)?;
+        let close_wait = "cat /proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
+        ensure!(shell(&namespace, close_wait)?.trim() == "3600");
         let tables = shell(&namespace, "nft list tables | sort")?;
 
         shell(&namespace, "nft flush ruleset")?;

@@ -81,11 +81,7 @@ pub(super) fn rules_of<A: Address>(
     if spec.type_.as_deref() == Some("ExternalName")
         || is_headless(service)
         || has_other_proxy(service)
-        || service
-            .metadata
-            .labels
-            .as_ref()
-            .is_some_and(|labels| labels.contains_key("service.kubernetes.io/headless"))
+        || super::has_headless_label(&service.metadata)
         || cluster_ips.is_empty()
     {
         return rules;

@@ -19,6 +19,7 @@ use crate::network::ipv6::Ipv6Cidrs;
 pub(crate) use derive::{PortError, environment, snapshot, target_port};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use rule_cache::{RuleCache, Slices};
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -33,7 +34,7 @@ use trireme_model::typed::Typed;
 use trireme_model::{kinds, meta};
 use trireme_network::{
     Address, AddressPool, Cidr, NetworkError, ServiceRule, ServiceRules, ServiceRulesConfig,
-    SyncReport,
+    SyncReport, sysctl,
 };
 
 /// Minimum interval between updates of the kernel's Service rules. The first change is applied immediately. Changes
@@ -191,6 +192,12 @@ impl Services {
             })
     }
 
+    /// Returns the EndpointSlices that receive a Service's traffic. As in kube-proxy, the headless label excludes a slice.
+    fn proxied_slices_of(&self, key: &Key) -> impl Iterator<Item = &EndpointSlice> {
+        self.slices_of(key)
+            .filter(|slice| !has_headless_label(&slice.metadata))
+    }
+
     fn slices_of(&self, key: &Key) -> impl Iterator<Item = &EndpointSlice> {
         self.slices
             .get(key)
@@ -198,6 +205,11 @@ impl Services {
             .flat_map(|slices| slices.values())
             .map(Arc::as_ref)
     }
+}
+
+fn has_headless_label(metadata: &ObjectMeta) -> bool {
+    let labels = metadata.labels.as_ref();
+    labels.is_some_and(|labels| labels.contains_key("service.kubernetes.io/headless"))
 }
 
 fn key(object: &serde_json::Value) -> Key {
@@ -402,11 +414,14 @@ fn record_sync(network: &NodeNetwork, reports: &[SyncReport]) {
         }
     }
 
-    // The setting exists once the first rules have loaded the kernel module.
-    if !network.has_synced_rules()
-        && let Err(error) = conntrack::ensure_size(network.context.config.conntrack_max_per_core)
-    {
-        tracing::warn!(%error, "failed to raise net.netfilter.nf_conntrack_max");
+    // The settings exist once the first rules have loaded the kernel module.
+    if !network.has_synced_rules() {
+        if let Err(error) = conntrack::ensure_size(network.context.config.conntrack_max_per_core) {
+            tracing::warn!(%error, "failed to raise net.netfilter.nf_conntrack_max");
+        }
+        if let Err(error) = sysctl::extend_close_wait_timeout() {
+            tracing::warn!(%error, "failed to raise the conntrack timeout of half-closed connections");
+        }
     }
     network
         .rules_synced_at

@@ -88,7 +88,7 @@ fn usable_endpoints<'a, A: Address>(
             && p.protocol.as_deref().unwrap_or("TCP") == protocol
     };
     let mut usable = EndpointMap::new();
-    let slices = services.slices_of(key);
+    let slices = services.proxied_slices_of(key);
     for slice in slices.filter(|slice| slice.address_type == A::FAMILY) {
         let target = slice.ports.iter().flatten().find(matches);
         let Some(target) = target.and_then(|port| port_number(port.port)) else {
@@ -161,7 +161,7 @@ fn filter_by_hints<A: Address>(
 pub(super) fn ready_on(services: &Services, key: &Key, node: &str) -> usize {
     let select = |family: &str| {
         let slices = services
-            .slices_of(key)
+            .proxied_slices_of(key)
             .filter(|slice| slice.address_type == family);
         let all = slices.flat_map(|slice| slice.endpoints.iter().flatten());
         let here = all.filter(|endpoint| {
@@ -178,7 +178,7 @@ pub(super) fn ready_on(services: &Services, key: &Key, node: &str) -> usize {
 /// ready endpoint. If no node has a ready endpoint, they are the nodes with a terminating endpoint that is still
 /// serving.
 pub(crate) fn endpoint_nodes<'a>(services: &'a Services, key: &Key) -> BTreeSet<&'a str> {
-    let slices = services.slices_of(key);
+    let slices = services.proxied_slices_of(key);
     let endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
     let usable =
         endpoints.filter_map(|endpoint| Some((endpoint.node_name.as_deref()?, health(endpoint)?)));
@@ -257,6 +257,18 @@ mod tests {
         }
         let some = [(1, zones("z1")), (3, json!({})), (4, zones("z2"))];
         assert_eq!(selected(&some, "n1", Some("z1")), (vec![1, 3, 4], vec![]));
+    }
+
+    #[test]
+    fn ignores_a_slice_with_the_headless_label() {
+        let mut services = services(&[(1, json!({}))]);
+        services.apply_slice_change(Change::Upsert(json!({
+            "metadata": {"namespace": "default", "name": "web-2",
+                         "labels": {"kubernetes.io/service-name": "web", "service.kubernetes.io/headless": ""}},
+            "addressType": "IPv4", "ports": [{"name": "", "port": 8080}],
+            "endpoints": [{"addresses": ["10.42.0.2"], "nodeName": "n1"}]
+        })));
+        assert_eq!(ready_on(&services, &key(), "n1"), 1);
     }
 
     #[test]
