@@ -5,10 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use crate::{EventRecord, Outcome};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     Node, PersistentVolume, PersistentVolumeClaim, Pod, SecretReference, Volume,
 };
-use k8s_openapi::api::storage::v1::CSIDriverSpec;
+use k8s_openapi::api::storage::v1::{CSIDriverSpec, VolumeAttachment};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use trireme_model::volumes::digest;
@@ -194,11 +196,40 @@ pub fn may_mount(node: &Node, name: &str) -> bool {
     used.any(|volume| volume == name) && attached.any(|volume| volume.name == name)
 }
 
+/// The gRPC code with which a driver reports that a node cannot attach another volume.
+const RESOURCE_EXHAUSTED: i32 = 8;
+
+/// Returns true if an attachment failed on the node's volume limit, and the driver allows that limit to be updated.
+/// Without an update, the pod's replacement could be scheduled to the same node.
+pub fn exceeds_attach_limit(attachment: &VolumeAttachment, driver: Option<&CSIDriverSpec>) -> bool {
+    let status = attachment.status.as_ref();
+    let code = status.and_then(|status| status.attach_error.as_ref()?.error_code);
+    let period = driver.and_then(|driver| driver.node_allocatable_update_period_seconds);
+    code == Some(RESOURCE_EXHAUSTED) && period.is_some()
+}
+
+/// Returns the outcome and the event of a pod whose volume exceeds the node's attachment limit.
+pub(crate) fn attach_limit_failure(volume: &str) -> (Outcome, EventRecord) {
+    const REASON: &str = "VolumeAttachmentLimitExceeded";
+    let message = format!("Cannot attach volume {volume:?}: the node is at its attachment limit");
+    let outcome = Outcome {
+        phase: "Failed".to_owned(),
+        reason: REASON.to_owned(),
+        message: format!("Pod was rejected: {message}"),
+    };
+    (outcome, EventRecord::warning(REASON, message, None))
+}
+
 /// The values of a PVC's `status.allocatedResourceStatuses` that mean that the CSI controller has expanded the volume,
 /// but the node has not yet expanded its file system.
 const NODE_RESIZE_STATES: [&str; 2] = ["NodeResizePending", "NodeResizeInProgress"];
 /// The PVC conditions that are removed once the file system is expanded.
-const RESIZE_CONDITIONS: [&str; 2] = ["FileSystemResizePending", "Resizing"];
+const RESIZE_CONDITIONS: [&str; 4] = [
+    "FileSystemResizePending",
+    "Resizing",
+    "ControllerResizeError",
+    "NodeResizeError",
+];
 
 /// Returns true if the controller has expanded a PVC's volume and the node must expand the file system.
 pub fn needs_node_expansion(claim: &PersistentVolumeClaim) -> bool {
@@ -208,10 +239,48 @@ pub fn needs_node_expansion(claim: &PersistentVolumeClaim) -> bool {
     let states = status.allocated_resource_statuses.as_ref();
     let state = states.and_then(|states| states.get("storage"));
     let mut conditions = status.conditions.iter().flatten();
-    state.is_some_and(|state| NODE_RESIZE_STATES.contains(&state.as_str()))
-        || conditions.any(|condition| {
+    match state {
+        Some(state) => NODE_RESIZE_STATES.contains(&state.as_str()),
+        // Older versions of the external-resizer set only the condition.
+        None => conditions.any(|condition| {
             condition.type_ == "FileSystemResizePending" && condition.status == "True"
-        })
+        }),
+    }
+}
+
+/// Returns the status patch for a PVC whose expansion failed on the node (KEP-1790). An infeasible expansion is left to
+/// the external-resizer, which can restart it with another size.
+///
+/// Returns `None` if the resizer does not track the expansion's state, or if the PVC already reports such a failure.
+/// Every update of the PVC triggers a retry, so writing each new message would bypass the backoff.
+pub fn expansion_failure_patch(
+    claim: &Value,
+    is_infeasible: bool,
+    message: &str,
+    now: Timestamp,
+) -> Option<Value> {
+    let status = &claim["status"];
+    let old_state = status["allocatedResourceStatuses"]["storage"].as_str()?;
+    let state = match is_infeasible {
+        true => "NodeResizeInfeasible",
+        false => "NodeResizeInProgress",
+    };
+    if state == old_state {
+        return None;
+    }
+
+    let mut conditions = status["conditions"].as_array().cloned().unwrap_or_default();
+    conditions.retain(|condition| condition["type"] != "NodeResizeError");
+    conditions.push(json!({
+        "type": "NodeResizeError",
+        "status": "True",
+        "lastTransitionTime": trireme_model::meta::timestamp(now),
+        "message": message,
+    }));
+    Some(json!({
+        "metadata": {"resourceVersion": claim["metadata"]["resourceVersion"]},
+        "status": {"allocatedResourceStatuses": {"storage": state}, "conditions": conditions},
+    }))
 }
 
 /// Returns the status patch for a PVC whose file system was expanded to `capacity`.
@@ -390,5 +459,35 @@ mod tests {
         assert_eq!(patch["status"]["capacity"]["storage"], "2Gi");
         assert_eq!(patch["metadata"]["resourceVersion"], "7");
         assert!(expanded_status_patch(&claim(json!({})), "2Gi")["status"]["conditions"].is_null());
+    }
+
+    #[test]
+    fn failed_expansion_is_retried_unless_infeasible() {
+        let pending = json!({"metadata": {"resourceVersion": "7"}, "status": {
+            "allocatedResourceStatuses": {"storage": "NodeResizePending"},
+            "conditions": [{"type": "FileSystemResizePending", "status": "True"}]}});
+        let now = Timestamp::UNIX_EPOCH;
+        for is_infeasible in [false, true] {
+            let failed =
+                expansion_failure_patch(&pending, is_infeasible, "first", now).expect("a patch");
+            assert_eq!(failed["status"]["conditions"][1]["type"], "NodeResizeError");
+            assert!(expansion_failure_patch(&failed, is_infeasible, "second", now).is_none());
+            assert!(expanded_status_patch(&failed, "2Gi")["status"]["conditions"].is_null());
+            assert_eq!(needs_node_expansion(&read(failed)), !is_infeasible);
+        }
+    }
+
+    #[test]
+    fn attach_limit_requires_resource_exhausted_and_an_update_period() {
+        let failed = |code: i32| -> VolumeAttachment {
+            read(
+                json!({"metadata": {}, "spec": {"attacher": "d", "nodeName": "n", "source": {}},
+                "status": {"attached": false, "attachError": {"errorCode": code}}}),
+            )
+        };
+        let driver: CSIDriverSpec = read(json!({"nodeAllocatableUpdatePeriodSeconds": 10}));
+        assert!(exceeds_attach_limit(&failed(8), Some(&driver)));
+        assert!(!exceeds_attach_limit(&failed(13), Some(&driver)));
+        assert!(!exceeds_attach_limit(&failed(8), None));
     }
 }

@@ -10,7 +10,7 @@ use crate::runtime::{
     Termination, VolumeState,
 };
 use crate::time::seconds_between;
-use crate::{adopt, devices, probes, spec, stop};
+use crate::{adopt, csi, devices, probes, spec, stop};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -201,6 +201,13 @@ impl PodRuntime {
             Report::ClaimsFailed(cause) => {
                 let problem = format!("Failed to prepare dynamic resources: {cause}");
                 return self.fail_volume_setup("FailedPrepareDynamicResources", vec![problem], now);
+            }
+            Report::AttachLimitExceeded(volume) => {
+                if self.outcome.is_none() && self.termination.is_none() {
+                    let (outcome, event) = csi::attach_limit_failure(&volume);
+                    events.push(event);
+                    self.outcome = Some(outcome);
+                }
             }
             Report::VolumesLost => {
                 if self.volumes == VolumeState::Ready {

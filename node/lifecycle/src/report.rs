@@ -194,6 +194,8 @@ pub enum Report {
     TryAgain,
     /// The node evicts the pod immediately, for node pressure or for exceeding a storage limit.
     Evicted(Outcome),
+    /// The named volume cannot be attached, because the node has reached its attachment limit. The pod fails.
+    AttachLimitExceeded(String),
     /// The Pod object was deleted, by the agent or by another client.
     Deleted,
     /// Deleting the Pod object failed.

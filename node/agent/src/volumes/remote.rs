@@ -168,6 +168,12 @@ impl Entry {
             .map_err(|cause| FileError::new(&self.file, cause))
     }
 
+    /// Records that the volume may no longer be staged. If `NodeUnstageVolume` then fails, the next pod stages the volume
+    /// again instead of publishing an empty staging directory.
+    pub fn mark_unstaging(&self) -> Result<(), FileError> {
+        self.clone().set_step(Step::Begun)
+    }
+
     pub fn remove(&self) -> Result<(), FileError> {
         match std::fs::remove_file(&self.file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -389,5 +395,18 @@ mod tests {
         assert!(old.record.is_mounted());
         old.record.boot = "another".to_owned();
         assert!(!old.record.is_mounted());
+    }
+
+    #[test]
+    fn volume_being_unstaged_is_in_use_but_not_mounted() {
+        let root = tempfile::tempdir().unwrap();
+        let node = root.path();
+        entry(node, "a", "h", Step::Mounted)
+            .mark_unstaging()
+            .unwrap();
+        assert_eq!(in_use(node).len(), 1);
+
+        let next = entry(node, "b", "h", Step::Wanted);
+        assert_eq!(next.others(node)[0].step, Step::Begun);
     }
 }

@@ -209,3 +209,18 @@ fn post_start_failure_stops_the_container() {
     });
     assert_eq!(harness.actions(), ["Signal app SIGTERM 30"]);
 }
+
+#[test]
+fn pod_fails_when_the_attach_limit_is_exceeded() {
+    let mut harness = Harness::new(pod(json!({
+        "containers": [{"name": "app", "image": "nginx"}]
+    })));
+    harness.step();
+    harness.report(Report::AttachLimitExceeded("pv".to_owned()));
+    harness.step();
+    assert_eq!(harness.phase(), "Failed");
+    assert_eq!(
+        harness.status().reason.as_deref(),
+        Some("VolumeAttachmentLimitExceeded")
+    );
+}

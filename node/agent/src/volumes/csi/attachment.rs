@@ -2,6 +2,8 @@
 
 use super::MountRequest;
 use super::error::{CsiError, ReadError};
+use super::registration::refresh_node_info;
+use crate::context::mailbox::PodMessage;
 use crate::context::pod_index::PodSnapshot;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
@@ -10,7 +12,8 @@ use std::time::Duration;
 use trireme_model::kinds;
 use trireme_model::typed::Typed;
 use trireme_model::volumes::{attachment_name, status_name};
-use trireme_node_lifecycle::csi::may_mount;
+use trireme_node_lifecycle::Report;
+use trireme_node_lifecycle::csi::{exceeds_attach_limit, may_mount};
 
 /// How long to wait for a volume to be attached, as in the kubelet. After the timeout, the CSI controller continues to
 /// attach the volume, so the pod's next mount attempt may find the volume attached.
@@ -80,16 +83,38 @@ pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, 
             () = tokio::time::sleep(ATTACH_TIMEOUT) => Err(not_attached()),
         }
     };
-    request
+    let waited = request
         .warn_if_slow(waiting, || not_attached().to_string())
-        .await?;
+        .await;
+    if matches!(waited, Err(CsiError::NotAttached { .. })) {
+        reject_pod_if_over_limit(request, uid).await;
+    }
+    waited?;
     publish_context(request).await
 }
 
-/// Returns the publish context: the VolumeAttachment's `attachmentMetadata`.
-pub(super) async fn publish_context(
-    request: &MountRequest<'_>,
-) -> Result<BTreeMap<String, String>, CsiError> {
+/// Fails the pod and refreshes the CSINode object if the node cannot attach another volume (KEP-4876).
+async fn reject_pod_if_over_limit(request: &MountRequest<'_>, uid: &str) {
+    let Ok(attachment) = read(request).await else {
+        return;
+    };
+    if !exceeds_attach_limit(&attachment, request.driver_spec) {
+        return;
+    }
+
+    let driver = request.volume.driver.as_str();
+    if let Err(error) = refresh_node_info(request.manager, driver).await {
+        tracing::warn!(driver, %error, "failed to refresh the volume limit of a CSI driver");
+    }
+    let report = Report::AttachLimitExceeded(request.volume.name.clone());
+    request
+        .manager
+        .pods
+        .send(uid, PodMessage::report(report))
+        .await;
+}
+
+async fn read(request: &MountRequest<'_>) -> Result<VolumeAttachment, CsiError> {
     let name = name(request);
     let failed = |cause| CsiError::ReadAttachment {
         name: name.clone(),
@@ -98,10 +123,16 @@ pub(super) async fn publish_context(
     let kind = kinds::VOLUME_ATTACHMENT;
     let object = request.manager.context.client.get(kind, "", &name).await;
     let object = object.map_err(|error| failed(ReadError::Api(error)))?;
-    let attachment =
-        VolumeAttachment::read(object).map_err(|error| failed(ReadError::Decode(error)))?;
+    VolumeAttachment::read(object).map_err(|error| failed(ReadError::Decode(error)))
+}
+
+/// Returns the publish context: the VolumeAttachment's `attachmentMetadata`.
+pub(super) async fn publish_context(
+    request: &MountRequest<'_>,
+) -> Result<BTreeMap<String, String>, CsiError> {
+    let attachment = read(request).await?;
     if attachment.metadata.deletion_timestamp.is_some() {
-        return Err(CsiError::Detaching(name));
+        return Err(CsiError::Detaching(name(request)));
     }
     let status = attachment.status.unwrap_or_default();
     Ok(status.attachment_metadata.unwrap_or_default())

@@ -59,9 +59,14 @@ impl Driver {
                 Ability::Unknown | Ability::GetVolumeStats | Ability::VolumeCondition => {}
             }
         }
-        let call = node.node_get_info(NodeGetInfoRequest {});
-        let info = call_with_timeout("NodeGetInfo", QUERY_TIMEOUT, call).await?;
+        let info = driver.node_info().await?;
         Ok((driver, info))
+    }
+
+    pub(super) async fn node_info(&self) -> Result<NodeGetInfoResponse, PluginError> {
+        let mut node = self.node();
+        let call = node.node_get_info(NodeGetInfoRequest {});
+        call_with_timeout("NodeGetInfo", QUERY_TIMEOUT, call).await
     }
 
     fn node(&self) -> NodeClient<Channel> {

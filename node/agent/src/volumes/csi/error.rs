@@ -5,6 +5,7 @@ use crate::error::FileError;
 use crate::plugin_client::PluginError;
 use std::io;
 use std::path::PathBuf;
+use tonic::Code;
 
 /// A failure to register a CSI driver, or to mount or unmount one of its volumes.
 #[derive(Debug, thiserror::Error)]
@@ -58,4 +59,49 @@ pub(crate) enum ReadError {
     Api(trireme_client::Error),
     #[error(transparent)]
     Decode(serde_json::Error),
+}
+
+/// Returns the gRPC code of a call that the driver has finished with an error. Returns `None` if the operation may still
+/// be in progress.
+pub(super) fn final_code(error: &PluginError) -> Option<Code> {
+    let PluginError::Status { status, .. } = error else {
+        return None;
+    };
+    match status.code() {
+        Code::Cancelled
+        | Code::DeadlineExceeded
+        | Code::Unavailable
+        | Code::ResourceExhausted
+        | Code::Aborted => None,
+        code => Some(code),
+    }
+}
+
+/// Returns true if the driver rejected a call, so that there is nothing to undo. `Internal` and `Unknown` can also mean
+/// partial work or a broken connection, and `AlreadyExists` means that an earlier call took effect.
+pub(super) fn is_rejection(error: &PluginError) -> bool {
+    final_code(error)
+        .is_some_and(|code| !matches!(code, Code::Internal | Code::Unknown | Code::AlreadyExists))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uncertain_outcomes_are_not_rejections() {
+        let error = |code| PluginError::Status {
+            call: "NodeStageVolume",
+            status: tonic::Status::new(code, "failed"),
+        };
+        assert!(is_rejection(&error(Code::InvalidArgument)));
+        for code in [
+            Code::DeadlineExceeded,
+            Code::Aborted,
+            Code::Internal,
+            Code::Unknown,
+        ] {
+            assert!(!is_rejection(&error(code)));
+        }
+    }
 }

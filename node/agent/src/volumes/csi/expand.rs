@@ -1,7 +1,7 @@
 //! Node-side volume expansion. After the CSI controller has expanded a volume and updated its PVC, the node calls
 //! `NodeExpandVolume` to resize the file system. The node resizes the file system of a local block device itself.
 
-use super::error::CsiError;
+use super::error::{CsiError, final_code};
 use super::{MountRequest, lock, secrets, staging};
 use crate::context::pod_index::PodSnapshot;
 use crate::host::checkpoint::PodDirectory;
@@ -14,13 +14,16 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
+use tonic::Code;
 use trireme_client::{Change, Informer, InformerOptions, PatchType};
 use trireme_model::quantity::{Quantity, QuantityError};
 use trireme_model::typed::Typed;
 use trireme_model::volumes::claim_of;
 use trireme_model::{kinds, meta};
 use trireme_node_lifecycle::EventRecord;
-use trireme_node_lifecycle::csi::{expanded_status_patch, needs_node_expansion};
+use trireme_node_lifecycle::csi::{
+    expanded_status_patch, expansion_failure_patch, needs_node_expansion,
+};
 use trireme_proto::csi::{CapacityRange, NodeExpandVolumeRequest};
 
 /// Initial delay before retrying a failed expansion. It doubles each time.
@@ -201,9 +204,43 @@ async fn expand_volume(
             volume_capability: Some(mount.capability(&driver)),
             secrets: secrets(manager, volume.expand_secret.as_ref()).await?,
         };
-        driver.expand(request).await?;
+        if let Err(error) = driver.expand(request).await {
+            report_failure(manager, claim, &error).await;
+            return Err(error.into());
+        }
     }
     report_expanded(manager, snapshot, claim, &capacity).await
+}
+
+/// Records a final error of `NodeExpandVolume` in the PVC status.
+async fn report_failure(manager: &VolumeManager, claim: &Value, error: &PluginError) {
+    let is_infeasible = match final_code(error) {
+        // `FailedPrecondition` means that the driver cannot expand the volume while it is in use.
+        None | Some(Code::FailedPrecondition) => return,
+        Some(Code::InvalidArgument | Code::OutOfRange | Code::NotFound) => true,
+        // The resizer accepts a lowered request only after the node has given up on the previous size.
+        Some(_) => {
+            storage_bytes(&claim["spec"]["resources"]["requests"])
+                < storage_bytes(&claim["status"]["allocatedResources"])
+        }
+    };
+    let message = error.to_string();
+    let Some(patch) =
+        expansion_failure_patch(claim, is_infeasible, &message, trireme_client::now())
+    else {
+        return;
+    };
+
+    let kind = kinds::PERSISTENT_VOLUME_CLAIM;
+    let namespace = meta::namespace(claim);
+    let name = meta::name(claim);
+    let client = &manager.context.client;
+    let patched = client
+        .patch(kind, namespace, name, "status", PatchType::Merge, &patch)
+        .await;
+    if let Err(error) = patched {
+        tracing::warn!(namespace, claim = name, %error, "failed to record an expansion failure in a PVC");
+    }
 }
 
 fn is_resized_by_node(volume: &ResolvedVolume) -> bool {

@@ -26,7 +26,7 @@ use crate::host::machine;
 use crate::host::sync::lock;
 use crate::volumes::VolumeManager;
 use driver::Driver;
-use error::ReadError;
+use error::{ReadError, is_rejection};
 use k8s_openapi::api::core::v1::{Pod, SecretReference, ServiceAccountTokenProjection};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec};
 use serde_json::{Map, json};
@@ -62,6 +62,8 @@ const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 /// This node's CSI drivers and the state of their volume operations.
 pub(crate) struct Drivers {
     registered: Mutex<BTreeMap<String, Arc<Driver>>>,
+    /// Node info that was fetched after an attachment exceeded the node's limit, until the registry publishes it.
+    refreshed_infos: Mutex<csi_node::DriverInfos>,
     /// A lock for each CSI volume, which serializes the operations on it. The key is the name that the volume has in
     /// the Node's `volumesInUse`.
     volume_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
@@ -80,6 +82,7 @@ impl Drivers {
     pub fn new(client: Client) -> Self {
         Drivers {
             registered: Mutex::default(),
+            refreshed_infos: Mutex::default(),
             volume_locks: Mutex::default(),
             expansion_watches: Mutex::default(),
             reported: watch::Sender::default(),
@@ -212,6 +215,7 @@ impl MountRequest<'_> {
             false => BTreeMap::new(),
         };
         let _guard = manager.drivers.lock_volume(volume).await;
+        let previous_step = entry.record.step;
         entry.set_step(Step::Begun)?;
 
         let others = entry.others(&manager.context.config.data);
@@ -228,10 +232,21 @@ impl MountRequest<'_> {
                 secrets: secrets(manager, volume.stage_secret.as_ref()).await?,
                 volume_context: volume.attributes.clone(),
             };
-            self.warn_if_slow(driver.stage(request), || {
-                format!("waiting for driver {} to stage the volume", volume.driver)
-            })
-            .await?;
+            let staged = self
+                .warn_if_slow(driver.stage(request), || {
+                    format!("waiting for driver {} to stage the volume", volume.driver)
+                })
+                .await;
+            // A rejected call needs no `NodeUnstageVolume`, unless an earlier call may have staged the volume.
+            if staged.as_ref().is_err_and(is_rejection)
+                && previous_step == Step::Wanted
+                && others.iter().all(|other| other.step == Step::Wanted)
+                && require_unmounted(&staging).is_ok()
+            {
+                remove_staging_directory(&staging);
+                entry.set_step(Step::Wanted)?;
+            }
+            staged?;
         }
 
         self.publish(&driver, publish_context).await?;
@@ -403,19 +418,27 @@ pub(super) async fn unmount(
     if let Some(staging) = staging(manager, &driver, volume)
         && !others.iter().any(|other| other.step >= Step::Begun)
     {
+        // A full disk must not keep the volume mounted.
+        if let Err(error) = entry.mark_unstaging() {
+            tracing::warn!(%error, "failed to record that a CSI volume is being unstaged");
+        }
         let request = NodeUnstageVolumeRequest {
             volume_id: volume.handle.clone(),
             staging_target_path: driver_path(node, &staging),
         };
         driver.unstage(request).await?;
         require_unmounted(&staging)?;
-        // Remove the directories only if they are empty, so that files left by the driver are not deleted.
-        let _ = std::fs::remove_dir(&staging);
-        let _ = staging.parent().map(std::fs::remove_dir);
+        remove_staging_directory(&staging);
     }
 
     entry.remove()?;
     Ok(())
+}
+
+/// Removes a staging directory and its parent only if they are empty, so that files left by the driver are not deleted.
+fn remove_staging_directory(staging: &Path) {
+    let _ = std::fs::remove_dir(staging);
+    let _ = staging.parent().map(std::fs::remove_dir);
 }
 
 /// Fails if the path is still mounted. Some drivers report success without unmounting.

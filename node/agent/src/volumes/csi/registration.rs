@@ -43,6 +43,14 @@ pub(crate) async fn connect(
     })
 }
 
+/// Fetches a driver's node info for the next update of the CSINode object.
+pub(super) async fn refresh_node_info(manager: &VolumeManager, name: &str) -> Result<(), CsiError> {
+    let driver = manager.drivers.get(name)?;
+    let info = driver.node_info().await?;
+    lock(&manager.drivers.refreshed_infos).insert(name.to_owned(), info);
+    Ok(())
+}
+
 /// The current node info of each driver, and the node info that was last published to the API server.
 #[derive(Default)]
 pub(crate) struct DriverRegistry {
@@ -64,6 +72,13 @@ impl DriverRegistry {
     /// Writes this node's CSI drivers to its CSINode object if they changed. `all_queried` is true if no driver
     /// registration is in progress.
     pub async fn publish(&mut self, manager: &VolumeManager, all_queried: bool) {
+        let refreshed = std::mem::take(&mut *lock(&manager.drivers.refreshed_infos));
+        for (name, info) in refreshed {
+            if let Some(current) = self.infos.get_mut(&name) {
+                *current = info;
+            }
+        }
+
         // After an agent restart, wait until all registration sockets have been queried. Publishing earlier would
         // remove from the CSINode object the drivers that are still running but have not been queried yet.
         let is_complete = self.published.is_some() || all_queried;
