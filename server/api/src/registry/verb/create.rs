@@ -74,11 +74,7 @@ pub(crate) async fn create_checked(
     track: FieldTracking,
 ) -> Result<Outcome, Status> {
     // Kubernetes ignores a resource version that is zero or not a number.
-    if matches!(meta::resource_version(&object).parse::<u64>(), Ok(1..)) {
-        return Err(Status::bad_request(
-            "resourceVersion should not be set on objects to be created",
-        ));
-    }
+    let has_resource_version = matches!(meta::resource_version(&object).parse::<u64>(), Ok(1..));
     meta::clear_resource_version(&mut object);
     set_request_namespace(&target, &mut object)?;
     let is_name_in_path = !target.name.is_empty();
@@ -101,6 +97,12 @@ pub(crate) async fn create_checked(
         };
         let admitted = admit(&write, &attempts.decisions, object.clone(), track, &naming);
         let (new, extra_txn, feedback) = match admitted {
+            // As in Kubernetes, a rejection by admission takes precedence.
+            Ok(Admission::Admitted(_)) if has_resource_version => {
+                return Err(Status::bad_request(
+                    "resourceVersion should not be set on objects to be created",
+                ));
+            }
             Ok(Admission::Admitted(parts)) => parts,
             Ok(Admission::Renamed(name)) if is_name_in_path => {
                 return Err(Status::bad_request(format!(
