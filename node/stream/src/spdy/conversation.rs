@@ -237,9 +237,12 @@ async fn flow_control_starts_with_first_window_update() {
     // The blocked send continues only after the client has also enlarged the connection-level flow control window,
     // which has stream ID 0.
     client.numbers(WINDOW_UPDATE, &[0, 128 * 1024]).await;
+    // The stream's window has room for one byte.
+    assert_eq!(client.receive().await, Received::Data(1, "l".into(), false));
+    client.numbers(WINDOW_UPDATE, &[1, 4]).await;
     assert_eq!(
         client.receive().await,
-        Received::Data(1, "later".into(), false)
+        Received::Data(1, "ater".into(), false)
     );
     sending.await.unwrap().unwrap();
 }
