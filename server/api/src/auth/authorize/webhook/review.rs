@@ -99,9 +99,7 @@ pub(super) fn decision(body: &[u8]) -> Result<Decision, serde_json::Error> {
     if let Some(kind) = review.get("kind").and_then(Value::as_str)
         && !matches!(kind, "" | "SubjectAccessReview")
     {
-        return Err(serde::de::Error::custom(
-            "the response is not a SubjectAccessReview",
-        ));
+        return Err(serde::de::Error::custom("it has another kind"));
     }
     // Require an object, because serde would also read the fields of a struct from an array.
     let status: Option<Map<String, Value>> =
