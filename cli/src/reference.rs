@@ -22,6 +22,7 @@ const VARIABLES: &[(&str, &str, &str)] = &[
     ("SSL_CERT_FILE", "`trireme`", "CA bundle that replaces the system's."),
     ("SYSTEMD_EXEC_PID", "`server`, `node`", "Set by systemd, which then performs the restarts of `trireme upgrade`."),
     ("NOTIFY_SOCKET", "`server`, `node`", "Socket for systemd's readiness notification."),
+    ("WATCHDOG_USEC", "`server`, `node`", "Set by systemd's `WatchdogSec`, which is not supported and causes a warning."),
     ("TRIREME_PLANTED_BUG", "`server`", "Plants a known bug to check that a test finds it. Never set it in a real cluster."),
     ("SUDO_UID", "`up`", "With `SUDO_GID`, the owner of the generated kubeconfig."),
     ("SOURCE_DATE_EPOCH", "`image build`", "Timestamp for reproducible image builds."),

@@ -99,6 +99,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     let existing = State::load(&data)?;
     // If `up` is interrupted, it removes the cluster only if this run created all of the cluster's state.
     let is_new = existing.is_none() && !down::check_new_cluster(&data)?;
+    let was_started_before = existing.is_some();
     let mut state = match existing {
         Some(state) => {
             check_size(&options, &data, &state)?;
@@ -132,7 +133,14 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         ),
     ] {
         if let Some(path) = flag {
-            *saved = Some(path.canonicalize()?);
+            let previous = saved.replace(path.canonicalize()?);
+            if was_started_before && previous != *saved {
+                eprintln!(
+                    "warning: running servers and nodes keep their configuration, and do not read or validate {}; \
+                     to apply it, stop their processes and run `trireme up` again",
+                    path.display()
+                );
+            }
         }
     }
 
