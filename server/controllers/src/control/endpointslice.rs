@@ -263,7 +263,15 @@ fn reconcile_family(
     let labels = labels(service);
     let mut slices: BTreeMap<Vec<Port>, Vec<&Arc<EndpointSlice>>> = BTreeMap::new();
     for slice in existing {
-        slices.entry(ports_of(slice)).or_default().push(slice);
+        let mut ports = ports_of(slice);
+        // A placeholder takes the first endpoints in place, so that no client sees it beside their slice.
+        if slice.endpoints.as_ref().is_none_or(Vec::is_empty)
+            && !desired.contains_key(&ports)
+            && let Some(wanted) = desired.keys().next()
+        {
+            ports.clone_from(wanted);
+        }
+        slices.entry(ports).or_default().push(slice);
     }
 
     for (ports, found) in &slices {
@@ -348,7 +356,7 @@ fn reconcile_family(
                 slice.endpoints.as_deref().unwrap_or_default(),
                 &content,
             );
-            update(slice, content, &labels, time, plan);
+            update(slice, &ports, content, &labels, time, plan);
         }
     }
 
@@ -398,6 +406,7 @@ fn create(
 
 fn update(
     slice: &Arc<EndpointSlice>,
+    ports: &[Port],
     endpoints: Vec<Endpoint>,
     labels: &BTreeMap<String, String>,
     time: Option<jiff::Timestamp>,
@@ -410,6 +419,7 @@ fn update(
     }
     let mut updated = EndpointSlice::clone(slice);
     updated.endpoints = Some(endpoints);
+    updated.ports = Some(slice_ports(ports));
     updated.metadata.labels = Some(labels.clone());
     trigger_time::annotate(&mut updated, time);
     plan.push(Intent::new(

@@ -344,3 +344,20 @@ fn selectorless_service_endpoints_are_kept_and_mirrored() {
     assert!(mirror(&world).is_none());
     world.assert_fixpoint();
 }
+
+#[test]
+fn the_placeholder_slice_takes_the_first_endpoints() {
+    let mut world = cluster(1, 0);
+    world.settle();
+    let placeholder = world.all(kinds::ENDPOINT_SLICE)[0].clone();
+
+    world.edit(kinds::DEPLOYMENT, "web", |deployment| {
+        deployment["spec"]["replicas"] = json!(1);
+    });
+    world.settle();
+    let slices = world.all(kinds::ENDPOINT_SLICE);
+    assert_eq!(slices.len(), 1);
+    assert_eq!(slices[0]["metadata"]["uid"], placeholder["metadata"]["uid"]);
+    assert_eq!(at(slices[0], "/ports/0/port"), 8080);
+    assert_eq!(endpoints(&world).len(), 1);
+}
