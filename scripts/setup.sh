@@ -50,7 +50,8 @@ xfsprogs|formats a volume in the test VM
 gcc-aarch64-linux-gnu|cross-compiles for arm64
 libc6-dev-arm64-cross|C library for arm64
 libglib2.0-0|library of qemu-user, which runs the unit tests for arm64
-postgresql|the database that Patroni manages'
+postgresql|the database that Patroni manages
+default-jdk-headless|compiles and runs the tests of fabric8 and Spark'
 bench_packages='wrk|HTTP/1.1 load generator for the proxy benchmark
 nghttp2-client|HTTP/2 load generator for the proxy benchmark (h2load)
 haproxy|baseline for the proxy benchmark
