@@ -21,6 +21,8 @@ tar -C "$java_home" --create --dereference --ignore-failed-read --exclude=src.zi
 cp "$1"/jars/*.jar root/opt/spark/jars
 ldd "$java_home"/bin/java "$java_home"/lib/{server/libjvm,libzip,libnet}.so |
   grep -o '/[^ ]* (' | tr -d ' (' | grep -v "^$java_home" | sort -u | xargs cp --dereference --parents -t root
+# The zstd library in Spark's JAR files needs this one too.
+cp --dereference --parents -t root "/lib/$(uname -m)-linux-gnu/libpthread.so.0"
 "#;
 
 const DOCKERFILE: &str = r#"

@@ -7,7 +7,7 @@ import org.apache.spark.api.java.JavaSparkContext;
 import scala.Tuple2;
 
 /** Sums the even and the odd numbers up to 1,000 with a shuffle, and prints which executors ran the tasks. */
-final class SparkJob {
+public final class SparkJob {
   public static void main(String[] arguments) {
     try (var context = new JavaSparkContext(new SparkConf())) {
       JavaRDD<Integer> numbers = context.parallelize(IntStream.rangeClosed(1, 1000).boxed().toList(), 4);
