@@ -58,7 +58,7 @@ impl PodRuntime {
             } => {
                 let record = self.record(container);
                 record.replace = false;
-                record.still = None;
+                record.clear_old_resources();
                 let previous_image = record.started_image.replace(image.clone());
                 if previous_image.is_some_and(|previous| previous != *image) {
                     record.back_off = None;

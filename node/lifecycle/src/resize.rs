@@ -175,16 +175,16 @@ pub(crate) fn needs_restart(
     let Some(granted) = allocated.containers.get(&container.name) else {
         return false;
     };
-    let before = runtime
-        .resizing
-        .as_ref()
-        .and_then(|resizing| resizing.whole.as_ref());
+    let inherited = record
+        .inherited_resources
+        .as_deref()
+        .or_else(|| runtime.resizing.as_ref()?.whole.as_ref());
     let policies = container.resize_policy.iter().flatten();
     policies
         .filter(|policy| policy.restart_policy == "RestartContainer")
         .any(|policy| {
             let name = policy.resource_name.as_str();
-            request_and_limit(old_resources, before, name)
+            request_and_limit(old_resources, inherited, name)
                 != request_and_limit(granted, allocated.whole.as_ref(), name)
         })
 }
@@ -338,12 +338,12 @@ impl PodRuntime {
             .replace(requested.clone())
             .unwrap_or_default();
         for (name, record) in &mut self.containers {
-            let previous = old.containers.get(name);
-            if record.alive()
-                && record.still.is_none()
-                && (previous != requested.containers.get(name) || old.whole != requested.whole)
-            {
-                record.still = previous.cloned();
+            if record.alive() && record.still.is_none() {
+                record.set_applied_resources(name, &old, &requested);
+            }
+            // The new resources may fix a crash loop. As in the kubelet, only the container's own resources count.
+            if old.containers.get(name) != requested.containers.get(name) {
+                record.back_off = None;
             }
         }
 
@@ -378,10 +378,7 @@ impl PodRuntime {
                 continue;
             };
             if running == attempt {
-                let current = result.allocation.containers.get(name);
-                record.still = current
-                    .filter(|resources| granted.containers.get(name) != Some(*resources))
-                    .cloned();
+                record.set_applied_resources(name, &result.allocation, &granted);
             }
         }
 
@@ -390,6 +387,9 @@ impl PodRuntime {
         if result.allocation != granted {
             // The node admitted a newer resize while this one was being applied. The newer resize still has to be
             // applied, so do not report completion.
+            if result.last {
+                resizing.whole = result.allocation.whole;
+            }
             return None;
         }
 
@@ -429,6 +429,26 @@ impl PodRuntime {
 }
 
 impl ContainerRuntime {
+    /// Records that the container `name` runs with the resources in `applied`, while the node has allocated `granted`.
+    fn set_applied_resources(&mut self, name: &str, applied: &Allocation, granted: &Allocation) {
+        // An ephemeral container has no allocation, and is never resized.
+        let Some(own) = applied.containers.get(name) else {
+            return;
+        };
+        if granted.containers.get(name) == Some(own) && granted.whole == applied.whole {
+            self.clear_old_resources();
+        } else {
+            self.still = Some(own.clone());
+            self.inherited_resources = Some(Box::new(applied.whole.clone().unwrap_or_default()));
+        }
+    }
+
+    /// Records that the container runs with its allocated resources.
+    pub(crate) fn clear_old_resources(&mut self) {
+        self.still = None;
+        self.inherited_resources = None;
+    }
+
     /// Returns true if the container is still running with its old resources.
     fn has_old_resources(&self) -> bool {
         self.alive() && self.still.is_some()

@@ -305,6 +305,11 @@ pub struct ContainerRuntime {
     /// The resources from before a resize. Set while the node has allocated new resources but the container is still
     /// running with the old ones.
     pub still: Option<ResourceRequirements>,
+    /// The pod-level resources from which the running container inherited its limits, or empty resources if there were
+    /// none. Set together with `still`, except in an older agent's checkpoint. They differ from [`Resizing::whole`] if
+    /// the container was restarted or resized during a resize that has not completed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inherited_resources: Option<Box<ResourceRequirements>>,
 }
 
 impl ContainerRuntime {
@@ -386,7 +391,7 @@ pub struct Pending {
 pub struct Resizing {
     /// The pod generation that requested the resize.
     pub generation: Option<i64>,
-    /// The pod-level resources before the resize.
+    /// The pod-level resources that were last applied in full.
     pub whole: Option<ResourceRequirements>,
     /// True while the node agent is executing a `Resize` action, which writes the new resources to the cgroups.
     pub begun: bool,

@@ -51,6 +51,8 @@ struct ActualState {
     live: BTreeMap<String, u32>,
     /// The time of each container's latest exit.
     exited_at: BTreeMap<String, Timestamp>,
+    /// The container that was resized since its last start, which reset its backoff.
+    resized: Option<String>,
     /// Start and exit times of each container's attempts.
     starts: BTreeMap<String, Vec<(Timestamp, Option<Timestamp>)>>,
     in_flight: Vec<Action>,
@@ -92,6 +94,7 @@ fn check_and_begin(
                         .iter()
                         .any(|a| matches!(a, Action::Start { container: c, .. } if c == container));
                     prop_assert!(!open, "{container} is already starting");
+                    let was_resized = actual.resized.take_if(|name| *name == *container).is_some();
                     let past = actual.starts.entry(container.clone()).or_default();
                     if let (Some((_, Some(_))), Some(ended)) =
                         (past.last(), actual.exited_at.get(container))
@@ -105,7 +108,7 @@ fn check_and_begin(
                                 ended.duration_since(end).as_secs() <= backoff::RESET_S
                             });
                             let _ = before_start;
-                            if quick {
+                            if quick && !was_resized {
                                 prop_assert!(waited >= i64::from(backoff::INITIAL_S));
                             }
                         }
@@ -321,6 +324,7 @@ proptest! {
                     let asks = json!({"requests": {"cpu": format!("{milli}m")}});
                     let containers = &mut pod.spec.as_mut().unwrap().containers;
                     containers[0].resources = serde_json::from_value(asks).unwrap();
+                    actual.resized = Some(containers[0].name.clone());
                     if let Some(desired) = resize::pending_request(&pod, &runtime) {
                         let desired = Box::new(desired);
                         runtime.observe(&pod, Report::ResizeEvaluated { requested: desired, generation: None, rejection: None }, now);

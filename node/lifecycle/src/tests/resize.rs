@@ -371,3 +371,99 @@ fn running_init_container_is_resized() {
     let statuses = harness.status().init_container_statuses.unwrap();
     assert_eq!(json!(statuses[0].resources), requesting("2", "1Gi"));
 }
+
+/// Returns a pod whose container inherits the pod-level memory limit, with the given resize policy for memory.
+fn inheriting_pod(memory: &str, policy: &str) -> Pod {
+    pod(json!({
+        "resources": requesting("1", memory),
+        "containers": [{
+            "name": "a",
+            "image": "x",
+            "resizePolicy": [{"resourceName": "memory", "restartPolicy": policy}],
+        }],
+    }))
+}
+
+impl Harness {
+    /// Expects a resize to restart the container `a`. The last step of the resize ends with `error`.
+    fn expect_resize_restart(&mut self, attempt: u32, error: Option<&str>) {
+        assert_eq!(
+            self.actions(),
+            [
+                "Resize  partial",
+                "Stop a 30 Resized",
+                "Signal a SIGTERM 30"
+            ]
+        );
+        self.resized(&[], false, None);
+        self.exited("a", attempt, 0);
+        self.step();
+        self.resized(&[], error.is_none(), error);
+
+        self.image_ready("a");
+        assert_eq!(self.actions(), [format!("Start a {}", attempt + 1)]);
+        self.started("a", attempt + 1);
+        assert_eq!(self.actions(), [""; 0]);
+    }
+}
+
+#[test]
+fn reverting_a_failed_pod_level_resize_restarts_the_container() {
+    let original = inheriting_pod("1Gi", "RestartContainer");
+    let mut harness = Harness::running(original.clone());
+    harness.runtime.allocated = Some(Allocation::of(&original));
+
+    harness.pod = inheriting_pod("8Mi", "RestartContainer");
+    harness.evaluate_resize(None);
+    harness.expect_resize_restart(0, Some("cannot decrease memory limits"));
+    assert_eq!(harness.condition("PodResizeInProgress"), "True Error");
+
+    harness.pod = original;
+    harness.evaluate_resize(None);
+    harness.expect_resize_restart(1, None);
+    assert_eq!(harness.condition("PodResizeInProgress"), "");
+    assert_eq!(json!(harness.status().resources), requesting("1", "1Gi"));
+}
+
+#[test]
+fn overlapping_pod_level_resizes_both_reach_the_container() {
+    let mut harness = Harness::running(inheriting_pod("1Gi", "NotRequired"));
+    harness.runtime.allocated = Some(Allocation::of(&harness.pod));
+    harness.pod = inheriting_pod("2Gi", "NotRequired");
+    harness.evaluate_resize(None);
+    harness.step();
+    let first = Allocation::of(&harness.pod);
+
+    harness.pod = inheriting_pod("3Gi", "NotRequired");
+    harness.evaluate_resize(None);
+    harness.report(Report::Resized(Box::new(Resized {
+        allocation: first,
+        containers: vec![("a".to_owned(), 0)],
+        widened: true,
+        last: true,
+        error: None,
+    })));
+    assert_eq!(harness.actions(), ["Resize a final"]);
+    assert_eq!(json!(harness.status().resources), requesting("1", "2Gi"));
+}
+
+#[test]
+fn resize_resets_only_the_resized_containers_backoff() {
+    let mut harness = resizable_pod();
+    for name in ["a", "b"] {
+        harness.exited(name, 0, 1);
+        harness.image_ready(name);
+        harness.step();
+        harness.started(name, 1);
+        harness.exited(name, 1, 1);
+        harness.step();
+        assert_eq!(harness.waiting(name), "CrashLoopBackOff");
+    }
+
+    harness.request_resize(1, requesting("1", "2Gi"));
+    harness.evaluate_resize(None);
+    harness.step();
+    harness.resized(&[], true, None);
+    assert_eq!(harness.actions(), ["EnsureImage b x Always"]);
+    assert_eq!(harness.waiting("a"), "CrashLoopBackOff");
+}
