@@ -220,10 +220,10 @@ fn apply_decision(view: &View, pod: &Arc<Pod>, decision: Decision<'_>, plan: &mu
         // The pod's resources stay reserved for the rest of this scheduling pass. The next pass reserves them again,
         // because the pod keeps its position in the queue.
         Decision::Scheduled {
+            node,
             pre_bind: Some(claim_writes),
-            ..
         } => {
-            plan.intents.extend(claim_writes);
+            plan_pre_bind(pod, node, claim_writes, plan);
             if let Some(deadline) = dra::deadline(view, pod) {
                 plan.requeue(deadline.duration_since(view.now()));
             }
@@ -246,6 +246,53 @@ fn apply_decision(view: &View, pod: &Arc<Pod>, decision: Decision<'_>, plan: &mu
             plan.intents.extend(dra::release_claims(view, pod));
         }
     }
+}
+
+/// Plans the next step for a pod that cannot be bound to `node` yet. Once its claims are written and it only waits, the
+/// pod is nominated for the node, so that autoscalers can see the pending binding (KEP-5278).
+fn plan_pre_bind(pod: &Pod, node: &str, claim_writes: Vec<Intent>, plan: &mut Plan) {
+    let expected = expected_node(pod);
+    if claim_writes.is_empty() {
+        if expected != Some(node) {
+            plan.push(set_expected_node(pod, Some(node)));
+        }
+    } else if expected.is_some() {
+        // The claims must be written again, for example because provisioning failed. A nominated node is tried first,
+        // so clear the nomination to let the next pass consider all nodes.
+        plan.push(set_expected_node(pod, None));
+        plan.requeue(SignedDuration::ZERO);
+    } else {
+        plan.intents.extend(claim_writes);
+    }
+}
+
+/// Returns the node for which a pod was nominated while it waits to be bound. In contrast, a nomination after
+/// preemption comes with a `PodScheduled` condition.
+fn expected_node(pod: &Pod) -> Option<&str> {
+    let nominated = pod.status.as_ref()?.nominated_node_name.as_deref();
+    nominated.filter(|_| condition(pod, "PodScheduled").is_none())
+}
+
+/// Sets or clears the nominated node of a pod that fits on a node, and removes its outdated `PodScheduled` condition.
+fn set_expected_node(pod: &Pod, node: Option<&str>) -> Intent {
+    let mut updated = pod.clone();
+    let status = updated.status.get_or_insert_default();
+    status.nominated_node_name = node.map(str::to_owned);
+    if let Some(conditions) = &mut status.conditions {
+        conditions.retain(|condition| condition.type_ != "PodScheduled");
+    }
+
+    let reason = match node {
+        Some(node) => {
+            format!("the pod waits for volumes or devices before it is bound to node {node}")
+        }
+        None => "the pod's volumes or devices must be assigned again".to_owned(),
+    };
+    let action = Action::UpdateStatus {
+        kind: kinds::POD.clone(),
+        object: object_value(&updated),
+    };
+    Intent::new(SCHEDULER_NAME, reason, action)
 }
 
 fn bind(pod: &Pod, node: &str) -> Intent {

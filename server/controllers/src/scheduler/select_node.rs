@@ -37,7 +37,8 @@ pub(super) fn select_node<'a>(
     };
     diagnosis.has_pod_affinity = profile.pod_affinity.has_required_affinity();
 
-    // Try the nominated node first, because preemption freed resources there for this pod.
+    // Try the nominated node first, because preemption freed resources there for this pod, or because its volumes
+    // or devices are being prepared there.
     let nominated = pod
         .status
         .as_ref()

@@ -1,7 +1,7 @@
 //! Tests for pods with PVCs: volume-aware scheduling, provisioning, attachment and the messages of pending pods.
 
 use serde_json::{Value, json};
-use trireme_controllers::ObjectKey;
+use trireme_controllers::{Action, Change, ObjectKey, scheduler};
 use trireme_model::kinds;
 use trireme_model::volumes::{LOCAL_PATH, SELECTED_NODE};
 use trireme_reference_model::cluster::{World, at};
@@ -475,4 +475,38 @@ fn higher_priority_pod_preempts_the_user_of_its_read_write_once_pod_claim() {
     for name in ["high", "bystander"] {
         assert_eq!(node_or_message(&world, name), Ok("a".to_owned()));
     }
+}
+
+#[test]
+fn nomination_follows_provisioning() {
+    let mut world = world(1, &["a"]);
+    let class = class("slow", "example.com/disks", "WaitForFirstConsumer");
+    world.create(kinds::STORAGE_CLASS, class).unwrap();
+    let claim = claim("data", "slow", &["ReadWriteOnce"]);
+    world.create(kinds::PERSISTENT_VOLUME_CLAIM, claim).unwrap();
+    world
+        .create(kinds::POD, pod("waits", &["data"], "1"))
+        .unwrap();
+    world.create(kinds::POD, pod("binds", &[], "1")).unwrap();
+    world.settle();
+
+    let nominated = |name: &str| {
+        let pod = world.get(kinds::POD, "default", name).unwrap();
+        at(pod, "/status/nominatedNodeName")
+    };
+    assert_eq!(nominated("waits"), "a");
+    assert_eq!(nominated("binds"), Value::Null);
+    assert!(scheduler::plan(&world.view, 1).intents.is_empty());
+
+    // A provisioner that fails on the selected node removes the annotation.
+    let kind = kinds::PERSISTENT_VOLUME_CLAIM;
+    let mut claim = world.get(kind, "default", "data").unwrap().clone();
+    claim["metadata"]["annotations"] = json!({});
+    world.view.update(kind, Change::Upsert(claim)).unwrap();
+    let intents = scheduler::plan(&world.view, 1).intents;
+    assert_eq!(intents.len(), 1);
+    let Action::UpdateStatus { object, .. } = &intents[0].action else {
+        panic!("expected a status update: {intents:?}");
+    };
+    assert_eq!(object["status"]["nominatedNodeName"], Value::Null);
 }
