@@ -5,6 +5,7 @@
 mod duplicates;
 mod encoding;
 mod k3s;
+mod unsupported;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -15,6 +16,8 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use serde_yaml_ng::{Mapping, Value};
+
+pub use unsupported::explain_unknown_flag;
 
 pub const VARIABLE: &str = "TRIREME_CONFIG_FILE";
 const DEFAULT_PATH: &str = "/etc/trireme/config.yaml";
@@ -206,6 +209,10 @@ impl Settings {
     fn add_file(&mut self, program: &Command, file: &Path) -> Result<()> {
         let text = read_text(file)?;
         let mut top_level = into_mapping(parse_yaml(&text)?)?;
+        if top_level.get("kind").and_then(Value::as_str) == Some("KubeletConfiguration") {
+            bail!("{}", unsupported::KUBELET_CONFIGURATION);
+        }
+
         let sections = Role::ALL.map(|role| (role, top_level.remove(role.name())));
         self.add_keys(program, &Role::ALL, &top_level)?;
 
@@ -267,6 +274,9 @@ impl Settings {
             return Ok(());
         }
 
+        if let Some(advice) = unsupported::advice_for(key) {
+            bail!("key {name:?} is not supported: {advice}");
+        }
         if let Some(advice) = k3s::advice_for(key) {
             bail!("unknown key {name:?}, which is a key of k3s; {advice}");
         }
@@ -420,6 +430,16 @@ mod tests {
             ("label: {a: b}", "label"),
             ("server: https://a", "join"),
             ("node-ip: 192.0.2.1", "use \"address\""),
+            ("kubelet-arg+: [a=b]", "part of the node agent"),
+            ("node: {memorySwap: {swapBehavior: LimitedSwap}}", "NoSwap"),
+            ("imageMaximumGCAge: 1h", "free disk space"),
+            ("crashLoopBackOff: {}", "300 s"),
+            ("shutdownGracePeriodByPodPriority: []", "critical pods"),
+            ("tracing: {}", "no spans"),
+            (
+                "maxPods: 9\nkind: KubeletConfiguration",
+                "reads no KubeletConfiguration",
+            ),
             ("{token:secret}", "key \"token\": expected"),
         ] {
             let error = added("server", "", text);

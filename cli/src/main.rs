@@ -151,7 +151,9 @@ fn command() -> clap::Command {
 /// Parses the command line together with the configuration file.
 fn parse() -> Result<Arguments> {
     let program = command();
-    let mut matches = command().get_matches();
+    let mut matches = command()
+        .try_get_matches()
+        .unwrap_or_else(|error| exit_with_usage_error(error));
     let added = config_file::additional_arguments(&program, &matches)?;
     if !added.is_empty() {
         matches = parse_with_added_arguments(added)?;
@@ -164,6 +166,15 @@ fn parse() -> Result<Arguments> {
     }
     Ok(Arguments::from_arg_matches(&matches)
         .unwrap_or_else(|error| error.format(&mut command()).exit()))
+}
+
+/// Prints a command-line error, or the requested help, and exits.
+fn exit_with_usage_error(error: clap::Error) -> ! {
+    let subcommand = std::env::args_os().nth(1).unwrap_or_default();
+    match subcommand.to_str() {
+        Some("server" | "node" | "up") => config_file::explain_unknown_flag(error).exit(),
+        _ => error.exit(),
+    }
 }
 
 /// Parses the command line again, with the arguments from the configuration file inserted before any `--`.

@@ -49,13 +49,6 @@ pub fn advice_for(key: &str) -> Option<String> {
         "disable-cloud-controller" | "disable-helm-controller" => {
             "remove it, because Trireme has no such controller"
         }
-        "kube-apiserver-arg"
-        | "kube-controller-manager-arg"
-        | "kube-proxy-arg"
-        | "kube-scheduler-arg"
-        | "kubelet-arg" => {
-            "use the keys that `trireme server --help` and `trireme node --help` list, such as \"max-pods\""
-        }
         "secrets-encryption" => "remove it, and see `trireme secrets --help`",
         "selinux" => "remove it, because SELinux is used wherever the host enables it",
         "write-kubeconfig" | "write-kubeconfig-group" | "write-kubeconfig-mode" => {

@@ -424,6 +424,8 @@ mod tests {
         for invalid in [
             "memory",
             "memory.free<1Gi",
+            "containerfs.available<10%",
+            "containerfs.inodesFree<5%",
             "memory.available<much",
             "nodefs.available<101%",
         ] {
