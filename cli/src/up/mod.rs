@@ -7,6 +7,8 @@ mod gateway;
 mod pending;
 pub mod ready;
 mod sample;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -18,6 +20,7 @@ use clap::Args;
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 use trireme_model::components::Component;
+use trireme_rules::authentication;
 
 use crate::audit::Audit;
 use crate::local_cluster::state::{self, Machine, Role, State};
@@ -70,18 +73,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!("containers and network namespaces require root: run `sudo trireme up`");
     }
-    for (option, path) in [
-        ("registries", &options.registries),
-        ("resolv-conf", &options.resolv_conf),
-        ("authentication-config", &options.authentication_config),
-        ("authorization-config", &options.authorization_config),
-    ] {
-        if let Some(path) = path
-            && !path.exists()
-        {
-            bail!("--{option} {}: no such file", path.display());
-        }
-    }
+    check_files(&options)?;
 
     std::fs::create_dir_all(&options.data)
         .with_context(|| format!("failed to create {}", options.data.display()))?;
@@ -99,7 +91,6 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     let existing = State::load(&data)?;
     // If `up` is interrupted, it removes the cluster only if this run created all of the cluster's state.
     let is_new = existing.is_none() && !down::check_new_cluster(&data)?;
-    let was_started_before = existing.is_some();
     let mut state = match existing {
         Some(state) => {
             check_size(&options, &data, &state)?;
@@ -120,39 +111,12 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             )?
         }
     };
-    for (flag, saved) in [
-        (&options.registries, &mut state.registries),
-        (&options.resolv_conf, &mut state.resolv_conf),
-        (
-            &options.authentication_config,
-            &mut state.authentication_config,
-        ),
-        (
-            &options.authorization_config,
-            &mut state.authorization_config,
-        ),
-    ] {
-        if let Some(path) = flag {
-            let previous = saved.replace(path.canonicalize()?);
-            if was_started_before && previous != *saved {
-                eprintln!(
-                    "warning: running servers and nodes keep their configuration, and do not read or validate {}; \
-                     to apply it, stop their processes and run `trireme up` again",
-                    path.display()
-                );
-            }
-        }
-    }
-
-    if let Some(components) = &options.disable {
-        state.disabled = components.iter().map(Component::to_string).collect();
-    }
-    if let Some(audit) = options.audit.absolute()? {
-        state.audit = Some(audit);
+    for warning in merge_options(&options, &mut state)? {
+        eprintln!("warning: {warning}");
     }
 
     let result = tokio::select! {
-        result = start(&options, &data, &mut state) => result,
+        result = start(&data, &mut state) => result,
         () = shutdown.cancelled() => Err(anyhow::anyhow!("interrupted")),
     };
     if let Err(error) = result {
@@ -168,6 +132,78 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Rejects missing or invalid files before anything is created or saved.
+fn check_files(options: &Options) -> Result<()> {
+    for (option, path) in [
+        ("registries", &options.registries),
+        ("resolv-conf", &options.resolv_conf),
+        ("authentication-config", &options.authentication_config),
+        ("authorization-config", &options.authorization_config),
+    ] {
+        if let Some(path) = path
+            && !path.exists()
+        {
+            bail!("--{option} {}: no such file", path.display());
+        }
+    }
+
+    if let Some(path) = &options.authentication_config {
+        let context = || format!("invalid --authentication-config {}", path.display());
+        let text = std::fs::read_to_string(path).with_context(context)?;
+        // Only the servers know the cluster's own issuer, and check that the file does not list it.
+        authentication::Configuration::parse(&text, "").with_context(context)?;
+    }
+    Ok(())
+}
+
+/// Copies the options that also apply to later runs into `state`. Returns a warning for each new file that running
+/// processes will not read.
+fn merge_options(options: &Options, state: &mut State) -> Result<Vec<String>> {
+    let mut warnings = Vec::new();
+    for (role, flag, saved) in [
+        (Role::Node, &options.registries, &mut state.registries),
+        (Role::Node, &options.resolv_conf, &mut state.resolv_conf),
+        (
+            Role::Server,
+            &options.authentication_config,
+            &mut state.authentication_config,
+        ),
+        (
+            Role::Server,
+            &options.authorization_config,
+            &mut state.authorization_config,
+        ),
+    ] {
+        let Some(path) = flag else {
+            continue;
+        };
+        let previous = saved.replace(path.canonicalize()?);
+        let running: Vec<&str> = state
+            .machines
+            .iter()
+            .filter(|machine| machine.role == role)
+            .filter(|machine| machine.process.is_some_and(process::ProcessId::is_alive))
+            .map(|machine| machine.name.as_str())
+            .collect();
+        if previous != *saved && !running.is_empty() {
+            warnings.push(format!(
+                "running processes do not read {}; to apply it, stop {} and run `trireme up` again",
+                path.display(),
+                running.join(", ")
+            ));
+        }
+    }
+
+    state.no_sample |= options.no_sample;
+    if let Some(components) = &options.disable {
+        state.disabled = components.iter().map(Component::to_string).collect();
+    }
+    if let Some(audit) = options.audit.absolute()? {
+        state.audit = Some(audit);
+    }
+    Ok(warnings)
 }
 
 /// Rejects `--servers` and `--nodes` values that differ from an existing cluster's size, which cannot change.
@@ -186,7 +222,7 @@ fn check_size(options: &Options, data: &std::path::Path, state: &State) -> Resul
     Ok(())
 }
 
-async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> Result<()> {
+async fn start(data: &std::path::Path, state: &mut State) -> Result<()> {
     let start_time = Instant::now();
     let report = |text: String| println!("{:>5.1} s  {text}", start_time.elapsed().as_secs_f64());
 
@@ -235,7 +271,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     ready::servers(&client, state, &report).await?;
     ready::nodes(&client, state, &started, started_at, &report).await?;
 
-    if !options.no_sample && state.nodes().next().is_some() {
+    if !state.no_sample && state.nodes().next().is_some() {
         sample::apply(&client, state).await?;
         sample::wait(&client, state, &report).await?;
         report("sample: deployment and service hello are ready".to_owned());
@@ -265,7 +301,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         "the cluster is ready after {seconds:.1} s; logs are in {}",
         data.join("logs").display()
     );
-    print_next_steps(data, state, options.no_sample);
+    print_next_steps(data, state);
     Ok(())
 }
 
@@ -414,7 +450,7 @@ fn arguments(
     arguments
 }
 
-fn print_next_steps(data: &std::path::Path, state: &State, no_sample: bool) {
+fn print_next_steps(data: &std::path::Path, state: &State) {
     let kubeconfig = data.join("kubeconfig");
     // Print the full path, because this binary may not be on the user's `PATH`.
     let program = std::env::current_exe()
@@ -422,7 +458,9 @@ fn print_next_steps(data: &std::path::Path, state: &State, no_sample: bool) {
     println!("\nThree things to try:\n");
     println!("  export KUBECONFIG={}", kubeconfig.display());
     println!("  kubectl get nodes,pods -o wide");
-    if !no_sample && let Some(node) = state.nodes().next() {
+    if !state.no_sample
+        && let Some(node) = state.nodes().next()
+    {
         println!(
             "  curl http://{}/",
             SocketAddr::new(node.address, sample::NODE_PORT)
