@@ -319,7 +319,7 @@ async fn input_before_the_close_frame_waits_for_a_slow_process_up_to_a_limit() {
             .await;
         client.send(FIN | CLOSE_FRAME, &1000u16.to_be_bytes()).await;
         sleep(Duration::from_secs(1)).await;
-        // Output that nobody receives must not block the process.
+        // Writing output after the client has closed the stream must not block the process.
         process.stdout.write_all(&[0; CHUNK_BYTES]).await.unwrap();
         sleep(delay).await;
         assert_eq!(process.read_input().await.len(), expected);

@@ -7,10 +7,13 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 use trireme_network::arp::Operation;
 use trireme_network::{run_in, segment, topology};
+use trireme_skip::require_root;
 
 /// A generous limit for every wait in these tests.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const BALANCER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 200);
+const NODE_ONE: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 2);
+const NODE_TWO: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 3);
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 50);
 
 struct Topology {
@@ -142,49 +145,78 @@ fn wait_for_owner(client: &ArpSocket, node: MacAddress) -> Duration {
     started.elapsed()
 }
 
-use trireme_skip::require_root;
+/// The nodes `one` and `two` and a client, on one bridge.
+struct TwoNodes {
+    client: ArpSocket,
+    runtime: Runtime,
+    lab: Topology,
+}
+
+impl TwoNodes {
+    fn new() -> TwoNodes {
+        let lab = Topology::new(&[("one", NODE_ONE), ("two", NODE_TWO), ("client", CLIENT)]);
+        let (client, _) = lab.listen("client");
+        let runtime = Runtime::new().unwrap();
+        TwoNodes {
+            client,
+            runtime,
+            lab,
+        }
+    }
+
+    fn mac(&self, name: &str) -> MacAddress {
+        let (socket, _) = self.lab.listen(name);
+        socket.hardware().unwrap()
+    }
+
+    /// Returns the assignment of the node `name`, which ranks after `predecessors`.
+    fn assignment(&self, name: &str, predecessors: &[Ipv4Addr]) -> Assignment {
+        let (_, link) = self.lab.listen(name);
+        Assignment {
+            rank: u8::try_from(predecessors.len()).unwrap(),
+            predecessors: predecessors
+                .iter()
+                .map(|address| SocketAddr::from((*address, 10250)))
+                .collect(),
+            links: vec![link],
+        }
+    }
+
+    fn start(&self, name: &str, address: Ipv4Addr, assignment: Assignment) -> Node {
+        Node::start(&self.runtime, &self.lab.path(name), address, assignment)
+    }
+}
 
 #[test]
 fn fails_over_within_a_second_and_fails_back() {
     if !require_root() {
         return;
     }
-    let [one, two] = [Ipv4Addr::new(10, 99, 0, 2), Ipv4Addr::new(10, 99, 0, 3)];
-    let lab = Topology::new(&[("one", one), ("two", two), ("client", CLIENT)]);
-    let runtime = Runtime::new().unwrap();
-    let (client, _) = lab.listen("client");
-    let (mac_one, link_one) = lab.listen("one");
-    let (mac_two, link_two) = lab.listen("two");
-    let mac_one = mac_one.hardware().unwrap();
-    let mac_two = mac_two.hardware().unwrap();
-    let assignment = |rank: u8, predecessors: Vec<SocketAddr>, link: u32| Assignment {
-        rank,
-        predecessors,
-        links: vec![link],
-    };
+    let nodes = TwoNodes::new();
+    let mac_one = nodes.mac("one");
+    let mac_two = nodes.mac("two");
+    let first = nodes.assignment("one", &[]);
 
     // Start node `two` as the only candidate for the load balancer IP. It becomes the standby when node `one`, which
     // has priority, is added later.
-    let sole_assignment = assignment(0, Vec::new(), link_two);
-    let mut standby = Node::start(&runtime, &lab.path("two"), two, sole_assignment);
-    wait_for_owner(&client, mac_two);
+    let mut standby = nodes.start("two", NODE_TWO, nodes.assignment("two", &[]));
+    wait_for_owner(&nodes.client, mac_two);
 
-    let standby_assignment = assignment(1, vec![(one, 10250).into()], link_two);
+    let standby_assignment = nodes.assignment("two", &[NODE_ONE]);
     let standby_assignment = Arc::new(BTreeMap::from([(BALANCER, standby_assignment)]));
     standby.assignments.send_replace(standby_assignment);
     // Measure three failovers and use the fastest, because load on the test machine can make a failover slower but
     // never faster.
     let mut durations = Vec::new();
     for _ in 0..3 {
-        let started = runtime.block_on(standby.events.recv());
+        let started = nodes.runtime.block_on(standby.events.recv());
         assert_eq!(started, Some(AnnouncerEvent::Started(BALANCER)));
-        let first = assignment(0, Vec::new(), link_one);
-        let node = Node::start(&runtime, &lab.path("one"), one, first);
-        wait_for_owner(&client, mac_one);
-        lab.set_link("one", "down");
-        durations.push(wait_for_owner(&client, mac_two));
+        let node = nodes.start("one", NODE_ONE, first.clone());
+        wait_for_owner(&nodes.client, mac_one);
+        nodes.lab.set_link("one", "down");
+        durations.push(wait_for_owner(&nodes.client, mac_two));
         node.stop();
-        lab.set_link("one", "up");
+        nodes.lab.set_link("one", "up");
     }
 
     assert!(
@@ -192,7 +224,7 @@ fn fails_over_within_a_second_and_fails_back() {
         "{durations:?}"
     );
     standby.stop();
-    assert!(arp_responders(&client).is_empty());
+    assert!(arp_responders(&nodes.client).is_empty());
 }
 
 #[test]
@@ -202,30 +234,16 @@ fn waits_for_a_restart_while_the_announcers_machine_is_reachable() {
     if !require_root() {
         return;
     }
-    let [one, two] = [Ipv4Addr::new(10, 99, 0, 2), Ipv4Addr::new(10, 99, 0, 3)];
-    let lab = Topology::new(&[("one", one), ("two", two), ("client", CLIENT)]);
-    let runtime = Runtime::new().unwrap();
-    let (client, _) = lab.listen("client");
-    let (socket_one, link_one) = lab.listen("one");
-    let (socket_two, link_two) = lab.listen("two");
+    let nodes = TwoNodes::new();
+    let mac_two = nodes.mac("two");
 
-    let first = Assignment {
-        rank: 0,
-        predecessors: Vec::new(),
-        links: vec![link_one],
-    };
-    let announcer = Node::start(&runtime, &lab.path("one"), one, first);
-    wait_for_owner(&client, socket_one.hardware().unwrap());
-    let second = Assignment {
-        rank: 1,
-        predecessors: vec![(one, 10250).into()],
-        links: vec![link_two],
-    };
-    let standby = Node::start(&runtime, &lab.path("two"), two, second);
+    let announcer = nodes.start("one", NODE_ONE, nodes.assignment("one", &[]));
+    wait_for_owner(&nodes.client, nodes.mac("one"));
+    let standby = nodes.start("two", NODE_TWO, nodes.assignment("two", &[NODE_ONE]));
     std::thread::sleep(POLLING_TIME);
 
     announcer.stop();
-    let delay = wait_for_owner(&client, socket_two.hardware().unwrap());
+    let delay = wait_for_owner(&nodes.client, mac_two);
     assert!((3..10).contains(&delay.as_secs()), "{delay:?}");
     standby.stop();
 }
@@ -235,9 +253,8 @@ fn yields_address_used_by_foreign_host() {
     if !require_root() {
         return;
     }
-    let one = Ipv4Addr::new(10, 99, 0, 2);
     // A host outside the cluster has the load balancer IP configured on its interface.
-    let lab = Topology::new(&[("one", one), ("stranger", BALANCER)]);
+    let lab = Topology::new(&[("one", NODE_ONE), ("stranger", BALANCER)]);
     let runtime = Runtime::new().unwrap();
     let (_, link) = lab.listen("one");
     let assignment = Assignment {
@@ -245,7 +262,7 @@ fn yields_address_used_by_foreign_host() {
         predecessors: Vec::new(),
         links: vec![link],
     };
-    let mut node = Node::start(&runtime, &lab.path("one"), one, assignment);
+    let mut node = Node::start(&runtime, &lab.path("one"), NODE_ONE, assignment);
     let event = runtime.block_on(async { tokio::time::timeout(TIMEOUT, node.events.recv()).await });
     assert!(
         matches!(event, Ok(Some(AnnouncerEvent::Conflict(BALANCER, _)))),
