@@ -324,7 +324,7 @@ proptest! {
                     let asks = json!({"requests": {"cpu": format!("{milli}m")}});
                     let containers = &mut pod.spec.as_mut().unwrap().containers;
                     containers[0].resources = serde_json::from_value(asks).unwrap();
-                    actual.resized = Some(containers[0].name.clone());
+                    truth.resized = Some(containers[0].name.clone());
                     if let Some(desired) = resize::pending_request(&pod, &runtime) {
                         let desired = Box::new(desired);
                         runtime.observe(&pod, Report::ResizeEvaluated { requested: desired, generation: None, rejection: None }, now);
