@@ -5,6 +5,7 @@
 pub(crate) mod attributes;
 pub(crate) mod body;
 pub(crate) mod clock;
+pub(crate) mod compression;
 pub(crate) mod delete_options;
 pub(crate) mod errors;
 pub(crate) mod identity;

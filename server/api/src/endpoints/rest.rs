@@ -36,7 +36,7 @@ use crate::request::identity::Identity;
 use crate::request::params::{Params, WriteOptions};
 use crate::request::respond::{self, Accepted, Body, Encoding, Shape, negotiate, negotiate_full};
 use crate::request::route::{self, RequestInfo, Route, Target};
-use crate::request::{body, clock, errors, offload, pretty};
+use crate::request::{body, clock, compression, errors, offload, pretty};
 
 const PATCH_TYPES: &[&str] = &[
     "application/json-patch+json",
@@ -94,6 +94,7 @@ pub(crate) async fn handle(
     // are ready.
     let limit = handler.limits.request_timeout;
     let wants_pretty = pretty::is_requested(&request);
+    let accepts_gzip = compression::is_accepted(&request);
     let (result, annotations) = {
         let authorizer = &handler.registry.authorizer;
         let dispatched = pin!(tokio::time::timeout(
@@ -136,7 +137,10 @@ pub(crate) async fn handle(
     }
     response.headers_mut().insert(audit::ID_HEADER, name);
     if wants_pretty {
-        return pretty::pretty_print(response).await;
+        response = pretty::pretty_print(response).await;
+    }
+    if accepts_gzip {
+        response = compression::compress(response, handler.registry.store.offloader());
     }
     response
 }

@@ -13,8 +13,8 @@ use crate::request::respond::{self, Body};
 const PRETTY_USER_AGENTS: [&str; 3] = ["curl", "Wget", "Mozilla/5.0"];
 const INDENT: &[u8] = b"  ";
 
-/// A response extension that marks a proxied response. Such a response must be forwarded unchanged, so its body is not
-/// pretty-printed.
+/// A response extension that marks a proxied response. Such a response must be forwarded unchanged, so its body is
+/// neither pretty-printed nor compressed.
 #[derive(Clone, Copy)]
 pub(crate) struct Verbatim;
 

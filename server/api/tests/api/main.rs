@@ -16,6 +16,7 @@ mod bad_input;
 mod bindings;
 mod cluster;
 mod component_status;
+mod compression;
 mod conversion_webhook;
 mod crd;
 mod disruption_budgets;
