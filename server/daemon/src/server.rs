@@ -280,11 +280,13 @@ pub async fn run(
 
     let started = replica.clone();
     let stopped = stop.clone();
-    tokio::spawn(async move {
+    let identity_lease = api.clone().run_identity_lease(identity.name.clone());
+    let _after_bootstrap = AbortOnDropHandle::new(tokio::spawn(async move {
         if wait_for_bootstrap(&started, &stopped).await.is_ok() {
             ready.notify_one();
+            stopped.run_until_cancelled(identity_lease).await;
         }
-    });
+    }));
 
     if let Some(schedule) = options.backups {
         let root = keyring.root(schedule.without_key);

@@ -21,7 +21,7 @@ use crate::auth::oidc::mesh_jwks::{FetchResult, MeshJwksClient};
 use crate::auth::token::TokenKey;
 use crate::config::ConfigError;
 use crate::controllers::bootstrap::{self, BootstrapConfig};
-use crate::controllers::{availability, stale_tokens};
+use crate::controllers::{availability, identity_lease, stale_tokens};
 use crate::egress::Egress;
 use crate::endpoints::grpc::{GrpcServices, LocalClient};
 use crate::endpoints::{Handler, rest};
@@ -256,6 +256,11 @@ impl Api {
             );
             cancel.run_until_cancelled(controllers).await;
         })
+    }
+
+    /// Maintains this server's identity Lease in `kube-system`, and deletes expired ones, until the future is dropped.
+    pub fn run_identity_lease(self: Arc<Self>, server_name: String) -> BoxFuture<'static, ()> {
+        Box::pin(async move { identity_lease::run(self.registry(), &server_name).await })
     }
 
     /// Fetches a path from the extension API server of a group, such as a metrics adapter, using the cluster's own

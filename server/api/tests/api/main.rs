@@ -24,6 +24,7 @@ mod dra;
 mod dynamic_admission;
 mod feature_gates;
 mod flowcontrol;
+mod identity_lease;
 mod impersonation;
 mod ingresses;
 mod kubectl;
