@@ -3,9 +3,11 @@
 mod replica;
 mod requests;
 
+use std::fmt::Write as _;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use sha2::{Digest, Sha256};
 use trireme_metrics::{Encoder, Labels, MetricType};
 use trireme_raft::Replica;
 
@@ -36,6 +38,16 @@ impl Drop for GaugeGuard {
 fn gauge(count: &Arc<AtomicI64>) -> GaugeGuard {
     count.fetch_add(1, Ordering::Relaxed);
     GaugeGuard(count.clone())
+}
+
+/// Returns the label value with which kube-apiserver's metrics identify `data` without revealing it.
+pub(crate) fn hash_label(data: impl AsRef<[u8]>) -> String {
+    let mut hash = String::from("sha256:");
+    for byte in Sha256::digest(data) {
+        // Writing to a string cannot fail.
+        let _ = write!(hash, "{byte:02x}");
+    }
+    hash
 }
 
 impl Metrics {

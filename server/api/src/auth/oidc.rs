@@ -7,11 +7,13 @@
 mod discovery;
 mod jwks;
 pub(crate) mod mesh_jwks;
+mod metrics;
 mod token;
 
 use std::sync::{Arc, PoisonError, RwLock};
 
 use trireme_jwt::Token;
+use trireme_metrics::Encoder;
 use trireme_rules::authentication::{Anonymous, Configuration, InvalidConfiguration, Issuer, User};
 
 use crate::request::identity::Identity;
@@ -74,6 +76,17 @@ impl Issuers {
         };
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
         Ok(())
+    }
+
+    /// Encodes the JWKS metrics of the configured issuers.
+    pub fn encode_metrics(&self, encoder: &mut Encoder<'_>, server_id: &str) {
+        let config = self.current();
+        let issuers: Vec<_> = config
+            .providers
+            .iter()
+            .map(|provider| (provider.issuer.url.as_str(), provider.keys.history()))
+            .collect();
+        metrics::encode(encoder, server_id, &issuers);
     }
 
     /// Returns true if anonymous requests are allowed for the path.

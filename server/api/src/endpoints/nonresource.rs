@@ -87,6 +87,9 @@ pub(crate) async fn serve(
                 .authenticator
                 .impersonation
                 .encode_metrics(&mut encoder);
+            let server_id = handler.registry.store.replica().status().id.to_string();
+            let issuers = &handler.authenticator.issuers;
+            issuers.encode_metrics(&mut encoder, &server_id);
             trireme_metrics::process::encode(&mut encoder, GIT_VERSION, |path| {
                 std::fs::read_to_string(path).ok()
             });

@@ -380,3 +380,34 @@ async fn anonymous_user_can_get_public_objects() {
     let listed = cluster.send(None, "GET", maps, &[], "").await;
     listed.assert_error(401, "Unauthorized", "");
 }
+
+/// StructuredAuthenticationConfigurationJWKSMetrics.
+#[tokio::test]
+async fn jwks_metrics_cover_the_configured_issuers() {
+    let cluster = Cluster::start().await;
+    let configure = |issuers: Value| {
+        let file = json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "AuthenticationConfiguration", "jwt": issuers});
+        cluster
+            .api
+            .set_authentication_config(&file.to_string())
+            .unwrap();
+    };
+    let issuer = issuer().await;
+    let signer = Signer::new("first");
+    issuer.keys.lock().unwrap().push(signer.jwk());
+    configure(json!([{
+        "issuer": {"url": issuer.url, "audiences": ["cluster"], "certificateAuthority": issuer.certificate_pem},
+        "claimMappings": {"username": {"claim": "sub", "prefix": "login:"}},
+    }]));
+    bearer(&cluster, &signer.token(&issuer.url, "eve"))
+        .await
+        .ok();
+
+    let metrics = cluster.get("/metrics").await.ok().to_string();
+    assert!(metrics.contains("jwks_fetch_last_key_set_info{"));
+    assert!(metrics.contains("jwks_fetch_last_timestamp_seconds{"));
+
+    configure(json!([]));
+    let metrics = cluster.get("/metrics").await.ok().to_string();
+    assert!(!metrics.contains("jwt_issuer_hash"));
+}

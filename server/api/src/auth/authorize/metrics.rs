@@ -1,12 +1,11 @@
 //! Authorization metrics, with kube-apiserver's names and labels.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use sha2::{Digest, Sha256};
 use trireme_metrics::{Encoder, Histogram, Labels, Metric, MetricType};
 
+use crate::metrics::hash_label;
 use crate::request::clock;
 
 const WEBHOOK_BOUNDS: &[f64] = &[
@@ -81,7 +80,7 @@ impl AuthorizationMetrics {
     }
 
     pub fn record_config(&self, text: &str) {
-        self.config().hash = Some(hash(text));
+        self.config().hash = Some(hash_label(text));
     }
 
     pub fn record_reload(&self, succeeded: bool) {
@@ -102,7 +101,7 @@ impl AuthorizationMetrics {
         self.condition_duration.encode(encoder);
 
         let config = self.config();
-        let server = Labels::of("apiserver_id_hash", &hash(server_id));
+        let server = Labels::of("apiserver_id_hash", &hash_label(server_id));
         let mut family = encoder.family(
             "apiserver_authorization_config_controller_automatic_reloads_total",
             MetricType::Counter,
@@ -129,13 +128,4 @@ impl AuthorizationMetrics {
             family.sample(&server.with("hash", hash), 1);
         }
     }
-}
-
-fn hash(text: &str) -> String {
-    let mut hash = String::from("sha256:");
-    for byte in Sha256::digest(text) {
-        // Writing to a string cannot fail.
-        let _ = write!(hash, "{byte:02x}");
-    }
-    hash
 }

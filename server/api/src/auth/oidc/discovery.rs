@@ -41,16 +41,25 @@ pub(super) enum DiscoveryError {
     NoJwksUri,
 }
 
+/// A fetched JSON document.
+pub(super) struct JsonResponse {
+    pub json: Value,
+    /// The document as it was received.
+    pub body: Bytes,
+    /// The `max-age` of the `Cache-Control` header.
+    pub max_age: Option<Duration>,
+}
+
 /// Fetches the issuer's JWKS through OIDC discovery.
-pub(super) async fn fetch_jwks(source: &JwksSource) -> Result<Value, DiscoveryError> {
+pub(super) async fn fetch_jwks(source: &JwksSource) -> Result<JsonResponse, DiscoveryError> {
     let fetched = tokio::time::timeout(TIMEOUT, discover(source));
     fetched.await.unwrap_or(Err(DiscoveryError::Timeout))
 }
 
-async fn discover(source: &JwksSource) -> Result<Value, DiscoveryError> {
+async fn discover(source: &JwksSource) -> Result<JsonResponse, DiscoveryError> {
     let ca = STANDARD.encode(&source.certificate_authority);
     let tls = Arc::new(ca_bundle::config(&ca)?);
-    let metadata = get(&tls, &source.discovery_url).await?;
+    let metadata = get(&tls, &source.discovery_url).await?.json;
     let issuer = metadata["issuer"].as_str().unwrap_or_default();
     if issuer != source.issuer {
         return Err(DiscoveryError::WrongIssuer {
@@ -63,7 +72,7 @@ async fn discover(source: &JwksSource) -> Result<Value, DiscoveryError> {
     get(&tls, keys.ok_or(DiscoveryError::NoJwksUri)?).await
 }
 
-async fn get(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<Value, DiscoveryError> {
+async fn get(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<JsonResponse, DiscoveryError> {
     let result = connect_and_get(tls, url).await;
     result.map_err(|error| DiscoveryError::Get {
         url: url.to_owned(),
@@ -74,7 +83,7 @@ async fn get(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<Value, Discov
 async fn connect_and_get(
     tls: &Arc<rustls::ClientConfig>,
     url: &str,
-) -> Result<Value, ExchangeError> {
+) -> Result<JsonResponse, ExchangeError> {
     let uri: Uri = url.parse()?;
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     if host.is_empty() || uri.scheme_str() != Some("https") {
@@ -85,14 +94,14 @@ async fn connect_and_get(
         None => node_client::tcp(host, uri.port_u16().unwrap_or(DEFAULT_PORT)).await?,
     };
     let sender = node_client::handshake(node_client::tls(tls, host, stream).await?).await?;
-    Ok(get_json(sender, &uri).await?.0)
+    get_json(sender, &uri).await
 }
 
-/// Fetches a JSON document. Also returns its `Cache-Control` max-age, if any.
+/// Fetches a JSON document.
 pub(super) async fn get_json(
     mut sender: SendRequest<Full<Bytes>>,
     uri: &Uri,
-) -> Result<(Value, Option<Duration>), ExchangeError> {
+) -> Result<JsonResponse, ExchangeError> {
     let mut request = Request::new(Full::<Bytes>::default());
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     *request.uri_mut() = path.parse()?;
@@ -121,11 +130,13 @@ pub(super) async fn get_json(
         .await
         .map_err(ExchangeError::Body)?
         .to_bytes();
-    let read = serde_json::from_slice(&body).map_err(ExchangeError::InvalidJson)?;
-    Ok((
-        read,
-        seconds
-            .filter(|seconds| *seconds > 0)
-            .map(Duration::from_secs),
-    ))
+    let json = serde_json::from_slice(&body).map_err(ExchangeError::InvalidJson)?;
+    let max_age = seconds
+        .filter(|seconds| *seconds > 0)
+        .map(Duration::from_secs);
+    Ok(JsonResponse {
+        json,
+        body,
+        max_age,
+    })
 }

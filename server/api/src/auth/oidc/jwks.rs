@@ -9,6 +9,7 @@ use trireme_jwt::{Dialect, Key, Token, parse_jwks};
 use trireme_rules::authentication::Issuer;
 
 use super::discovery;
+use super::metrics::FetchHistory;
 
 /// Interval between refreshes, which bounds how long a revoked key stays trusted.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
@@ -42,11 +43,12 @@ impl JwksSource {
     }
 }
 
-/// The cached keys and the number of successful fetches.
+/// The cached keys, the number of successful fetches, and the results of the last fetches.
 #[derive(Clone, Default)]
 struct CachedKeys {
     keys: Arc<Vec<Key>>,
     fetches: u64,
+    history: FetchHistory,
 }
 
 pub(super) struct JwksCache {
@@ -72,10 +74,14 @@ impl JwksCache {
         })
     }
 
+    pub fn history(&self) -> FetchHistory {
+        self.cached.borrow().history.clone()
+    }
+
     /// Returns the issuer's keys. Refreshes them first if the token has an unknown key ID.
     pub async fn keys_for(&self, token: &Token) -> Arc<Vec<Key>> {
         let mut cached = self.cached.clone();
-        let CachedKeys { keys, fetches } = cached.borrow_and_update().clone();
+        let CachedKeys { keys, fetches, .. } = cached.borrow_and_update().clone();
         let has_key = |keys: &[Key]| match token.key_id() {
             None => !keys.is_empty(),
             key_id => keys.iter().any(|key| key.id() == key_id),
@@ -99,8 +105,8 @@ async fn refresh_loop(source: JwksSource, sender: watch::Sender<CachedKeys>, ref
     let mut backoff = MIN_FETCH_INTERVAL;
     loop {
         let delay = match discovery::fetch_jwks(&source).await {
-            Ok(set) => {
-                let keys = Arc::new(parse_jwks(&set, Dialect::Standard));
+            Ok(response) => {
+                let keys = Arc::new(parse_jwks(&response.json, Dialect::Standard));
                 tracing::debug!(
                     issuer = source.issuer,
                     keys = keys.len(),
@@ -109,6 +115,7 @@ async fn refresh_loop(source: JwksSource, sender: watch::Sender<CachedKeys>, ref
                 sender.send_modify(|cached| {
                     cached.keys = keys;
                     cached.fetches += 1;
+                    cached.history.record_success(&response.body);
                 });
                 backoff = MIN_FETCH_INTERVAL;
                 REFRESH_INTERVAL
@@ -119,6 +126,7 @@ async fn refresh_loop(source: JwksSource, sender: watch::Sender<CachedKeys>, ref
                     error = error.to_string(),
                     "failed to fetch the JWKS of an OIDC issuer; cached keys remain valid"
                 );
+                sender.send_modify(|cached| cached.history.record_failure());
                 backoff = (2 * backoff).min(MAX_BACKOFF);
                 backoff
             }

@@ -133,5 +133,6 @@ async fn fetch_over(
         let tls = Arc::new(ca_bundle::config("")?);
         node_client::handshake(node_client::tls(&tls, host, stream).await?).await?
     };
-    Ok(get_json(sender, uri).await?)
+    let response = get_json(sender, uri).await?;
+    Ok((response.json, response.max_age))
 }
