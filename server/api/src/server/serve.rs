@@ -4,6 +4,7 @@
 mod browser;
 mod dashboard;
 mod failover;
+mod unauthenticated;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -39,6 +40,7 @@ use crate::request::identity::Identity;
 use crate::request::respond::{self, Body};
 use crate::server::api::Api;
 use failover::Failover;
+use unauthenticated::ClosePolicy;
 
 /// Backoff after `accept` fails, which usually means that the process has run out of file descriptors. The delay is
 /// long enough for some descriptors to be freed, and too short for clients to notice.
@@ -313,6 +315,11 @@ impl Port {
                 let identity = identity.clone();
                 let failover = failover.clone();
                 let xds = Failover::is_passive_xds(&request);
+                let is_exempt = identity.is_some() || is_grpc(&request);
+                let close_policy = match is_exempt {
+                    true => ClosePolicy::Never,
+                    false => ClosePolicy::of(&request, pages.as_deref()),
+                };
                 let upgrade = Handshake::of(&request)
                     .map(|handshake| Box::new((handshake, websocket.clone())));
                 let handling =
@@ -323,6 +330,9 @@ impl Port {
                         let session;
                         (response, session) = handshake.complete(response);
                         *websocket.lock().unwrap_or_else(PoisonError::into_inner) = session;
+                    }
+                    if close_policy.closes_after(&response) {
+                        failover.close.cancel();
                     }
                     Ok::<_, Infallible>(failover.apply(xds, response))
                 }
@@ -378,16 +388,19 @@ fn handle_request(
     identity: Option<Identity>,
     request: Request<Incoming>,
 ) -> BoxFuture<'static, Response<Body>> {
-    let is_grpc = request
-        .headers()
-        .get(header::CONTENT_TYPE)
-        .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
-    match is_grpc {
+    match is_grpc(&request) {
         true => Box::pin(async move { handle_grpc(&api, &services, identity, request).await }),
         false => {
             Box::pin(async move { handle_rest(&api, pages.as_deref(), identity, request).await })
         }
     }
+}
+
+fn is_grpc(request: &Request<Incoming>) -> bool {
+    request
+        .headers()
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
 }
 
 async fn handle_rest(

@@ -44,6 +44,7 @@ mod services;
 mod stale_tokens;
 mod storage;
 mod transport;
+mod unauthenticated_http2;
 mod unsupported_fields;
 mod watches;
 mod webhook_server;

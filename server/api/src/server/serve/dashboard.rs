@@ -26,6 +26,12 @@ pub(super) struct Dashboard {
     query_handler: Box<dyn Fn(Identity, Uri) -> QueryFuture + Send + Sync>,
 }
 
+impl Dashboard {
+    pub fn has_file(&self, path: &str) -> bool {
+        (self.file)(path).is_some()
+    }
+}
+
 impl Port {
     /// Adds the dashboard. `file` returns the static file for a path. `query_handler` authorizes requests under
     /// `query_prefix` and returns their JSON response.
