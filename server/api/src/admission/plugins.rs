@@ -14,6 +14,7 @@ mod istio_warnings;
 mod limit_ranger;
 mod metallb;
 pub(crate) mod namespace_lifecycle;
+mod node_declared_features;
 mod node_restriction;
 mod pod_resize;
 mod pod_security;
@@ -83,6 +84,7 @@ pub(super) const VALIDATING: &[&dyn BuiltinPlugin] = &[
     &certificate::CertificateSubjectRestriction,
     &host_ownership::Settings,
     &ingress_class_history::FormerIngressClasses,
+    &node_declared_features::NodeDeclaredFeatureValidator,
     &pod_resize::PodResizeValidator,
     &resource_quota::ResourceQuota,
     // Validating admission policies and webhooks run after this list, followed by any validating `ExternalPlugin`s that

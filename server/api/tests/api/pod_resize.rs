@@ -1,4 +1,4 @@
-//! Tests for the PodResizeValidator admission plugin.
+//! Tests for the PodResizeValidator and NodeDeclaredFeatureValidator admission plugins.
 
 use serde_json::json;
 
@@ -48,4 +48,29 @@ async fn resize_on_a_missing_node_is_rejected() {
     let cluster = start("missing").await;
     let response = resize(&cluster, "2", "1Gi").await;
     response.assert_error(403, "Forbidden", "node \"missing\" not found");
+}
+
+#[tokio::test]
+async fn pod_level_resize_needs_the_feature_if_the_node_declares_any() {
+    const FEATURE: &str = "InPlacePodLevelResourcesVerticalScaling";
+    let cluster = start("n1").await;
+    let mut bound = pod("b");
+    bound["spec"]["nodeName"] = "n1".into();
+    bound["spec"]["resources"] = json!({"requests": {"cpu": "100m"}});
+    cluster.call("POST", PODS, bound).await.ok();
+
+    let path = format!("{PODS}/b/resize");
+    let resize_with = async |features: &[&str], cpu: &str| {
+        let status = json!({"status": {"declaredFeatures": features}});
+        cluster
+            .patch("/api/v1/nodes/n1/status", "merge-patch+json", status)
+            .await
+            .ok();
+        let patch = json!({"spec": {"resources": {"requests": {"cpu": cpu}}}});
+        cluster.patch(&path, "merge-patch+json", patch).await
+    };
+    resize_with(&[], "200m").await.ok();
+    resize_with(&[FEATURE], "300m").await.ok();
+    let response = resize_with(&["ExtendWebSocketsToKubelet"], "400m").await;
+    response.assert_error(403, "Forbidden", FEATURE);
 }
