@@ -73,6 +73,25 @@ async fn token_request_with_another_uid_is_rejected() {
     response.assert_error(409, "Conflict", "does not match the UID");
 }
 
+#[tokio::test]
+async fn token_request_with_another_name_or_namespace_is_rejected() {
+    let cluster = Cluster::start().await;
+    let accounts = "/api/v1/namespaces/default/serviceaccounts";
+    let account = json!({"metadata": {"name": "robot"}});
+    cluster.call("POST", accounts, account).await.ok();
+
+    let path = format!("{accounts}/robot/token");
+    for (namespace, name, code) in [
+        ("default", "robot", 201),
+        ("default", "other", 422),
+        ("other", "robot", 400),
+    ] {
+        let request = json!({"metadata": {"namespace": namespace, "name": name}, "spec": {}});
+        let response = cluster.call("POST", &path, request).await;
+        assert_eq!(response.code, code, "{}", response.body);
+    }
+}
+
 /// A validating plugin that takes the first generated name before the request can commit it.
 #[derive(Default)]
 struct NameCollision {

@@ -8,7 +8,7 @@ use trireme_model::{meta, schema};
 
 use crate::admission::TOKEN_SECONDS;
 use crate::auth::token::{BoundObject, Grant};
-use crate::registry::verb::create::check_type_of;
+use crate::registry::verb::create::{check_type_of, set_request_namespace};
 use crate::registry::verb::{Caller, Outcome};
 use crate::request::clock;
 use crate::request::params::WriteOptions;
@@ -22,6 +22,25 @@ const DEFAULT_SECONDS: i64 = 3600;
 /// Actual lifetime of the service account token that is automounted into a pod. The TokenRequest response reports an
 /// earlier expiry.
 const EXTENDED_TOKEN_SECONDS: i64 = 365 * 24 * 3600;
+
+/// Rejects a body that names another service account than the request path.
+fn check_name(target: &Target, token_request: &Value) -> Result<(), Status> {
+    let name = meta::name(token_request);
+    if name.is_empty() || name == target.name {
+        return Ok(());
+    }
+    let error = FieldError::invalid(
+        "metadata.name",
+        name,
+        "must match the service account name if specified",
+    );
+    Err(Status::invalid_kind(
+        "authentication.k8s.io",
+        "TokenRequest",
+        &target.name,
+        vec![error],
+    ))
+}
 
 pub(crate) async fn request(
     caller: &Caller<'_>,
@@ -38,6 +57,8 @@ pub(crate) async fn request(
         Vec::new(),
         schema::FieldValidation::Ignore,
     )?;
+    set_request_namespace(target, &mut token_request)?;
+    check_name(target, &token_request)?;
 
     let (token_request, feedback) = super::admit(caller, target, options, token_request).await?;
     let registry = caller.registry;
