@@ -7,6 +7,7 @@
 
 mod custom;
 mod definitions;
+mod enums;
 mod gnostic;
 mod merge;
 mod operations;

@@ -364,7 +364,11 @@ pub fn to_v3(name: &str, definition: &Value, pending: &mut Vec<String>) -> Value
         "io.k8s.apimachinery.pkg.util.intstr.IntOrString" => described(
             json!({"format": "int-or-string", "oneOf": [{"type": "integer"}, {"type": "string"}]}),
         ),
-        _ => convert(definition, pending),
+        _ => {
+            let mut schema = convert(definition, pending);
+            super::enums::add_values(name, &mut schema);
+            schema
+        }
     }
 }
 
