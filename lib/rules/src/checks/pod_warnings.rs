@@ -34,10 +34,23 @@ pub fn warnings(kind: &Kind, new: &Value, old: Option<&Value>) -> Vec<String> {
 
     missing_selectors(spec, path, &mut warnings);
     unnamed_pull_secrets(spec, path, &mut warnings);
+    fractional_bytes(&spec["overhead"], path, "overhead", &mut warnings);
     for list in ["initContainers", "containers"] {
         for (index, container) in items(&spec[list]).iter().enumerate() {
             let path = format!("{path}.{list}[{index}]");
-            fractional_bytes(container, &path, &mut warnings);
+            let resources = &container["resources"];
+            fractional_bytes(
+                &resources["limits"],
+                &path,
+                "resources.limits",
+                &mut warnings,
+            );
+            fractional_bytes(
+                &resources["requests"],
+                &path,
+                "resources.requests",
+                &mut warnings,
+            );
             hidden_variables(container, &path, &mut warnings);
         }
     }
@@ -72,15 +85,13 @@ fn unnamed_pull_secrets(spec: &Value, path: &str, warnings: &mut Vec<String>) {
 }
 
 /// Warns about sizes such as `100m`, which is a tenth of a byte and usually a mistake for `100Mi`.
-fn fractional_bytes(container: &Value, path: &str, warnings: &mut Vec<String>) {
-    for list in ["limits", "requests"] {
-        for resource in ["memory", "ephemeral-storage"] {
-            let amount = text(&container["resources"][list], resource);
-            if Quantity::parse(amount).is_ok_and(|quantity| !quantity.is_whole()) {
-                warnings.push(format!(
-                    "{path}.resources.{list}[{resource}]: fractional byte value \"{amount}\" is invalid, must be an integer"
-                ));
-            }
+fn fractional_bytes(amounts: &Value, path: &str, field: &str, warnings: &mut Vec<String>) {
+    for resource in ["memory", "ephemeral-storage"] {
+        let amount = text(amounts, resource);
+        if Quantity::parse(amount).is_ok_and(|quantity| !quantity.is_whole()) {
+            warnings.push(format!(
+                "{path}.{field}[{resource}]: fractional byte value \"{amount}\" is invalid, must be an integer"
+            ));
         }
     }
 }
@@ -101,5 +112,20 @@ fn hidden_variables(container: &Value, path: &str, warnings: &mut Vec<String>) {
                 "{path}.env[{index}]: hides previous definition of \"{name}\", which may be dropped when using apply"
             ));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn fractional_memory_overhead_causes_a_warning() {
+        let pod = json!({"spec": {"overhead": {"cpu": "100m", "memory": "100m"}}});
+        let expected =
+            "spec.overhead[memory]: fractional byte value \"100m\" is invalid, must be an integer";
+        assert_eq!(warnings(kinds::POD, &pod, None), [expected]);
     }
 }
