@@ -113,7 +113,7 @@ impl Configuration {
     /// Returns every validation error, each with its field path.
     pub fn parse(text: &str, cluster_issuer: &str) -> Result<Configuration, InvalidConfiguration> {
         let file: file::File =
-            trireme_yaml::from_str(text).map_err(|error| InvalidConfiguration {
+            crate::config_file::parse(text).map_err(|error| InvalidConfiguration {
                 errors: vec![error.to_string()],
             })?;
         let mut errors = Errors::new();

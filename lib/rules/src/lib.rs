@@ -22,6 +22,7 @@ pub mod apply;
 pub mod audit;
 pub mod authentication;
 mod checks;
+pub mod config_file;
 mod defaulting;
 pub mod defaults;
 pub mod discovery;

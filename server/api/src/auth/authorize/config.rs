@@ -48,7 +48,7 @@ pub(super) fn load(
     text: &str,
     metrics: &Arc<AuthorizationMetrics>,
 ) -> Result<Chain, InvalidAuthorizationConfig> {
-    let file: file::File = trireme_yaml::from_str(text)?;
+    let file: file::File = trireme_rules::config_file::parse(text)?;
     let mut validator = Validator {
         errors: Vec::new(),
         metrics,
