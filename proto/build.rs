@@ -38,7 +38,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "csi/node.proto",
         "kubelet/deviceplugin.proto",
         "kubelet/dra.proto",
+        "kubelet/dra_health.proto",
         "kubelet/dra_v1beta1.proto",
+        "kubelet/pod_resources.proto",
         "kubelet/registration.proto",
     ];
     let plugins = protox::compile(plugins, ["."])?;

@@ -54,6 +54,17 @@ pub mod dra {
     pub mod v1beta1 {
         tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1beta1");
     }
+
+    /// The optional device health service of DRA drivers (`v1alpha1`).
+    pub mod health {
+        tonic::include_proto!("v1alpha1");
+    }
+}
+
+/// The kubelet's pod-resources API (`v1`).
+pub mod pod_resources {
+    #![allow(clippy::all)]
+    tonic::include_proto!("v1");
 }
 
 /// All of Trireme's own messages and services as a `FileDescriptorSet`, for gRPC reflection.
