@@ -135,10 +135,11 @@ pub(crate) async fn run(
         pods: pods.clone(),
         devices: Devices::open(&context.config.data, trireme_client::now()),
         registration: Default::default(),
+        pod_resources: Default::default(),
     });
     let dra = Arc::new(DraManager {
         context: context.clone(),
-        claims: Claims::default(),
+        claims: Claims::new(pods.clone()),
     });
     let volumes = Arc::new(VolumeManager {
         context: context.clone(),
@@ -228,6 +229,10 @@ pub(crate) async fn run(
     tasks.spawn(heartbeat.run(shutdown.clone()));
     tasks.spawn(crate::chaos::run(pod_manager.clone(), shutdown.clone()));
     tasks.spawn(reachability::run(context.clone(), shutdown.clone()));
+    tasks.spawn(devices::pod_resources::server::serve(
+        device_manager.clone(),
+        shutdown.clone(),
+    ));
     tasks.spawn(devices::registration::serve(
         device_manager,
         shutdown.clone(),

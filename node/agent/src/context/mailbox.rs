@@ -19,6 +19,8 @@ pub(crate) enum PodMessage {
     /// The pod's mesh configuration changed: either the mesh label of its namespace, or its enrollment state in this
     /// node's mesh proxy.
     MeshChanged,
+    /// The health of a DRA device on this node changed.
+    ClaimHealthChanged,
     /// The result of an action that was run asynchronously for the pod.
     Report(Box<Report>),
     /// A watch event for the mirror pod of this static pod.

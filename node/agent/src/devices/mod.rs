@@ -12,6 +12,7 @@ pub(crate) mod cdi;
 pub(crate) mod dra;
 mod grpc_server;
 mod plugin;
+pub(crate) mod pod_resources;
 pub(crate) mod registration;
 #[cfg(test)]
 mod tests;
@@ -69,6 +70,8 @@ pub(crate) struct DeviceManager {
     pub devices: Devices,
     /// Stops the server of the current registration socket.
     pub registration: std::sync::Mutex<Option<tokio_util::sync::CancellationToken>>,
+    /// Stops the server of the current pod-resources socket.
+    pub pod_resources: Mutex<Option<tokio_util::sync::CancellationToken>>,
 }
 
 /// The devices of one resource that are allocated to a container.
@@ -86,6 +89,8 @@ type Allocations = BTreeMap<String, BTreeMap<String, Allocation>>;
 struct RegisteredPlugin {
     number: u64,
     plugin: Plugin,
+    /// The healthy devices in the plugin's latest list.
+    healthy: DeviceIds,
 }
 
 #[derive(Default)]
@@ -295,6 +300,27 @@ impl Devices {
         registered.map(|registered| registered.plugin.clone())
     }
 
+    /// Returns a container's devices, by resource name.
+    fn allocated(&self, uid: &str, container: &str) -> BTreeMap<String, DeviceIds> {
+        self.state()
+            .allocations
+            .get(uid)
+            .and_then(|containers| containers.get(container))
+            .into_iter()
+            .flatten()
+            .map(|(resource, allocation)| (resource.clone(), allocation.devices.clone()))
+            .collect()
+    }
+
+    /// Returns the healthy devices, allocated or not, by resource name.
+    fn allocatable(&self) -> BTreeMap<String, DeviceIds> {
+        self.state()
+            .plugins
+            .iter()
+            .map(|(resource, registered)| (resource.clone(), registered.healthy.clone()))
+            .collect()
+    }
+
     /// Returns the health of a pod's devices.
     pub fn health(&self, uid: &str) -> DeviceHealth {
         self.state().ledger.health(uid)
@@ -346,7 +372,11 @@ impl Devices {
         }
         state.registrations += 1;
         let number = state.registrations;
-        let registered = RegisteredPlugin { number, plugin };
+        let registered = RegisteredPlugin {
+            number,
+            plugin,
+            healthy: DeviceIds::new(),
+        };
         state.plugins.insert(resource.to_owned(), registered);
         Ok(number)
     }
@@ -357,6 +387,10 @@ impl Devices {
         let mut state = self.state();
         if !state.is_newest(resource, number) {
             return false;
+        }
+        if let Some(registered) = state.plugins.get_mut(resource) {
+            let healthy = devices.iter().filter(|(_, is_healthy)| **is_healthy);
+            registered.healthy = healthy.map(|(id, _)| id.clone()).collect();
         }
         let is_new = !state.ledger.has_resource(resource);
         state.ledger.update_devices(resource, devices);

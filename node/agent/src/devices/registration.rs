@@ -23,14 +23,14 @@ use trireme_proto::deviceplugin::{Empty, RegisterRequest};
 /// The device plugin directory, relative to the kubelet directory.
 pub(crate) const DIRECTORY: &str = "device-plugins";
 /// The registration socket. Plugins create their own sockets in the same directory.
-const SOCKET: &str = "kubelet.sock";
+pub(super) const SOCKET: &str = "kubelet.sock";
 /// The supported device plugin API version.
 const VERSION: &str = "v1beta1";
 /// Limit on concurrent connections to the device plugin registration socket. Each plugin makes only one call, but some
 /// plugins keep their connection open afterwards.
 const MAX_CONNECTIONS: usize = 256;
 /// Delay after `accept` fails, for example when file descriptors are exhausted.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The reason that a device plugin could not be registered.
 #[derive(Debug, thiserror::Error)]
@@ -74,7 +74,8 @@ fn short_socket_path(directory: &File, name: &str) -> String {
     format!("/proc/self/fd/{}/{name}", directory.as_raw_fd())
 }
 
-fn listen(path: &Path) -> io::Result<(File, UnixListener)> {
+/// Creates the directory `path`, removes its sockets, and listens on `kubelet.sock` in it.
+pub(super) fn listen(path: &Path) -> io::Result<(File, UnixListener)> {
     let mut builder = std::fs::DirBuilder::new();
     builder.recursive(true).mode(0o750).create(path)?;
     for entry in std::fs::read_dir(path)? {

@@ -127,6 +127,7 @@ async fn watch_directories(data: &Path, prepared: &Prepared, trigger: &Notify) -
         .collect();
     watched.extend(pod_logs::directories(data));
     watched.push(data.join(devices::registration::DIRECTORY));
+    watched.push(data.join(devices::pod_resources::server::DIRECTORY));
 
     let with_events = |path| (path, drift::ENTRY_CHANGES);
     let watched: Vec<_> = watched.into_iter().map(with_events).collect();
@@ -198,6 +199,9 @@ fn restore_directories(
     }
     if manager.device_manager.restore_registration_socket() {
         restored("the registration socket for device plugins".to_owned());
+    }
+    if manager.device_manager.restore_pod_resources_socket() {
+        restored("the pod-resources socket".to_owned());
     }
 
     for handle in manager.pods.all() {

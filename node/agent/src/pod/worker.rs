@@ -343,9 +343,9 @@ impl Worker {
                 self.observe(Report::TryAgain);
                 self.notify(PodEvent::VolumeSourceChanged);
             }
-            // Nothing to do here. This message only wakes the worker, which checks the pod's ambient mesh membership on
-            // every sync.
-            PodMessage::MeshChanged => {}
+            // These messages only wake the worker, which checks the pod's ambient mesh membership and the health of its
+            // DRA devices on every sync.
+            PodMessage::MeshChanged | PodMessage::ClaimHealthChanged => {}
             PodMessage::Report(report) => self.handle_report(*report),
             PodMessage::Mirror(snapshot) => {
                 if let Some(mirror) = &self.mirror {

@@ -6,6 +6,9 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Kubectl, eventually};
 use nix::sys::signal::Signal;
+use trireme_proto::dra::health::{
+    DeviceHealth, DeviceIdentifier, HealthStatus, NodeWatchResourcesResponse,
+};
 
 use crate::driver::Driver;
 use crate::{TIMEOUT, allocated_devices};
@@ -65,6 +68,59 @@ fn wait_for_description(kubectl: &Kubectl, pod: &str, expected: &str) -> Result<
     .map(drop)
 }
 
+/// Reports the health of the device that the pod `one` uses.
+fn report_health(
+    driver: &Driver,
+    health: HealthStatus,
+    message: &str,
+    timeout_seconds: i64,
+) -> Result<()> {
+    let (stream, _) = eventually("the node opens the health stream", TIMEOUT, || {
+        let stream = driver.state.lock().unwrap().health_stream.clone();
+        stream.context("no stream is open")
+    })?;
+    let devices = vec![DeviceHealth {
+        device: Some(DeviceIdentifier {
+            pool_name: NODE.to_owned(),
+            device_name: "b".to_owned(),
+        }),
+        health: health.into(),
+        health_check_timeout_seconds: timeout_seconds,
+        message: message.to_owned(),
+    }];
+    stream.send(Ok(NodeWatchResourcesResponse { devices }))?;
+    Ok(())
+}
+
+fn wait_for_health(kubectl: &Kubectl, health: &str, message: Option<&str>) -> Result<()> {
+    eventually(&format!("the device is {health}"), TIMEOUT, || {
+        let pod = kubectl.json(&["get", "pod", "one"])?;
+        let claim = &pod["status"]["containerStatuses"][0]["allocatedResourcesStatus"][0];
+        ensure!(claim["name"] == "claim:cards/right", "{pod}");
+        let device = &claim["resources"][0];
+        ensure!(device["health"] == health, "{claim}");
+        ensure!(device["message"].as_str() == message, "{claim}");
+        Ok(())
+    })
+    .map(drop)
+}
+
+fn check_health(kubectl: &Kubectl, driver: &Driver) -> Result<()> {
+    wait_for_health(kubectl, "Unknown", None)?;
+    report_health(driver, HealthStatus::Unhealthy, "too hot", 3600)?;
+    wait_for_health(kubectl, "Unhealthy", Some("too hot"))?;
+
+    // The end of the stream invalidates its reports, and the node opens a new stream.
+    driver.state.lock().unwrap().health_stream = None;
+    wait_for_health(kubectl, "Unknown", None)?;
+    report_health(driver, HealthStatus::Healthy, "", 3600)?;
+    wait_for_health(kubectl, "Healthy", None)?;
+
+    // A report expires even if the driver sends nothing more.
+    report_health(driver, HealthStatus::Healthy, "", 1)?;
+    wait_for_health(kubectl, "Unknown", None)
+}
+
 pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let data = PathBuf::from(
         cluster.machine(NODE)?["data"]
@@ -99,6 +155,8 @@ pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()
         let output = kubectl.ok(&["exec", pod, "--", "sh", "-c", script])?;
         ensure!(output == format!("{cards} /card/hooked 0 44\n"), "{output}");
     }
+    check_health(kubectl, &older)?;
+    crate::pod_resources::check_dynamic_resources(cluster, NODE)?;
 
     // Restart the node agent and the DRA driver. After the restart, the agent must still unprepare the claim (release
     // its devices through the driver) when the last pod that uses the claim is deleted. That pod is not removed until

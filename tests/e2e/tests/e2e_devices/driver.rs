@@ -9,8 +9,14 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::json;
 use tempfile::NamedTempFile;
 use tokio::net::UnixListener;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::codegen::Service;
 use tonic::{Request, Response, Status};
+use trireme_proto::dra::health::dra_resource_health_server::{
+    DraResourceHealth, DraResourceHealthServer,
+};
+use trireme_proto::dra::health::{NodeWatchResourcesRequest, NodeWatchResourcesResponse};
 use trireme_proto::dra::v1::dra_plugin_server::{DraPlugin, DraPluginServer};
 use trireme_proto::dra::v1::{
     Claims, Device, Prepared, PreparedClaim, Unprepared, UnpreparedClaim,
@@ -30,6 +36,8 @@ pub struct DriverState {
     pub prepared: Vec<(String, NamedTempFile)>,
     /// If not empty, every call fails with this error.
     pub injected_error: String,
+    /// The health stream that the node opened last.
+    pub health_stream: Option<UnboundedSender<Result<NodeWatchResourcesResponse, Status>>>,
 }
 
 #[derive(Clone)]
@@ -50,6 +58,9 @@ impl Driver {
         let listener = runtime.block_on(async { UnixListener::bind(socket) })?;
         let driver = self.clone();
         let response = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+            if request.uri().path() == "/v1alpha1.DRAResourceHealth/NodeWatchResources" {
+                return DraResourceHealthServer::new(driver.clone()).call(request);
+            }
             // The versions of the DRA plugin API differ only in their gRPC service names. Rewrite the request path to
             // v1, so that one implementation serves all versions.
             let service = |version| format!("/k8s.io.kubelet.pkg.apis.dra.{version}.DRAPlugin/");
@@ -109,6 +120,21 @@ impl Registration for Driver {
 }
 
 #[tonic::async_trait]
+impl DraResourceHealth for Driver {
+    type NodeWatchResourcesStream =
+        UnboundedReceiverStream<Result<NodeWatchResourcesResponse, Status>>;
+
+    async fn node_watch_resources(
+        &self,
+        _: Request<NodeWatchResourcesRequest>,
+    ) -> RpcResult<Self::NodeWatchResourcesStream> {
+        let (sender, receiver) = unbounded_channel();
+        self.state.lock().unwrap().health_stream = Some(sender);
+        Ok(Response::new(UnboundedReceiverStream::new(receiver)))
+    }
+}
+
+#[tonic::async_trait]
 impl DraPlugin for Driver {
     async fn node_prepare_resources(&self, request: Request<Claims>) -> RpcResult<Prepared> {
         let (mut state, mut response) = (self.state.lock().unwrap(), Prepared::default());
@@ -125,11 +151,16 @@ impl DraPlugin for Driver {
                     .prepared
                     .push((uid.clone(), self.write_cdi_spec(&uid)?));
             }
-            let devices = Vec::from(["left", "right"].map(|request| Device {
-                request_names: vec![request.to_owned()],
-                cdi_device_ids: vec![format!("example.com/card={uid}-{request}")],
-                ..Device::default()
-            }));
+            let devices =
+                Vec::from(
+                    [("left", "a"), ("right", "b")].map(|(request, name)| Device {
+                        pool_name: "node-2".to_owned(),
+                        device_name: name.to_owned(),
+                        request_names: vec![request.to_owned()],
+                        cdi_device_ids: vec![format!("example.com/card={uid}-{request}")],
+                        ..Device::default()
+                    }),
+                );
             response
                 .claims
                 .insert(uid, PreparedClaim { devices, error });

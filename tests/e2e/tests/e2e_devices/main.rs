@@ -3,6 +3,7 @@
 
 mod claims;
 mod driver;
+mod pod_resources;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -45,6 +46,9 @@ fn pods_get_devices_from_plugins_and_dra() -> Result<()> {
         check_agent_restart(&cluster, &kubectl, &image)?;
         check_device_health(&kubectl, &devices)?;
         check_admission_failures(&kubectl, &image, &devices)?;
+        let allocated = allocated_devices(&kubectl, "first")?;
+        pod_resources::check_plugin_devices(&cluster, NODE, &allocated)?;
+        kubectl.ok(&["delete", "pod", "greedy", "unlucky", "first", "--now"])?;
         claims::check_slice_removed(&kubectl)
     };
     all().with_context(|| cluster.logs())?;
@@ -273,6 +277,5 @@ fn check_admission_failures(kubectl: &Kubectl, image: &str, devices: &DeviceFile
             Ok(())
         })?;
     }
-    kubectl.ok(&["delete", "pod", "greedy", "unlucky", "first", "--now"])?;
     Ok(())
 }

@@ -3,6 +3,9 @@
 use crate::plugin_client::{PluginError, Socket, call_with_timeout};
 use std::path::Path;
 use std::time::Duration;
+use tonic::{Status, Streaming};
+use trireme_proto::dra::health::dra_resource_health_client::DraResourceHealthClient;
+use trireme_proto::dra::health::{NodeWatchResourcesRequest, NodeWatchResourcesResponse};
 use trireme_proto::dra::v1::dra_plugin_client::DraPluginClient;
 use trireme_proto::dra::v1::{Claim, Claims, Device};
 use trireme_proto::dra::v1beta1::dra_plugin_client::DraPluginClient as OlderClient;
@@ -47,6 +50,17 @@ impl Driver {
             socket: Socket::at(endpoint)?,
             is_v1beta1,
         })
+    }
+
+    /// Opens the device health stream. There is no timeout, because a driver may not respond until it has a report.
+    pub(super) async fn watch_health(
+        &self,
+    ) -> Result<Streaming<NodeWatchResourcesResponse>, Status> {
+        let mut client = DraResourceHealthClient::new(self.socket.channel.clone());
+        let response = client
+            .node_watch_resources(NodeWatchResourcesRequest {})
+            .await?;
+        Ok(response.into_inner())
     }
 
     pub(super) async fn prepare(&self, claim: &Claim) -> Result<Vec<Device>, DriverError> {

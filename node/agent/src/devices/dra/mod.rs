@@ -6,15 +6,20 @@
 //! they are repeated whenever the outcome is uncertain.
 
 mod driver;
+mod health;
+mod prepared;
 mod resource_slices;
 
 pub(crate) use driver::{Driver, DriverError};
+pub(crate) use prepared::PreparedClaims;
 pub(crate) use resource_slices::Slices;
 
 use crate::context::NodeContext;
+use crate::context::pod_index::PodIndex;
 use crate::error::FileError;
 use crate::host::checkpoint::{self, PodDirectory};
 use crate::host::sync::lock;
+use health::{Health, HealthWatcher};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use serde::{Deserialize, Serialize};
@@ -68,39 +73,77 @@ pub(crate) struct DraManager {
     pub claims: Claims,
 }
 
+/// One registered instance of a DRA driver.
+struct Registration {
+    socket: PathBuf,
+    name: String,
+    driver: Arc<Driver>,
+    health: HealthWatcher,
+}
+
 /// The registered DRA drivers and the per-claim locks.
-#[derive(Default)]
 pub(crate) struct Claims {
-    /// The registration socket, name and client of each driver, newest last. During a driver upgrade, the old and the
-    /// new instance are both registered under the same name.
-    drivers: Mutex<Vec<(PathBuf, String, Arc<Driver>)>>,
+    /// The pods to notify when the health of a device changes.
+    pods: Arc<PodIndex>,
+    /// The drivers, newest last. During a driver upgrade, the old and the new instance are both registered under the
+    /// same name.
+    drivers: Mutex<Vec<Registration>>,
     /// A lock for each ResourceClaim, keyed by UID. It serializes the calls that prepare and unprepare the claim.
     claim_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 impl Claims {
-    pub fn register_driver(&self, socket: PathBuf, name: String, driver: Driver) {
-        let mut drivers = lock(&self.drivers);
-        if !drivers.iter().any(|(existing, ..)| *existing == socket) {
-            drivers.push((socket, name, Arc::new(driver)));
+    pub fn new(pods: Arc<PodIndex>) -> Claims {
+        Claims {
+            pods,
+            drivers: Mutex::default(),
+            claim_locks: Mutex::default(),
         }
     }
 
+    pub fn register_driver(&self, socket: PathBuf, name: String, driver: Driver) {
+        let mut drivers = lock(&self.drivers);
+        if drivers.iter().any(|existing| existing.socket == socket) {
+            return;
+        }
+        let driver = Arc::new(driver);
+        let health = HealthWatcher::start(name.clone(), driver.clone(), self.pods.clone());
+        drivers.push(Registration {
+            socket,
+            name,
+            driver,
+            health,
+        });
+    }
+
     pub fn deregister_driver(&self, socket: &Path) {
-        lock(&self.drivers).retain(|(existing, ..)| existing != socket);
+        lock(&self.drivers).retain(|existing| existing.socket != socket);
+        health::wake_pods(&self.pods);
     }
 
     fn names(&self) -> Vec<String> {
         lock(&self.drivers)
             .iter()
-            .map(|(_, name, _)| name.clone())
+            .map(|registration| registration.name.clone())
             .collect()
+    }
+
+    /// Returns a device's health, according to the newest driver instance that reports it.
+    fn health(&self, id: &DeviceId) -> Health {
+        lock(&self.drivers)
+            .iter()
+            .rev()
+            .filter(|registration| registration.name == id.driver)
+            .find_map(|registration| registration.health.get(&id.pool, &id.device))
+            .unwrap_or_default()
     }
 
     fn driver(&self, name: &str) -> Result<Arc<Driver>, ClaimError> {
         let drivers = lock(&self.drivers);
-        let found = drivers.iter().rfind(|(_, existing, _)| existing == name);
-        let found = found.map(|(.., driver)| driver.clone());
+        let found = drivers
+            .iter()
+            .rfind(|registration| registration.name == name);
+        let found = found.map(|registration| registration.driver.clone());
         found.ok_or_else(|| ClaimError::DriverNotRegistered(name.to_owned()))
     }
 
@@ -134,6 +177,29 @@ struct PreparedDevice {
     requests: Vec<String>,
     /// The CDI names of the prepared device, which are resolved when a container starts.
     names: Vec<String>,
+    /// Empty in the checkpoints of releases that did not record it.
+    #[serde(default)]
+    id: DeviceId,
+}
+
+/// Identifies a device as its ResourceSlice does.
+#[derive(Default, Serialize, Deserialize)]
+struct DeviceId {
+    driver: String,
+    pool: String,
+    device: String,
+    /// Identifies the allocation, if the device allows several.
+    share: Option<String>,
+}
+
+impl PreparedDevice {
+    /// Returns true if a container that selects `request` gets this device. An empty name selects all requests.
+    fn satisfies(&self, request: &str) -> bool {
+        // A subrequest of a prioritized list is named `request/subrequest`.
+        let matches_request =
+            |served: &String| served == request || served.split('/').next() == Some(request);
+        request.is_empty() || self.requests.is_empty() || self.requests.iter().any(matches_request)
+    }
 }
 
 impl ClaimCheckpoint {
@@ -268,11 +334,17 @@ async fn prepare_one(
     let drivers = drivers.collect::<Result<Vec<_>, _>>()?;
     let _guard = manager.claims.lock_claim(&claim_state.uid).await;
     claim_state.save(directory)?;
-    for driver in drivers {
+    for (driver_name, driver) in claim_state.drivers.iter().zip(drivers) {
         for device in driver.prepare(&claim_state.claim()).await? {
             claim_state.devices.push(PreparedDevice {
                 requests: device.request_names,
                 names: device.cdi_device_ids,
+                id: DeviceId {
+                    driver: driver_name.clone(),
+                    pool: device.pool_name,
+                    device: device.device_name,
+                    share: device.share_id,
+                },
             });
         }
     }
@@ -289,12 +361,8 @@ pub(super) fn provides_resource(pod: &Pod, resource: &str) -> bool {
         .any(|mapping| mapping.resource_name == resource)
 }
 
-/// Returns the CDI names of the devices that a container gets from its pod's claims.
-pub(crate) fn devices(
-    pod: &Pod,
-    container: &Container,
-    directory: &PodDirectory,
-) -> Result<Vec<String>, DraError> {
+/// Returns the name of each ResourceClaim that a container uses, with the name of the request that it selects.
+fn container_claims<'a>(pod: &'a Pod, container: &'a Container) -> Vec<(&'a str, &'a str)> {
     let mut claims = Vec::new();
     for used in container
         .resources
@@ -323,21 +391,23 @@ pub(crate) fn devices(
             )
         }));
     }
+    claims
+}
 
+/// Returns the CDI names of the devices that a container gets from its pod's claims.
+pub(crate) fn devices(
+    pod: &Pod,
+    container: &Container,
+    directory: &PodDirectory,
+) -> Result<Vec<String>, DraError> {
     let mut names = Vec::new();
-    for (claim, request) in claims {
+    for (claim, request) in container_claims(pod, container) {
         let claim_state = ClaimCheckpoint::all(directory)
             .into_iter()
             .find(|saved| saved.name == claim);
         let claim_state = claim_state.ok_or_else(|| DraError::NotPrepared(claim.to_owned()))?;
-        // A subrequest of a prioritized list is named `request/subrequest`.
-        let matches_request =
-            |served: &String| served == request || served.split('/').next() == Some(request);
         for device in claim_state.devices {
-            if request.is_empty()
-                || device.requests.is_empty()
-                || device.requests.iter().any(matches_request)
-            {
+            if device.satisfies(request) {
                 names.extend(device.names);
             }
         }

@@ -9,6 +9,7 @@ pub(crate) mod volume_refresh;
 
 use crate::context::mailbox::{PodMessage, Sandboxed};
 use crate::context::object_cache;
+use crate::devices::dra::PreparedClaims;
 use crate::host::checkpoint::PodDirectory;
 use crate::host::container_id::container_id;
 use crate::host::pod_logs;
@@ -27,6 +28,7 @@ use std::sync::Arc;
 use tokio::task::JoinHandle;
 use trireme_chaos::Fault;
 use trireme_container::{ContainerState, PodSandbox};
+use trireme_model::dra::claims_of;
 use trireme_node_lifecycle::{
     Action, EventRecord, Instance, PodRuntime, Report, SandboxState, VolumeState,
 };
@@ -43,6 +45,8 @@ pub(crate) struct LinuxPod {
     /// Containers that are being removed from the runtime.
     removals: Vec<JoinHandle<()>>,
     refresh: VolumeRefresh,
+    /// The pod's ResourceClaims while they are prepared, so that a sync does not read their checkpoints.
+    claims: Option<PreparedClaims>,
 }
 
 impl PodBackend for LinuxPod {
@@ -181,6 +185,7 @@ impl PodBackend for LinuxPod {
         if let Some(condition) = self.manager.ambient.condition(&state.uid) {
             status.conditions.get_or_insert_default().push(condition);
         }
+        self.add_claim_health(state, status);
         self.refresh_volumes_if_due(state)
     }
 
@@ -208,6 +213,18 @@ impl PodBackend for LinuxPod {
 }
 
 impl LinuxPod {
+    fn add_claim_health(&mut self, state: &PodState, status: &mut PodStatus) {
+        // Claims are prepared and released together with the volumes.
+        if state.runtime.volumes != VolumeState::Ready || claims_of(&state.pod).next().is_none() {
+            self.claims = None;
+            return;
+        }
+        let claims = self
+            .claims
+            .get_or_insert_with(|| PreparedClaims::read(&self.directory));
+        claims.add_health(&self.manager.dra.claims, &state.pod, status);
+    }
+
     fn watch_references(&self, pod: &Pod) {
         let references = object_cache::references(pod);
         self.manager

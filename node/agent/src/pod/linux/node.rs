@@ -158,6 +158,7 @@ impl NodeBackend for LinuxNode {
             membership: None,
             removals: Vec::new(),
             refresh: Default::default(),
+            claims: None,
         };
         backend.watch_references(pod);
         Box::new(backend)
