@@ -23,6 +23,7 @@ mod bundle;
 mod cgroup;
 mod cgroup_accounting;
 mod cgroup_migration;
+mod cgroup_pressure;
 mod cgroup_restore;
 mod control;
 mod cpu_limit_resize;
@@ -51,6 +52,7 @@ mod watch;
 pub use attach::AttachHandle;
 pub use cgroup::{Cgroup, Limits, Qos, Stats};
 pub use cgroup_accounting::{Accounting, DeviceIo};
+pub use cgroup_pressure::{Pressure, StallTime};
 pub use error::ContainerError;
 pub use exec::{
     ExecHandle, ExecOutput, ExecSpec, ExecStatus, Reader, Terminal, TerminalSize, Writer,

@@ -10,6 +10,7 @@ use trireme_node_lifecycle::lsm::Modules;
 pub(crate) struct Machine {
     pub cpus: u64,
     pub memory_bytes: u64,
+    pub swap_bytes: u64,
     pub storage_bytes: u64,
     pub machine_id: String,
     pub system_uuid: String,
@@ -151,6 +152,7 @@ impl Machine {
         Machine {
             cpus,
             memory_bytes: memory_bytes().map_or(0, |(_, total)| total),
+            swap_bytes: meminfo_bytes(&read_trimmed("/proc/meminfo"), "SwapTotal").unwrap_or(0),
             storage_bytes: disk_bytes(data).map_or(0, |(_, total)| total),
             machine_id: read_trimmed("/etc/machine-id"),
             system_uuid: read_trimmed("/sys/class/dmi/id/product_uuid"),

@@ -9,6 +9,7 @@ mod configz;
 mod logs;
 mod metrics;
 mod node_logs;
+mod pressure;
 mod streams;
 mod summary;
 mod usage;

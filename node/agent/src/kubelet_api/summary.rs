@@ -1,5 +1,6 @@
 //! `/stats/summary`: the kubelet's Summary API for resource usage.
 
+use super::pressure;
 use super::usage::UsageSnapshot;
 use crate::context::NodeContext;
 use jiff::Timestamp;
@@ -23,12 +24,14 @@ pub(crate) fn summary(context: &NodeContext, usage: &UsageSnapshot) -> Value {
 
     let pods = usage.pods.iter().map(|pod| {
         let containers = pod.containers.iter().map(|container| {
-            json!({
+            let mut container_stats = json!({
                 "name": container.name,
                 "startTime": micro_timestamp(container.started),
                 "cpu": cpu(container.stats.cpu_usage_ns, container.rate_nano),
                 "memory": memory(&container.stats),
-            })
+            });
+            pressure::add_to_summary(&mut container_stats, &container.cgroup, &now);
+            container_stats
         });
         let mut pod_stats = json!({
             "podRef": {"name": pod.name, "namespace": pod.namespace, "uid": pod.uid},
@@ -37,6 +40,8 @@ pub(crate) fn summary(context: &NodeContext, usage: &UsageSnapshot) -> Value {
             "cpu": cpu(pod.stats.cpu_usage_ns, pod.rate_nano),
             "memory": memory(&pod.stats),
         });
+        pressure::add_to_summary(&mut pod_stats, &pod.cgroup, &now);
+
         let interfaces = pod.interfaces.iter().map(|interface| {
             json!({
                 "name": interface.name,
@@ -73,5 +78,6 @@ pub(crate) fn summary(context: &NodeContext, usage: &UsageSnapshot) -> Value {
             "rssBytes": load.memory_rss_bytes,
         });
     }
+    pressure::add_to_summary(&mut node, "/", &now);
     json!({"node": node, "pods": pods.collect::<Vec<_>>()})
 }

@@ -250,6 +250,8 @@ fn status(
 }
 
 fn node_info(machine: &Machine, version: &str) -> Value {
+    // Without swap, the patch has `null`, which removes an earlier value.
+    let swap = (machine.swap_bytes > 0).then(|| json!({"capacity": machine.swap_bytes}));
     json!({
         "machineID": machine.machine_id,
         "systemUUID": machine.system_uuid,
@@ -261,6 +263,7 @@ fn node_info(machine: &Machine, version: &str) -> Value {
         "kubeProxyVersion": "",
         "operatingSystem": "linux",
         "architecture": machine.architecture,
+        "swap": swap,
     })
 }
 
@@ -608,6 +611,15 @@ mod tests {
         );
         assert_eq!(parse_taint("dedicated:Sometimes"), None);
         assert_eq!(parse_taint("dedicated"), None);
+    }
+
+    #[test]
+    fn swap_capacity_is_reported_only_if_there_is_swap() {
+        let mut machine = Machine::read("/".as_ref());
+        machine.swap_bytes = 4096;
+        assert_eq!(node_info(&machine, "1")["swap"], json!({"capacity": 4096}));
+        machine.swap_bytes = 0;
+        assert_eq!(node_info(&machine, "1").get("swap"), Some(&Value::Null));
     }
 
     #[test]

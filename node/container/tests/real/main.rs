@@ -11,6 +11,7 @@ mod lifecycle;
 mod parallel;
 mod propagation;
 mod resize;
+mod swap;
 mod userns;
 
 use std::process::ExitCode;
@@ -45,6 +46,7 @@ fn main() -> ExitCode {
         parallel::cases(),
         propagation::cases(),
         resize::cases(),
+        swap::cases(),
         userns::cases(),
     ];
     for (name, case) in cases.into_iter().flatten() {
