@@ -179,5 +179,27 @@ fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
     )?;
     cluster.start_machine("node-1", &trireme()?, &args)?;
     check_logs()?;
+
+    // The running agent must accept the servers' client certificates from a new CA (`ReloadKubeletClientCAFile`).
+    rotate_ca(&data)?;
+    check_logs()?;
     cluster.down()
+}
+
+/// Starts and finishes a CA rotation without restarting the node, which fetches the CA bundle at each renewal.
+fn rotate_ca(data: &Path) -> Result<()> {
+    let server = data.join("server-1").display().to_string();
+    let node_bundle = data.join("node-1/tls/ca.pem");
+    let start = ["certificates", "rotate", "--data", server.as_str()];
+    let finish = [&start[..], &["--finish", "--now"]].concat();
+    for arguments in [&start[..], &finish[..]] {
+        let previous_bundle = std::fs::read(&node_bundle)?;
+        let (succeeded, output) = run(arguments)?;
+        ensure!(succeeded, "{output}");
+        eventually("the node stores the changed CA bundle", TIMEOUT, || {
+            ensure!(std::fs::read(&node_bundle)? != previous_bundle);
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
