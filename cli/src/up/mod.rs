@@ -155,6 +155,11 @@ fn check_files(options: &Options) -> Result<()> {
         // Only the servers know the cluster's own issuer, and check that the file does not list it.
         authentication::Configuration::parse(&text, "").with_context(context)?;
     }
+    if let Some(path) = &options.authorization_config {
+        let context = || format!("invalid --authorization-config {}", path.display());
+        let text = std::fs::read_to_string(path).with_context(context)?;
+        trireme_daemon::validate_authorization_config(&text).with_context(context)?;
+    }
     Ok(())
 }
 

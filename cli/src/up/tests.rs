@@ -59,6 +59,16 @@ fn check_file(flag: &str, text: &str) -> anyhow::Result<()> {
 }
 
 #[test]
+fn authorization_config_is_validated() {
+    let flag = "--authorization-config";
+    let header = "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthorizationConfiguration";
+    let valid = format!("{header}\nauthorizers: [{{type: RBAC, name: rbac}}]");
+    check_file(flag, &valid).unwrap();
+    let error = check_file(flag, &valid.replace("RBAC", "Other")).unwrap_err();
+    assert!(error.to_string().contains(flag), "{error}");
+}
+
+#[test]
 fn authentication_config_is_validated() {
     let flag = "--authentication-config";
     let header = "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration";

@@ -48,7 +48,7 @@ mod storage;
 
 pub use admission::{DecisionScope, ExternalPlugin, ExternalPlugins, Operation, Review};
 pub use auth::authenticate::MeshToken;
-pub use auth::authorize::InvalidAuthorizationConfig;
+pub use auth::authorize::{InvalidAuthorizationConfig, validate_authorization_config};
 pub use config::ConfigError;
 pub use config::Limits;
 pub use endpoints::grpc::{GrpcServices, LocalClient, LocalVerb, LocalWrite};

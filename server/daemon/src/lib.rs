@@ -94,7 +94,7 @@ pub use remount::Remounted;
 pub use repair::RestartToRepair;
 pub use server::run;
 pub use threads::STACK_BYTES;
-pub use trireme_api::ETCD_USER_PREFIX;
+pub use trireme_api::{ETCD_USER_PREFIX, validate_authorization_config};
 pub use trireme_proto::raft::MembershipView;
 pub use trireme_raft::force_new_cluster::Survivor;
 pub use trireme_raft::{HEARTBEAT_MIN_MS, Member, Timing};

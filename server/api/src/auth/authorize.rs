@@ -27,7 +27,7 @@ use crate::request::{errors, offload};
 use crate::storage::store::{Store, WatchCache, spawn_watch_cache};
 pub(crate) use chain::WebhookCall;
 use chain::{Chain, Link, Method, Responses, Verdict};
-pub use config::InvalidAuthorizationConfig;
+pub use config::{InvalidAuthorizationConfig, validate_authorization_config};
 pub(crate) use deferred::DeferredChecks;
 use metrics::AuthorizationMetrics;
 use rbac::Policy;

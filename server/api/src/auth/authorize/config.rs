@@ -43,6 +43,11 @@ pub enum InvalidAuthorizationConfig {
     TypeChanged(&'static str),
 }
 
+/// Validates an AuthorizationConfiguration and the kubeconfig files that it refers to, without applying it.
+pub fn validate_authorization_config(text: &str) -> Result<(), InvalidAuthorizationConfig> {
+    load(text, &Arc::new(AuthorizationMetrics::new())).map(drop)
+}
+
 /// Builds the chain that a configuration in YAML or JSON describes. Reads the kubeconfig file of each webhook.
 pub(super) fn load(
     text: &str,
