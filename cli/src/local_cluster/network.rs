@@ -71,7 +71,6 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<
         resolv_conf: None,
         authentication_config: None,
         authorization_config: None,
-        no_sample: false,
         id,
     };
 

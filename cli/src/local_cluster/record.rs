@@ -116,7 +116,6 @@ mod tests {
             resolv_conf: None,
             authentication_config: None,
             authorization_config: None,
-            no_sample: false,
         };
         write_in(&records, &state(2)).expect("written");
         write_in(&records, &state(1)).expect("written");

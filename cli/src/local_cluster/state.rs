@@ -80,9 +80,6 @@ pub struct State {
     /// The servers' `--authorization-config` flag, kept for restarts.
     #[serde(default)]
     pub authorization_config: Option<PathBuf>,
-    /// True if any `trireme up` of this cluster had the flag `--no-sample`.
-    #[serde(default)]
-    pub no_sample: bool,
     /// Audit logging flags that `trireme up` passes to every server.
     pub audit: Option<Audit>,
     /// The names of the disabled components.

@@ -201,7 +201,6 @@ fn merge_options(options: &Options, state: &mut State) -> Result<Vec<String>> {
         }
     }
 
-    state.no_sample |= options.no_sample;
     if let Some(components) = &options.disable {
         state.disabled = components.iter().map(Component::to_string).collect();
     }
@@ -276,7 +275,7 @@ async fn start(data: &std::path::Path, state: &mut State) -> Result<()> {
     ready::servers(&client, state, &report).await?;
     ready::nodes(&client, state, &started, started_at, &report).await?;
 
-    if !state.no_sample && state.nodes().next().is_some() {
+    if !options.no_sample && state.nodes().next().is_some() {
         sample::apply(&client, state).await?;
         sample::wait(&client, state, &report).await?;
         report("sample: deployment and service hello are ready".to_owned());
@@ -306,7 +305,7 @@ async fn start(data: &std::path::Path, state: &mut State) -> Result<()> {
         "the cluster is ready after {seconds:.1} s; logs are in {}",
         data.join("logs").display()
     );
-    print_next_steps(data, state);
+    print_next_steps(data, state, options.no_sample);
     Ok(())
 }
 
@@ -455,7 +454,7 @@ fn arguments(
     arguments
 }
 
-fn print_next_steps(data: &std::path::Path, state: &State) {
+fn print_next_steps(data: &std::path::Path, state: &State, no_sample: bool) {
     let kubeconfig = data.join("kubeconfig");
     // Print the full path, because this binary may not be on the user's `PATH`.
     let program = std::env::current_exe()
@@ -463,9 +462,7 @@ fn print_next_steps(data: &std::path::Path, state: &State) {
     println!("\nThree things to try:\n");
     println!("  export KUBECONFIG={}", kubeconfig.display());
     println!("  kubectl get nodes,pods -o wide");
-    if !state.no_sample
-        && let Some(node) = state.nodes().next()
-    {
+    if !no_sample && let Some(node) = state.nodes().next() {
         println!(
             "  curl http://{}/",
             SocketAddr::new(node.address, sample::NODE_PORT)

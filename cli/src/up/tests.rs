@@ -30,15 +30,6 @@ fn cluster_with_server(process: Option<ProcessId>) -> State {
 }
 
 #[test]
-fn no_sample_applies_to_later_runs() {
-    let mut state = cluster_with_server(None);
-    assert!(!state.no_sample);
-    merge_options(&options(&["--no-sample"]), &mut state).unwrap();
-    merge_options(&options(&[]), &mut state).unwrap();
-    assert!(state.no_sample);
-}
-
-#[test]
 fn new_file_causes_a_warning_only_if_its_readers_are_running() {
     let running = ProcessId::of(nix::unistd::getpid().as_raw());
     for (flag, process, expected) in [
