@@ -21,7 +21,7 @@ use crate::node_record::{self, NodeRecord};
 /// after an interruption.
 const IDENTITY: &str = "node.json";
 /// Directories that contain the agent's state.
-const STATE_DIRECTORIES: [&str; 10] = [
+const STATE_DIRECTORIES: [&str; 11] = [
     "device-plugins",
     "images",
     "mesh",
@@ -29,6 +29,7 @@ const STATE_DIRECTORIES: [&str; 10] = [
     "network",
     "plugins/kubernetes.io",
     "plugins_registry",
+    "pod-resources",
     "pods",
     "runtime",
     "volume-records",
