@@ -20,6 +20,7 @@ pub fn check_all(fixture: &Fixture) -> Result<()> {
         json!({"containers": [{"resources": {"requests": {"cpu": "250m"}}}]}),
     )?;
     fixture.start("besteffort", json!({}))?;
+    fixture.expect_output("besteffort", "cat /sys/fs/cgroup/memory.swap.max", "0")?;
     fixture.expect_output("guaranteed", LIMITS, "67108864 50000 100000 20")?;
     fixture.expect_output(
         "guaranteed",
