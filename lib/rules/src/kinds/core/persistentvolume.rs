@@ -27,6 +27,10 @@ const NON_SOURCE_FIELDS: [&str; 9] = [
     "volumeMode",
 ];
 
+/// The volume sources that nodes can mount.
+const SUPPORTED_SOURCES: [&str; 4] = ["csi", "hostPath", "local", "nfs"];
+const RECYCLE_WARNING: &str = "spec.persistentVolumeReclaimPolicy: Recycle is not supported, so a released volume keeps its data and becomes Failed";
+
 pub(in crate::kinds) struct PersistentVolume;
 
 /// Returns the volume sources in a spec, with their types. A valid spec has exactly one.
@@ -53,6 +57,22 @@ impl Rules for PersistentVolume {
         if let Some(Value::Object(source)) = spec.get_mut("hostPath") {
             default(source, "type", "");
         }
+    }
+
+    fn warnings(&self, object: &Value) -> Vec<String> {
+        let spec = &object["spec"];
+        let mut warnings = Vec::new();
+        if spec["persistentVolumeReclaimPolicy"] == "Recycle" {
+            warnings.push(RECYCLE_WARNING.to_owned());
+        }
+        for (source, _) in sources(spec) {
+            if !SUPPORTED_SOURCES.contains(&source) {
+                warnings.push(format!(
+                    "spec.{source}: this volume type is not supported, so pods that use it will not start"
+                ));
+            }
+        }
+        warnings
     }
 
     fn initial_status(&self, _object: &Value) -> Option<Value> {
@@ -287,5 +307,22 @@ mod tests {
                 "spec.nodeAffinity: Required value: Local volume requires node affinity",
             ]
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn warnings(source: &str, policy: &str) -> Vec<String> {
+        let spec = json!({source: {}, "persistentVolumeReclaimPolicy": policy});
+        PersistentVolume.warnings(&json!({"spec": spec}))
+    }
+
+    #[test]
+    fn only_unsupported_settings_cause_a_warning() {
+        assert!(warnings("nfs", "Retain").is_empty());
+        assert_eq!(warnings("nfs", "Recycle"), [RECYCLE_WARNING]);
+        assert!(warnings("iscsi", "Retain")[0].starts_with("spec.iscsi: "));
     }
 }
