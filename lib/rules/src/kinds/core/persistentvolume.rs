@@ -308,11 +308,6 @@ mod tests {
             ]
         );
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
 
     fn warnings(source: &str, policy: &str) -> Vec<String> {
         let spec = json!({source: {}, "persistentVolumeReclaimPolicy": policy});
