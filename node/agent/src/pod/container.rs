@@ -328,7 +328,8 @@ pub(crate) async fn build_spec(
     let env_map: BTreeMap<String, String> = own.iter().cloned().collect();
     let mut identity = security_context::identity(pod, container, image, &pod_context, &context)?;
     let groups = &mut identity.user.supplemental_gids;
-    for group in edits.groups {
+    let volume_groups = volumes::claim::supplemental_groups(directory, pod);
+    for group in edits.groups.into_iter().chain(volume_groups) {
         if !groups.contains(&group) {
             groups.push(group);
         }

@@ -140,12 +140,10 @@ mod tests {
         .unwrap();
         assert!(devices(&container, &pod).is_err());
         let mut found = claim::ResolvedVolume {
-            local_volume: None,
-            device: None,
             path: publish_path(&pod, "pv"),
             read_only: true,
             block: true,
-            takes_labels: false,
+            ..Default::default()
         };
         let record = pod.claims().join("disk.json");
         crate::host::checkpoint::write_json(&record, &found).unwrap();

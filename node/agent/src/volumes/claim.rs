@@ -5,7 +5,7 @@ use super::local_device::LocalDevice;
 use super::local_path::{self, Records};
 use super::ownership::FsGroup;
 use super::remote::{self, Entry, Remote, RemoteError};
-use super::{block, exclusive};
+use super::{annotations, block, exclusive};
 use super::{blocking, check_host_path, is_mounted, translate_host_path};
 use crate::host::checkpoint::{self, PodDirectory};
 use crate::volumes::VolumeManager;
@@ -71,7 +71,7 @@ pub(super) enum ClaimError {
 }
 
 /// The location of a claim's volume on this node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ResolvedVolume {
     pub path: PathBuf,
     pub read_only: bool,
@@ -87,6 +87,12 @@ pub(crate) struct ResolvedVolume {
     /// The device whose file system is mounted at `path`.
     #[serde(default)]
     pub device: Option<LocalDevice>,
+    /// True for a local directory or raw device that the node has not provisioned.
+    #[serde(default)]
+    pub is_static: bool,
+    /// The supplemental group that the volume gives to the pod's containers.
+    #[serde(default)]
+    pub group: Option<u32>,
 }
 
 impl ResolvedVolume {
@@ -129,6 +135,14 @@ pub(crate) fn is_claim(volume: &Volume) -> bool {
 /// `None` if the volume has not been set up.
 pub(crate) fn resolved(directory: &PodDirectory, volume: &str) -> Option<ResolvedVolume> {
     checkpoint::read_json(&record(directory, volume))
+}
+
+/// Returns the supplemental groups that a pod gets from its PersistentVolumes.
+pub(crate) fn supplemental_groups(directory: &PodDirectory, pod: &Pod) -> Vec<u32> {
+    super::volumes(pod)
+        .filter(|volume| is_claim(volume))
+        .filter_map(|volume| resolved(directory, &volume.name)?.group)
+        .collect()
 }
 
 /// Returns the host paths of all of a pod's claims.
@@ -204,6 +218,7 @@ pub(super) async fn prepare(
     let own = volume.persistent_volume_claim.as_ref();
     let read_only = own.is_some_and(|own| own.read_only == Some(true));
     let mut device = None;
+    let mut is_static = false;
     let path = match Remote::of_claim(&persistent, read_only) {
         Some(remote) => remote::mount(manager, directory, pod, &volume.name, remote).await?,
         None => {
@@ -218,6 +233,7 @@ pub(super) async fn prepare(
             if let Source::Disk(disk, _) = &source {
                 device = Some(disk.clone());
             }
+            is_static = matches!(source, Source::Local(_) | Source::Device(_));
             let group = FsGroup::of(pod).filter(|_| applies_fs_group);
             blocking(move || {
                 if !read_only && let Source::Disk(disk, _) = &source {
@@ -237,6 +253,8 @@ pub(super) async fn prepare(
         path,
         read_only,
         device,
+        is_static,
+        group: annotations::group(&persistent),
         block,
         takes_labels: is_relabelable && !read_only && !block,
         local_volume: spec
@@ -396,7 +414,7 @@ fn source(
         let disk = LocalDevice {
             path: PathBuf::from(&local.path),
             fs_type: local.fs_type.clone().filter(|fs_type| !fs_type.is_empty()),
-            options: spec.mount_options.clone().unwrap_or_default(),
+            options: annotations::mount_options(volume),
         };
         return Ok(Source::Disk(
             disk,

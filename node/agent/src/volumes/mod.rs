@@ -1,5 +1,6 @@
 //! Volume manager: sets up a pod's volumes as directories under `pods/<uid>/volumes/<plugin>/<name>`.
 
+mod annotations;
 pub(crate) mod atomic;
 pub(crate) mod block;
 pub(crate) mod claim;

@@ -222,12 +222,10 @@ mod tests {
         std::fs::create_dir_all(path.join("below")).unwrap();
         let pod = PodDirectory::new(data, "u");
         let found = claim::ResolvedVolume {
-            local_volume: None,
-            device: None,
             path: path.clone(),
             read_only: false,
             block: false,
-            takes_labels: false,
+            ..Default::default()
         };
         checkpoint::write_json(&pod.claims().join("data.json"), &found).unwrap();
         assert!(remove(data, &path).is_err());

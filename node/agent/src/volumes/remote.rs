@@ -78,7 +78,7 @@ impl Remote {
                 name: volume.metadata.name.clone().unwrap_or_default(),
                 server: source.server.clone(),
                 path: source.path.clone(),
-                options: spec.mount_options.clone().unwrap_or_default(),
+                options: super::annotations::mount_options(volume),
             };
             return Some(Remote::Nfs(export.read_only(read_only)));
         }

@@ -8,6 +8,7 @@ mod mock_api;
 mod cases;
 mod faults;
 mod fixture;
+mod local_volumes;
 mod node_local;
 mod probes;
 mod storage;
@@ -66,6 +67,7 @@ fn main() -> ExitCode {
         probes::cases(),
         node_local::cases(),
         storage::cases(),
+        local_volumes::cases(),
     ];
     for (name, case) in cases.into_iter().flatten() {
         if filter.is_some_and(|f| !name.contains(f.as_str())) {

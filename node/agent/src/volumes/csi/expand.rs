@@ -114,8 +114,8 @@ async fn watch_claim(
                 Some(Change::Upsert(claim)) => {
                     let typed = PersistentVolumeClaim::read(claim.clone());
                     let is_due = match &local {
-                        // The controller reports a directory's new capacity at once, so any change can require a new quota.
-                        Some(volume) if volume.device.is_none() => true,
+                        // The controller reports a provisioned directory's new capacity at once, so any change can require a new quota.
+                        Some(volume) if !is_sized_by_administrator(volume) => true,
                         Some(_) => storage_bytes(&claim["spec"]["resources"]["requests"]) > storage_bytes(&claim["status"]["capacity"]),
                         None => typed.is_ok_and(|claim| needs_node_expansion(&claim)),
                     };
@@ -243,8 +243,13 @@ async fn report_failure(manager: &VolumeManager, claim: &Value, error: &PluginEr
     }
 }
 
+/// Returns true if the volume grows when an administrator enlarges it and raises the PersistentVolume's capacity.
+fn is_sized_by_administrator(volume: &ResolvedVolume) -> bool {
+    volume.is_static || volume.device.is_some()
+}
+
 fn is_resized_by_node(volume: &ResolvedVolume) -> bool {
-    volume.device.is_some()
+    is_sized_by_administrator(volume)
         || (volume.local_volume.is_some() && project_quota::is_limited(&volume.path))
 }
 
@@ -256,22 +261,22 @@ fn storage_bytes(resources: &Value) -> Option<i128> {
     )
 }
 
-/// Raises the quota of a directory, or grows the file system of a device.
-/// For a device, returns false until an administrator has raised the PersistentVolume's capacity.
+/// Raises the quota of a provisioned directory. For other local volumes, returns false until an administrator has raised
+/// the PersistentVolume's capacity, and then grows the file system of a device and reports the new capacity.
 async fn expand_local_volume(
     manager: &VolumeManager,
     snapshot: &PodSnapshot,
     volume: ResolvedVolume,
     claim: &Value,
 ) -> Result<bool, ExpandError> {
-    let name = volume.local_volume.as_deref().unwrap_or_default();
+    let name = claim["spec"]["volumeName"].as_str().unwrap_or_default();
     let persistent = manager
         .context
         .client
         .get(kinds::PERSISTENT_VOLUME, "", name)
         .await;
     let capacity = persistent?["spec"]["capacity"].take();
-    if volume.device.is_none() {
+    if !is_sized_by_administrator(&volume) {
         let bytes = storage_bytes(&capacity)
             .and_then(|bytes| bytes.try_into().ok())
             .ok_or(ExpandError::NoLocalCapacity)?;
