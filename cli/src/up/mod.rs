@@ -116,7 +116,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     }
 
     let result = tokio::select! {
-        result = start(&data, &mut state) => result,
+        result = start(&options, &data, &mut state) => result,
         () = shutdown.cancelled() => Err(anyhow::anyhow!("interrupted")),
     };
     if let Err(error) = result {
@@ -226,7 +226,7 @@ fn check_size(options: &Options, data: &std::path::Path, state: &State) -> Resul
     Ok(())
 }
 
-async fn start(data: &std::path::Path, state: &mut State) -> Result<()> {
+async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> Result<()> {
     let start_time = Instant::now();
     let report = |text: String| println!("{:>5.1} s  {text}", start_time.elapsed().as_secs_f64());
 
