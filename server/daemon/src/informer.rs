@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trireme_controllers::{Change, Object, ObjectKey, View};
-use trireme_model::kinds::{Kind, Kinds};
+use trireme_model::kinds::{Kind, Kinds, Origin};
 use trireme_raft::{Replica, Watch};
 use trireme_state::{Event, EventKind, KeyValue, Revision};
 
@@ -79,13 +79,16 @@ impl Informer {
     }
 
     /// Sets the resource kinds to watch. Kinds that were not watched before are listed first. A kind whose API version
-    /// changed counts as new.
+    /// or `scale` subresource changed counts as new.
     pub fn set_kinds(&mut self, served: &Kinds) {
         let watched = served.watchable().into_iter();
         let now = watched.map(|kind| (kind.prefix(None), kind)).collect();
         let old = std::mem::replace(&mut self.kinds, now);
         let unlisted = self.kinds.iter().filter(|(prefix, kind)| {
-            old.get(*prefix) != Some(*kind) || self.unlisted.contains(kind)
+            let is_unchanged = old
+                .get(*prefix)
+                .is_some_and(|old| old == *kind && scale_paths(old) == scale_paths(kind));
+            !is_unchanged || self.unlisted.contains(kind)
         });
         self.unlisted = unlisted.map(|(_, kind)| kind.clone()).collect();
     }
@@ -204,16 +207,28 @@ fn diff<'a>(
             continue;
         };
         let known = view.get(kind, &key);
+        let is_scale_outdated = known
+            .as_ref()
+            .is_some_and(|object| scale_paths(object.kind()) != scale_paths(kind));
         let known: Option<Revision> =
             known.and_then(|object| object.metadata().resource_version.as_ref()?.parse().ok());
         if known >= Some(kv.create_revision) {
             deleted.remove(&key);
         }
-        if known != Some(kv.mod_revision) {
+        if known != Some(kv.mod_revision) || is_scale_outdated {
             changed.push(kv);
         }
     }
     (deleted, changed)
+}
+
+/// Returns the paths from which the view reads the replica count and the selector of a custom resource.
+fn scale_paths(kind: &Kind) -> Option<(&str, Option<&str>)> {
+    let Origin::Custom(custom) = kind.origin() else {
+        return None;
+    };
+    let paths = custom.scale_paths()?;
+    Some((&paths.spec_replicas, paths.selector.as_deref()))
 }
 
 fn kind_of(kinds: &BTreeMap<String, Kind>, key: &[u8]) -> Option<Kind> {

@@ -283,7 +283,7 @@ fn scale(object: &Object) -> Option<i32> {
         Object::ReplicaSet(set) => set.spec.as_ref()?.replicas,
         Object::ReplicationController(controller) => controller.spec.as_ref()?.replicas,
         Object::StatefulSet(set) => set.spec.as_ref()?.replicas,
-        Object::Other(other) => return other.replicas,
+        Object::Other(other) => Some(other.scale.as_ref()?.replicas),
         _ => return None,
     };
     Some(replicas.unwrap_or(1))

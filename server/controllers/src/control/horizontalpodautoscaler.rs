@@ -5,39 +5,34 @@ mod behavior;
 mod calculation;
 mod custom_metrics;
 mod error;
+mod target;
 
 use std::sync::Arc;
 
 use jiff::SignedDuration;
 use k8s_openapi::api::autoscaling::v2::{
-    CrossVersionObjectReference, HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition,
-    HorizontalPodAutoscalerStatus, MetricSpec, MetricStatus,
+    HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition, HorizontalPodAutoscalerStatus,
+    MetricSpec, MetricStatus,
 };
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Subresource};
 
 use super::Controller;
 use crate::encoding::{object_value, truncate_to_seconds};
-use crate::labels::{Labels, selects};
+use crate::labels::selects;
 use crate::view::{Object, View};
 
 pub use custom_metrics::metric_queries;
 
 use behavior::ScaleLimiter;
 use calculation::{Failure, MetricContext, Proposal, propose};
-use error::{ReplicasError, TargetError};
+use error::ReplicasError;
+use target::{Target, selected_pods};
 
 const NAME: &str = "horizontal-pod-autoscaler";
-/// The kinds that an HPA can scale.
-const SCALABLE_KINDS: [&Kind; 4] = [
-    kinds::DEPLOYMENT,
-    kinds::REPLICA_SET,
-    kinds::REPLICATION_CONTROLLER,
-    kinds::STATEFUL_SET,
-];
 
 pub(crate) struct HpaController;
 
@@ -61,7 +56,7 @@ impl Controller for HpaController {
         let Some(target) = before.xor(after) else {
             return Vec::new();
         };
-        if !SCALABLE_KINDS.contains(&kind) {
+        if kind.subresource("scale").is_none() {
             return Vec::new();
         }
         let ObjectKey { namespace, name } = target.key();
@@ -139,6 +134,14 @@ fn reconcile_autoscaler(
         let cause = "Current number of replicas below Spec.MinReplicas";
         return report.rescale(target, min_replicas, cause);
     }
+    let selector = match &target.selector {
+        Ok(selector) => selector,
+        Err(error) => {
+            let message = error.to_string();
+            report.fail(SCALING_ACTIVE, "InvalidSelector", &message, &message);
+            return report.into_plan();
+        }
+    };
     // Ignore metrics collected before the last scaling operation, because they do not reflect its effect. Add one
     // second because `lastScaleTime` is truncated to whole seconds.
     let scaled = autoscaler.status.as_ref();
@@ -149,7 +152,7 @@ fn reconcile_autoscaler(
         return Plan::default();
     };
 
-    let pods = target.pods(view, &key.namespace);
+    let pods = selected_pods(view, &key.namespace, selector);
     let mut history = view.scaling_history(key).cloned().unwrap_or_default();
     let mut recommended = Vec::new();
     if history.has_no_recommendations() {
@@ -158,9 +161,8 @@ fn reconcile_autoscaler(
         recommended.push(current);
         history = history.with_recommendation(current, view.now());
     }
-    let custom_metric_values = |metric: &MetricSpec| {
-        custom_metrics::metric_values(view, &key.namespace, &target.selector, metric)
-    };
+    let custom_metric_values =
+        |metric: &MetricSpec| custom_metrics::metric_values(view, &key.namespace, selector, metric);
     let context = MetricContext {
         now: view.now(),
         namespace: &key.namespace,
@@ -170,7 +172,7 @@ fn reconcile_autoscaler(
         replicas: current,
         behavior: spec.behavior.as_ref(),
     };
-    let desired = match ambiguous_selector_error(view, key, target, &pods) {
+    let desired = match ambiguous_selector_error(view, key, selector, &pods) {
         Some(error) => {
             let message = error.to_string();
             report.fail(SCALING_ACTIVE, "AmbiguousSelector", &message, &message);
@@ -275,80 +277,11 @@ fn compute_replicas(
     })
 }
 
-/// The workload that an HPA scales.
-struct Target {
-    kind: &'static Kind,
-    metadata: ObjectMeta,
-    replicas: i32,
-    selector: LabelSelector,
-}
-
-impl Target {
-    fn find(
-        view: &View,
-        namespace: &str,
-        reference: &CrossVersionObjectReference,
-    ) -> Result<Target, TargetError> {
-        let version = reference.api_version.as_deref().unwrap_or_default();
-        let mut kinds = SCALABLE_KINDS.into_iter();
-        let kind = kinds.find(|kind| kind.is_named_by(version, &reference.kind));
-        let kind = kind.ok_or_else(|| TargetError::UnsupportedKind {
-            kind: reference.kind.clone(),
-            version: version.to_owned(),
-        })?;
-        let name = &reference.name;
-        let found = view.get(kind, &ObjectKey::new(namespace, name));
-        let found = found.and_then(|object| {
-            let (replicas, selector) = match &object {
-                Object::Deployment(deployment) => {
-                    let spec = deployment.spec.as_ref()?;
-                    (spec.replicas, spec.selector.clone())
-                }
-                Object::ReplicaSet(set) => {
-                    let spec = set.spec.as_ref()?;
-                    (spec.replicas, spec.selector.clone())
-                }
-                Object::StatefulSet(set) => {
-                    let spec = set.spec.as_ref()?;
-                    (spec.replicas, spec.selector.clone())
-                }
-                Object::ReplicationController(controller) => {
-                    let spec = controller.spec.as_ref()?;
-                    let labels = LabelSelector {
-                        match_labels: spec.selector.clone(),
-                        match_expressions: None,
-                    };
-                    (spec.replicas, labels)
-                }
-                _ => return None,
-            };
-            Some(Target {
-                kind,
-                metadata: object.metadata().clone(),
-                replicas: replicas.unwrap_or(1),
-                selector,
-            })
-        });
-        found.ok_or_else(|| TargetError::NotFound {
-            resource: kind.group_resource(),
-            name: name.clone(),
-        })
-    }
-
-    fn pods(&self, view: &View, namespace: &str) -> Vec<Arc<Pod>> {
-        let none = Labels::new();
-        let labels = self.selector.match_labels.as_ref().unwrap_or(&none);
-        let pods = view.pods_labelled(namespace, labels).into_iter();
-        let selected = pods.filter(|pod| selects(&self.selector, &pod.metadata));
-        selected.cloned().collect()
-    }
-}
-
 /// Returns an error message if other HPAs select the same pods. In that case, none of these HPAs scales its target.
 fn ambiguous_selector_error(
     view: &View,
     key: &ObjectKey,
-    target: &Target,
+    selector: &LabelSelector,
     pods: &[Arc<Pod>],
 ) -> Option<ReplicasError> {
     let all = view
@@ -359,8 +292,9 @@ fn ambiguous_selector_error(
         let reference = &autoscaler.spec.scale_target_ref;
         let shared_pod = || {
             let other = Target::find(view, &key.namespace, reference).ok()?;
+            let other_selector = other.selector.ok()?;
             let mut pods = pods.iter();
-            pods.find(|pod| selects(&other.selector, &pod.metadata))
+            pods.find(|pod| selects(&other_selector, &pod.metadata))
         };
         (other == key || shared_pod().is_some()).then(|| other.to_string())
     };
@@ -369,7 +303,7 @@ fn ambiguous_selector_error(
         return None;
     }
     Some(ReplicasError::AmbiguousSelector {
-        selector: custom_metrics::format_selector(&target.selector),
+        selector: custom_metrics::format_selector(selector),
         autoscalers: overlapping,
     })
 }

@@ -79,7 +79,7 @@ macro_rules! typed {
                 $(if kind == kinds::$kind $(&& meta::name(&value) == $name)? {
                     return Ok(Object::$variant(read(kind, value)?));
                 })*
-                let replicas = replicas(kind, &value);
+                let scale = summarize_scale(kind, &value);
                 // For a kind of which only the metadata is cached, also drop the annotations to save memory. `kubectl
                 // apply` stores a copy of the whole object in them.
                 meta::metadata_mut(&mut value).remove("annotations");
@@ -88,7 +88,7 @@ macro_rules! typed {
                 Ok(Object::Other(Arc::new(PartialObject {
                     kind: kind.clone(),
                     metadata: Arc::unwrap_or_clone(metadata),
-                    replicas,
+                    scale,
                 })))
             }
 
@@ -212,14 +212,28 @@ typed! {
 pub struct PartialObject {
     pub kind: Kind,
     pub metadata: ObjectMeta,
-    /// The desired replica count, if the kind has a `scale` subresource.
-    pub replicas: Option<i32>,
+    /// Set if the kind has a `scale` subresource.
+    pub scale: Option<Box<ScaleSummary>>,
 }
 
-fn replicas(kind: &Kind, object: &Value) -> Option<i32> {
+/// The fields of a custom resource's `scale` subresource that the disruption and HPA controllers read.
+#[derive(Clone, Debug)]
+pub struct ScaleSummary {
+    /// The desired replica count.
+    pub replicas: i32,
+    /// The label selector of the pods, as a query string. Empty if the resource has none.
+    pub selector: String,
+}
+
+fn summarize_scale(kind: &Kind, object: &Value) -> Option<Box<ScaleSummary>> {
     kind.subresource("scale")?;
-    let replicas = scale::scale_of(kind, object)["spec"]["replicas"].as_i64()?;
-    i32::try_from(replicas).ok()
+    let scale = scale::scale_of(kind, object);
+    let replicas = scale["spec"]["replicas"].as_i64()?;
+    let selector = scale["status"]["selector"].as_str().unwrap_or_default();
+    Some(Box::new(ScaleSummary {
+        replicas: replicas.try_into().ok()?,
+        selector: selector.to_owned(),
+    }))
 }
 
 /// The scheduler profiles that a ConfigMap defines, or the default profiles if the ConfigMap is invalid.

@@ -9,7 +9,8 @@ use trireme_model::kinds::{self, Kinds};
 
 use crate::scheduling::{pod, view};
 
-fn definition() -> ParsedCrd {
+/// Returns the CRD of `Rollout`, a kind with a `scale` subresource.
+pub(crate) fn definition() -> ParsedCrd {
     let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
     ParsedCrd::read(&json!({
         "metadata": {"name": "rollouts.example.com"},
@@ -22,6 +23,7 @@ fn definition() -> ParsedCrd {
                 "schema": {"openAPIV3Schema": schema},
                 "subresources": {"scale": {
                     "specReplicasPath": ".spec.replicas", "statusReplicasPath": ".status.replicas",
+                    "labelSelectorPath": ".status.selector",
                 }},
             }],
         },

@@ -3,6 +3,7 @@
 //! partly executed.
 
 mod addresses;
+mod autoscalers;
 mod budgets;
 mod daemonsets;
 mod dra;

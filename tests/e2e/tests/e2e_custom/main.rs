@@ -163,6 +163,7 @@ fn check_all(cluster: &mut Cluster) -> Result<()> {
     check_validation(&old, &new)?;
     check_columns_and_apply(&new)?;
     check_scale_and_versions(&new)?;
+    check_autoscaling(&new)?;
     check_quota_and_ownership(&new)?;
     check_restart(cluster, &new)?;
     check_crd_deletion(&new)?;
@@ -332,6 +333,52 @@ spec: {size: 10Gi, parameters: {max_connections: 100, nested: {any: [1, a]}}}
     let warning =
         "data.example.com/v1beta1 Database is deprecated; use data.example.com/v1 Database";
     expect_contains(&String::from_utf8_lossy(&older.stderr), &[warning])
+}
+
+/// Checks that an HPA scales a custom resource that was created before its CRD got a `scale` subresource.
+fn check_autoscaling(kubectl: &Kubectl) -> Result<()> {
+    let definition = "
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: fleets.scaled.example.com}
+spec:
+  group: scaled.example.com
+  scope: Namespaced
+  names: {plural: fleets, kind: Fleet}
+  versions:
+  - name: v1
+    served: true
+    storage: true
+    schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}
+";
+    let fleet = "
+apiVersion: scaled.example.com/v1
+kind: Fleet
+metadata: {name: web}
+spec: {size: 1}
+";
+    let scale = "{specReplicasPath: .spec.size, statusReplicasPath: .status.size}";
+    let autoscaler = "
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata: {name: fleet}
+spec:
+  minReplicas: 2
+  maxReplicas: 3
+  scaleTargetRef: {apiVersion: scaled.example.com/v1, kind: Fleet, name: web}
+";
+    kubectl.apply(definition)?;
+    eventually("the CRD is served", TIMEOUT, || kubectl.apply(fleet))?;
+    kubectl.apply(&format!("{definition}    subresources: {{scale: {scale}}}"))?;
+    kubectl.apply(autoscaler)?;
+
+    eventually("the HPA enforces its minimum", TIMEOUT, || {
+        let fleet = kubectl.json(&["get", "fleet", "web"])?;
+        ensure!(fleet["spec"]["size"] == 2, "{fleet}");
+        Ok(())
+    })?;
+    kubectl.ok(&["delete", "hpa/fleet", "crd/fleets.scaled.example.com"])?;
+    Ok(())
 }
 
 /// Checks that custom resources count towards quotas, act as owners for garbage collection, and are deleted with their

@@ -15,12 +15,12 @@ use trireme_model::kinds::{self, Kinds};
 use trireme_model::quantity::Quantity;
 use trireme_model::selector;
 
-use super::Target;
 use super::calculation::{
     Calculation, Failure, MetricContext, PodGroups, PodValues, Proposal, UsageTarget,
     calculate_replicas, empty_status, milli, replicas_for_ratio, within_tolerance,
 };
 use super::error::{AdapterError, MetricError};
+use super::target::Target;
 use crate::pod::{condition, is_terminating, phase_of};
 use crate::view::{MetricQuery, View};
 
@@ -35,11 +35,14 @@ pub fn metric_queries(view: &View) -> BTreeSet<MetricQuery> {
         let Ok(target) = Target::find(view, &key.namespace, &spec.scale_target_ref) else {
             continue;
         };
+        let Ok(selector) = &target.selector else {
+            continue;
+        };
         let metrics = spec.metrics.iter().flatten();
         queries.extend(metrics.filter_map(|metric| {
             let kinds = view.kinds();
             let namespace = key.namespace.as_str();
-            build_query(kinds, namespace, &target.selector, metric)
+            build_query(kinds, namespace, selector, metric)
         }));
     }
     queries

@@ -1,15 +1,29 @@
 //! HPA errors. Their messages appear in the HPA's conditions and events, and are worded as in Kubernetes.
 
 use trireme_model::aggregation::RequestError;
+use trireme_model::selector::SelectorError;
 use trireme_reconcile::ObjectKey;
 
 /// The reason why an HPA's scale target cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TargetError {
-    #[error("scaling kind {kind:?} in version {version:?} is not supported")]
-    UnsupportedKind { kind: String, version: String },
+    #[error("no matches for kind {kind:?} in group {group:?}")]
+    UnknownKind { kind: String, group: String },
+    #[error("{resource} does not implement the scale subresource")]
+    NotScalable { resource: String },
     #[error("{resource} {name:?} not found")]
     NotFound { resource: String, name: String },
+}
+
+/// The reason why the pods of a custom resource cannot be selected.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidSelector {
+    #[error("the HPA target's scale is missing a selector")]
+    Missing,
+    #[error("couldn't convert selector into a corresponding internal selector object: {0}")]
+    Syntax(#[from] SelectorError),
+    #[error("the operators > and < are not supported in the selector of a scale target")]
+    Comparison,
 }
 
 /// The reason why an HPA's metrics yield no replica count.
