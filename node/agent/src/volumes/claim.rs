@@ -16,6 +16,7 @@ use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use trireme_model::kinds;
 use trireme_model::typed::Typed;
@@ -216,7 +217,7 @@ pub(super) async fn prepare(
     }
 
     let own = volume.persistent_volume_claim.as_ref();
-    let read_only = own.is_some_and(|own| own.read_only == Some(true));
+    let mut read_only = own.is_some_and(|own| own.read_only == Some(true));
     let mut device = None;
     let mut is_static = false;
     let path = match Remote::of_claim(&persistent, read_only) {
@@ -227,22 +228,21 @@ pub(super) async fn prepare(
             if let Source::Provisioned(_) = source {
                 provision(manager, pod, &claim, &persistent, &path).await?;
             }
-            // `fsGroup` does not apply to hostPath volumes, which belong to the host, or to block devices.
-            let has_files = !matches!(source, Source::Host(..) | Source::Device(..));
-            let applies_fs_group = !read_only && has_files;
             if let Source::Disk(disk, _) = &source {
+                read_only |= disk.is_read_only();
                 device = Some(disk.clone());
             }
             is_static = matches!(source, Source::Local(_) | Source::Device(_));
-            let group = FsGroup::of(pod).filter(|_| applies_fs_group);
-            blocking(move || {
-                if !read_only && let Source::Disk(disk, _) = &source {
-                    disk.format_if_blank()?;
-                }
-                source.set_up()?;
-                group.map_or(Ok(()), |group| group.apply(source.path()))
-            })
-            .await?;
+            let group = FsGroup::of(pod);
+            let directory = directory.clone();
+            let name = bound.to_owned();
+            let warning = blocking(move || match read_only {
+                true => source.set_up().map(|()| None),
+                false => source.set_up_for_writing(&directory, &name, group),
+            });
+            if let Some(warning) = warning.await? {
+                manager.context.events.pod(pod, warning);
+            }
             path
         }
     };
@@ -347,7 +347,7 @@ enum Source {
     Local(PathBuf),
     /// A local block device.
     Device(PathBuf),
-    /// A local block device with a file system, and its mount point.
+    /// A local block device with a file system, or a directory with mount options, and its mount point.
     Disk(LocalDevice, PathBuf),
     Host(HostPathVolumeSource, PathBuf),
 }
@@ -376,6 +376,56 @@ impl Source {
                 .map_err(|error| io::Error::other(format!("hostPath type check failed: {error}"))),
         }
     }
+
+    /// Sets up the PersistentVolume `name`, and applies the pod's `fsGroup`. If that could lock another pod out of the
+    /// volume, returns a warning instead.
+    fn set_up_for_writing(
+        &self,
+        directory: &PodDirectory,
+        name: &str,
+        group: Option<FsGroup>,
+    ) -> io::Result<Option<EventRecord>> {
+        // `fsGroup` does not apply to hostPath volumes, which belong to the host, or to block devices.
+        let group = group.filter(|_| !matches!(self, Source::Host(..) | Source::Device(..)));
+        // Check before mounting, so that two pods that start together cannot both defer to the other. A provisioned
+        // directory is writable by every user, whatever its group.
+        let keeps_group = group.is_some()
+            && !matches!(self, Source::Provisioned(_))
+            && is_mounted_by_other_pod(directory, name)?;
+        if let Source::Disk(disk, _) = self {
+            disk.format_if_blank()?;
+        }
+        self.set_up()?;
+
+        let Some(group) = group else {
+            return Ok(None);
+        };
+        let current = std::fs::metadata(self.path())?.gid();
+        if keeps_group && current != group.id {
+            let message = format!(
+                "The requested fsGroup is {}, but the volume {name} has GID {current}. The volume may not be shareable.",
+                group.id
+            );
+            return Ok(Some(EventRecord::warning(
+                "AlreadyMountedVolume",
+                message,
+                None,
+            )));
+        }
+        group.apply(self.path())?;
+        Ok(None)
+    }
+}
+
+fn is_mounted_by_other_pod(directory: &PodDirectory, volume: &str) -> io::Result<bool> {
+    for uid in checkpoint::pod_uids(directory.data())? {
+        let other = PodDirectory::new(directory.data(), &uid);
+        let target = local_mount_path(&other, volume);
+        if uid != directory.uid() && target.exists() && is_mounted(&target)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn is_block(volume: &PersistentVolume) -> bool {
@@ -407,6 +457,14 @@ fn source(
 ) -> Result<Source, ClaimError> {
     let metadata = &volume.metadata;
     let spec = volume.spec.as_ref().ok_or(ClaimError::NoSpec)?;
+    let lookup = |map: &Option<BTreeMap<String, String>>, name: &str| {
+        map.as_ref().and_then(|map| map.get(name)).cloned()
+    };
+    let is_provisioned =
+        lookup(&metadata.annotations, PROVISIONED_BY).as_deref() == Some(LOCAL_PATH);
+    let options = annotations::mount_options(volume);
+    let mount_path = local_mount_path(directory, metadata.name.as_deref().unwrap_or_default());
+
     let local = spec.local.as_ref().filter(|_| !is_block(volume));
     if let Some(local) =
         local.filter(|local| block::require_block_device(Path::new(&local.path)).is_ok())
@@ -414,20 +472,17 @@ fn source(
         let disk = LocalDevice {
             path: PathBuf::from(&local.path),
             fs_type: local.fs_type.clone().filter(|fs_type| !fs_type.is_empty()),
-            options: annotations::mount_options(volume),
+            options,
         };
-        return Ok(Source::Disk(
-            disk,
-            local_mount_path(directory, metadata.name.as_deref().unwrap_or_default()),
-        ));
+        return Ok(Source::Disk(disk, mount_path));
     }
 
-    if spec
-        .mount_options
-        .as_ref()
-        .is_some_and(|options| !options.is_empty())
-    {
-        return Err(ClaimError::UnsupportedMountOptions);
+    if !options.is_empty() {
+        let local = local
+            .filter(|_| !is_provisioned)
+            .ok_or(ClaimError::UnsupportedMountOptions)?;
+        let bind = LocalDevice::bind(PathBuf::from(&local.path), options);
+        return Ok(Source::Disk(bind, mount_path));
     }
     if let Some(source) = &spec.host_path {
         let source = translate_host_path(directory, source);
@@ -443,10 +498,7 @@ fn source(
         return Ok(Source::Device(path));
     }
 
-    let lookup = |map: &Option<BTreeMap<String, String>>, name: &str| {
-        map.as_ref().and_then(|map| map.get(name)).cloned()
-    };
-    if lookup(&metadata.annotations, PROVISIONED_BY).as_deref() != Some(LOCAL_PATH) {
+    if !is_provisioned {
         return Ok(Source::Local(path));
     }
     if metadata.deletion_timestamp.is_some() {

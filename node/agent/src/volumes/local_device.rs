@@ -1,4 +1,5 @@
-//! `local` volumes in Filesystem mode whose path is a block device. As with the kubelet, a blank device is formatted.
+//! `local` volumes in Filesystem mode that need a mount of their own: a block device, or a directory with mount options.
+//! As with the kubelet, a blank device is formatted.
 
 use super::is_mounted;
 use crate::host::sync::lock;
@@ -26,8 +27,32 @@ pub(crate) struct LocalDevice {
 }
 
 impl LocalDevice {
+    /// Returns the bind mount of a directory. It is a slave mount, so that unmounts below the pod's directory do not
+    /// propagate to the volume's own directory.
+    pub(super) fn bind(path: PathBuf, mut options: Vec<String>) -> LocalDevice {
+        options.extend(["bind", "slave"].map(str::to_owned));
+        LocalDevice {
+            path,
+            fs_type: Some("none".to_owned()),
+            options,
+        }
+    }
+
+    fn is_bind(&self) -> bool {
+        self.options.iter().any(|option| option == "bind")
+    }
+
+    /// Returns true if the mount options make the volume read-only. As in mount(8), the last one wins.
+    pub(super) fn is_read_only(&self) -> bool {
+        let mut options = self.options.iter().flat_map(|list| list.split(','));
+        options.rfind(|option| matches!(*option, "ro" | "rw")) == Some("ro")
+    }
+
     /// Creates a file system if the device has no signature of any kind, such as a partition table.
     pub(super) fn format_if_blank(&self) -> io::Result<()> {
+        if self.is_bind() {
+            return Ok(());
+        }
         let device = self.path.canonicalize()?;
         if !lock(&BUSY).insert(device.clone()) {
             return Err(io::Error::other(
@@ -77,6 +102,9 @@ impl LocalDevice {
 
     /// Grows the file system that is mounted at `target` to the size of the device.
     pub(super) fn grow(&self, target: &Path) -> io::Result<()> {
+        if self.is_bind() {
+            return Ok(());
+        }
         let probed = output(
             Command::new("blkid")
                 .args(["-p", "-s", "TYPE", "-o", "value"])

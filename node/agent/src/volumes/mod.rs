@@ -397,7 +397,9 @@ pub(crate) fn missing_mounts(directory: &PodDirectory, pod: &Pod) -> Vec<PathBuf
         .collect()
 }
 
-async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     tokio::task::spawn_blocking(work)
         .await
         .map_err(io::Error::other)?

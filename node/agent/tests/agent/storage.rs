@@ -118,7 +118,7 @@ async fn eventually(description: &str, mut is_done: impl FnMut() -> bool) {
     result.unwrap_or_else(|_| panic!("timed out waiting for: {description}"));
 }
 
-async fn wait_for_event(fixture: &Fixture, reason: &str, expected: &str) {
+pub async fn wait_for_event(fixture: &Fixture, reason: &str, expected: &str) {
     eventually(&format!("{reason} {expected}"), || {
         let events = fixture.api.list(kinds::EVENT).into_iter();
         events
