@@ -28,6 +28,8 @@ const VERSION: &str = "13";
 const KEY_BYTES: usize = 16;
 const BINARY_PROTOCOL: &str = "binary.k8s.io";
 const BASE64_PROTOCOL: &str = "base64.binary.k8s.io";
+/// The Kubernetes WebSocket subprotocol prefix that carries a bearer token.
+pub(crate) const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 /// The size of the length that precedes each event of a protobuf watch.
 const LENGTH_BYTES: usize = size_of::<u32>();
 /// Clients have nothing to send but pings, so their messages are discarded, and a larger one ends the connection.
@@ -172,9 +174,11 @@ impl Handshake {
     }
 
     /// A watch has no subprotocol, but confirms any, because a browser must offer one in order to send its token.
+    /// The token itself is never selected, because the response would then contain it.
     fn select_protocol(&self, framing: Framing) -> Result<Option<&str>, Status> {
-        let offered: Vec<&str> =
-            list_items(&self.headers, header::SEC_WEBSOCKET_PROTOCOL).collect();
+        let offered: Vec<&str> = list_items(&self.headers, header::SEC_WEBSOCKET_PROTOCOL)
+            .filter(|protocol| !protocol.starts_with(TOKEN_PROTOCOL))
+            .collect();
         if framing != Framing::Log || offered.is_empty() {
             return Ok(offered.first().copied());
         }
@@ -299,6 +303,18 @@ async fn close(mut socket: Socket, code: CloseCode) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn token_is_not_selected_as_the_subprotocol() {
+        let offered = format!("{TOKEN_PROTOCOL}c2VjcmV0, {BINARY_PROTOCOL}");
+        let mut headers = HeaderMap::new();
+        headers.insert(header::SEC_WEBSOCKET_PROTOCOL, offered.parse().unwrap());
+        let upgrade = hyper::upgrade::on(Request::new(()));
+        let handshake = Handshake { upgrade, headers };
+
+        let selected = handshake.select_protocol(Framing::JsonLines).unwrap();
+        assert_eq!(selected, Some(BINARY_PROTOCOL));
+    }
 
     #[test]
     fn each_event_is_one_message_however_the_body_is_divided() {

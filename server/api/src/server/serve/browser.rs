@@ -8,8 +8,7 @@ use http::header::{self, AsHeaderName};
 use http::{HeaderMap, HeaderValue, Request};
 use trireme_model::status::Status;
 
-/// The Kubernetes WebSocket subprotocol prefix that carries a bearer token.
-const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
+use crate::endpoints::websocket::TOKEN_PROTOCOL;
 
 fn text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
     headers
