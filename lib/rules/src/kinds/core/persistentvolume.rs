@@ -6,7 +6,7 @@ use trireme_model::meta;
 use trireme_model::status::{Errors, FieldError};
 use trireme_model::validate::{FieldFormat, FieldFormats, scheduling};
 
-use super::persistentvolumeclaim::{access_modes, phase};
+use super::persistentvolumeclaim::{access_modes, class, phase};
 use crate::checks::{check_immutable, claim, volume};
 use crate::defaulting::{child, default, default_text};
 use crate::kinds::rules::{Rules, age};
@@ -237,7 +237,7 @@ impl Rules for PersistentVolume {
             string(spec, "persistentVolumeReclaimPolicy").into(),
             phase(object).into(),
             claim.into(),
-            string(spec, "storageClassName").into(),
+            class(object).into(),
             or(string(spec, "volumeAttributesClassName"), "<unset>").into(),
             string(status, "reason").into(),
             age(object, now),

@@ -183,7 +183,7 @@ fn sync_data_sources(spec: &mut Map<String, Value>, had_source: bool) {
 }
 
 /// Returns the StorageClass of a claim or volume, from the legacy annotation or the spec.
-fn class(object: &Value) -> &str {
+pub(super) fn class(object: &Value) -> &str {
     let class_name = string(&object["spec"], "storageClassName");
     meta::annotation(object, CLASS_ANNOTATION).unwrap_or(class_name)
 }
