@@ -9,6 +9,7 @@ pub(super) const KUBELET_CONFIGURATION: &str =
 /// Returns what Trireme does instead of an option. Names in camel case are KubeletConfiguration fields without a flag.
 pub(super) fn advice_for(option: &str) -> Option<&'static str> {
     let advice = match option {
+        "anonymous-auth" => "set `anonymous` in the file that --authentication-config names",
         "config-dir" => KUBELET_CONFIGURATION,
         "cpu-cfs-quota-period" => "the CFS period is always 100 ms",
         "cpu-manager-policy" | "cpu-manager-policy-options" => {
