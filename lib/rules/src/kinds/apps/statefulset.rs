@@ -92,6 +92,18 @@ impl Rules for StatefulSet {
         workload::template(&effective, errors);
     }
 
+    /// The name is part of each pod's hostname, which cannot contain dots.
+    fn validate_create(&self, object: &Value, errors: &mut Errors) {
+        let name = meta::name(object);
+        if name.contains('.') {
+            errors.push(FieldError::invalid(
+                "metadata.name",
+                name,
+                "must not contain dots",
+            ));
+        }
+    }
+
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         let immutable_fields = |object: &Value| {
             let mut spec = object["spec"].clone();
@@ -223,6 +235,15 @@ fn check_strategy(strategy: &Value, errors: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn new_name_cannot_contain_dots() {
+        for (name, is_valid) in [("a-b", true), ("a.b", false)] {
+            let mut errors = Errors::new();
+            StatefulSet.validate_create(&json!({"metadata": {"name": name}}), &mut errors);
+            assert_eq!(errors.is_empty(), is_valid, "{name}");
+        }
+    }
 
     #[test]
     fn containers_can_mount_claim_templates() {
