@@ -209,10 +209,10 @@ fn ports(container: &Value, path: &str, host_network: bool, errors: &mut Errors)
                 ));
             }
             if host_network && host_port != number {
-                let detail = "must match `hostPort` when `hostNetwork` is true";
+                let detail = "must match `containerPort` when `hostNetwork` is true";
                 errors.push(FieldError::invalid(
-                    format!("{path}.containerPort"),
-                    number,
+                    format!("{path}.hostPort"),
+                    host_port,
                     detail,
                 ));
             }

@@ -135,3 +135,15 @@ fn status_field_formats_are_checked() {
     assert_eq!(fields, ["status.podIP"]);
     assert_eq!(status_update(POD, &at("10.0.0"), &at("10.0.0")), []);
 }
+
+#[test]
+fn host_network_port_mismatch_names_the_host_port() {
+    let ports = json!([{"containerPort": 80, "hostPort": 8080}]);
+    let mut pod = json!({
+        "metadata": {"name": "a", "namespace": "default"},
+        "spec": {"hostNetwork": true, "containers": [{"name": "a", "image": "a:1", "ports": ports}]},
+    });
+    crate::defaults::apply(POD, &mut pod);
+    let errors = crate::validate::create(POD, &pod);
+    assert_eq!(errors[0].field, "spec.containers[0].ports[0].hostPort");
+}
