@@ -62,12 +62,16 @@ impl Rules for Pod {
     }
 
     /// Adjusts an update of a pod's status. If the update omits `qosClass`, the stored value is kept. If `podIP` and
-    /// `podIPs` disagree, `podIP` takes precedence, because older clients set only that field.
+    /// `podIPs` disagree, `podIP` takes precedence, because older clients set only that field. A missing `podIP` is
+    /// taken from `podIPs`.
     fn prepare_status(&self, new: &mut Value, old: &Value) {
         let address = text(&new["status"], "podIP");
         let first = &new["status"]["podIPs"][0];
         if !address.is_empty() && first["ip"] != address {
             new["status"]["podIPs"] = json!([{"ip": address}]);
+        } else if address.is_empty() && first["ip"].is_string() {
+            let primary = first["ip"].clone();
+            new["status"]["podIP"] = primary;
         }
         if new["status"].get("qosClass").is_none() {
             let class = old
@@ -165,5 +169,18 @@ impl Rules for Pod {
             edit_creates: &["pods/eviction"],
             ..Grants::default()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pod_ip_defaults_to_the_first_of_pod_ips() {
+        let old = json!({"status": {"qosClass": "BestEffort"}});
+        let mut new = json!({"status": {"podIPs": [{"ip": "10.0.0.1"}, {"ip": "fd00::1"}]}});
+        Pod.prepare_status(&mut new, &old);
+        assert_eq!(new["status"]["podIP"], "10.0.0.1");
     }
 }
