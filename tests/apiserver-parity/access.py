@@ -1,6 +1,6 @@
 """Compares default RBAC policy, TokenRequests and names set by mutating admission with those of Kubernetes.
 
-Usage: access.py KUBECONFIG BIN_DIR, where BIN_DIR contains the Kubernetes 1.34 control plane and etcd.
+Usage: access.py KUBECONFIG BIN_DIR, where BIN_DIR contains the Kubernetes control plane and etcd.
 """
 
 import base64
@@ -22,6 +22,27 @@ WRONG_UID = "00000000-0000-0000-0000-000000000000"
 
 # The name of a comparison, and the result of each server.
 Comparison = tuple[str, object, object]
+
+
+def access_review(server: Server, user: str, groups: list[str], path: str) -> Object:
+    """Returns the status of a SubjectAccessReview for reading a non-resource URL."""
+    spec = {"user": user, "groups": groups, "nonResourceAttributes": {"verb": "get", "path": path}}
+    return dict(server.request_ok("POST", "/apis/authorization.k8s.io/v1/subjectaccessreviews", {"spec": spec})["status"])
+
+
+def grant(server: Server, subject_kind: str, name: str, rules: list[Object]) -> None:
+    """Grants `rules` to a user or group, and waits until the authorizer has seen the role and its binding."""
+    metadata = {"name": f"parity:{name}"}
+    probe_path = f"/granted/{name}"
+    probe_rule = {"verbs": ["get"], "nonResourceURLs": [probe_path]}
+    server.request_ok("POST", f"{RBAC}/clusterroles", {"metadata": metadata, "rules": [*rules, probe_rule]})
+    binding = {
+        "metadata": metadata,
+        "roleRef": {"kind": "ClusterRole", **metadata},
+        "subjects": [{"kind": subject_kind, "name": name}],
+    }
+    server.request_ok("POST", f"{RBAC}/clusterrolebindings", binding)
+    servers.until(f"the role of {name} is in effect", lambda: access_review(server, name, [name], probe_path)["allowed"])
 
 
 def by_name(server: Server, resource: str) -> dict[str, Object]:
@@ -147,7 +168,7 @@ def admission_names(clients: list[Server]) -> Iterator[Comparison]:
 
 
 def main(clients: list[Server]) -> bool:
-    report = Report("access")
+    report = Report("access", clients[1].version())
     for name, ours, theirs in itertools.chain(default_policy(clients), token_requests(clients), admission_names(clients)):
         report.record([] if ours == theirs else [Difference(f"{name}: {json.dumps(ours)} {json.dumps(theirs)}".replace('"', ""))])
     return report.finish(exhaustive=True)

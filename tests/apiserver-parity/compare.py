@@ -1,9 +1,9 @@
 """Sends the same writes to a Trireme cluster without nodes and to kube-apiserver. Both must accept each write, or
 reject it in an equivalent manner.
 
-Usage: compare.py KUBECONFIG BIN_DIR [KIND...], where BIN_DIR contains kube-apiserver 1.34 and etcd.
+Usage: compare.py KUBECONFIG BIN_DIR [KIND...], where BIN_DIR contains kube-apiserver and etcd.
 
-Each field of each object in pods.yaml and objects.yaml is mutated in several ways, one at a time, and sent as a dry
+Each field of each object in the YAML files is mutated in several ways, one at a time, and sent as a dry
 run: as a create, as an update of the stored object, and as a status update. Two rejections are equivalent if they
 have the same status code and their causes have a field path in common. The comparison ignores list indices and path
 segments that one side omits, as Kubernetes often does.
@@ -13,6 +13,7 @@ result: true, false or an error. differences.txt lists the known differences and
 """
 
 import itertools
+import json
 import pathlib
 import re
 import sys
@@ -25,7 +26,7 @@ import yaml
 
 import servers
 from mutations import FieldPath
-from report import Difference, Report
+from report import Difference, Report, skip
 from servers import Object, Response, Server
 
 HERE = pathlib.Path(__file__).parent
@@ -148,17 +149,25 @@ def writes(clients: list[Server], obj: Object) -> Iterator[tuple[str, Request]]:
             )
 
 
+def valid_objects(reference: Server) -> list[Object]:
+    files = ["pods.yaml", "objects.yaml"]
+    if reference.version() == servers.TARGET_VERSION:
+        files.append("newer.yaml")
+    else:
+        skip(f"the objects in newer.yaml require kube-apiserver {servers.TARGET_VERSION}")
+    # The round trip through JSON turns YAML aliases into copies.
+    return [json.loads(json.dumps(obj)) for file in files for obj in yaml.safe_load((HERE / file).read_text())]
+
+
 def objects(clients: list[Server], kinds: list[str]) -> Iterator[Comparison]:
     """Yields the name of each write with both responses if they differ, or with None if they match."""
-    for file in ("pods.yaml", "objects.yaml"):
-        for obj in yaml.safe_load((HERE / file).read_text()):
-            for name, request in writes(clients, obj) if not kinds or obj["kind"] in kinds else ():
-                responses = [server.send(*request) for server in clients]
-                text = [
-                    f"{code} {body.get('message', '') if code >= 300 else ''}".replace(LONG, "aaa…")
-                    for code, body, _ in responses
-                ]
-                yield name, None if equivalent(*responses) else text
+    for obj in valid_objects(clients[1]):
+        for name, request in writes(clients, obj) if not kinds or obj["kind"] in kinds else ():
+            responses = [server.send(*request) for server in clients]
+            text = [
+                f"{code} {body.get('message', '') if code >= 300 else ''}".replace(LONG, "aaa…") for code, body, _ in responses
+            ]
+            yield name, None if equivalent(*responses) else text
 
 
 def crd(rules: list[Object]) -> Object:
@@ -240,7 +249,7 @@ def create_namespace(clients: list[Server]) -> None:
 def compare(clients: list[Server], kinds: list[str]) -> bool:
     """Returns True if all differences are known and every known difference still occurs."""
     create_namespace(clients)
-    report = Report("writes")
+    report = Report("writes", clients[1].version())
     results = itertools.chain(objects(clients, kinds), expressions(clients) if not kinds or "CEL" in kinds else ())
     for name, responses in results:
         differences = []

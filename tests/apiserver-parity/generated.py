@@ -1,10 +1,13 @@
 """Sends generated objects of every built-in kind to a Trireme cluster without nodes and to kube-apiserver.
 
-Each case takes a valid object from pods.yaml or objects.yaml, and sets or removes up to three of the fields that
+Each case takes a valid object from the YAML files, and sets or removes up to three of the fields that
 kube-apiserver's OpenAPI schema allows. The result is sent as a dry run: a create, an update, a patch of each type, or
 a status update. Both servers must return the same status code and warnings. A rejection must be equivalent, as defined
 in compare.py, and an accepted object must be equal after defaulting. A case that differs is reduced to the mutations
 that cause the difference.
+
+Whatever the seed, each object is also created with every boundary name in each `name` field, and with an empty object
+in each field that takes an object.
 """
 
 import argparse
@@ -16,10 +19,9 @@ import tempfile
 from functools import partial
 from typing import Any
 
-import yaml
-
 import compare
 import servers
+from access import permissions
 from mutations import Mutation, Schema, mutated
 from report import Difference, Report, differing_fields
 from servers import Object, Response, Server
@@ -50,6 +52,15 @@ def pruned(value: Any) -> Any:
     if isinstance(value, str):
         return re.sub(r"^kube-api-access-\w{5}$", "kube-api-access-", value)
     return value
+
+
+def normalized(body: Object) -> Any:
+    """Prunes a response. The rules of a SelfSubjectRulesReview have no order, so they become a set of permissions."""
+    if body["kind"] == "SelfSubjectRulesReview":
+        status = dict(body["status"])
+        rules = status.pop("resourceRules") + status.pop("nonResourceRules")
+        body = body | {"status": status | dict.fromkeys(permissions({"rules": rules}), True)}
+    return pruned(body)
 
 
 def rejected_fields(response: Response) -> str:
@@ -114,7 +125,11 @@ class Subject:
         title = f"{self.kind} {verb}"
         request = f"{verb} {self.obj['metadata'].get('name')}: {' '.join(map(str, mutations))}"
         if not compare.equivalent(ours, theirs):
-            summary = f"{title} errors {rejected_fields(ours)} {rejected_fields(theirs)}: {ours.code} {theirs.code}"
+            fields = f"{rejected_fields(ours)} {rejected_fields(theirs)}"
+            if fields == "- -" and theirs.code == 403:
+                # Admission plugins name no field, so only the message identifies the rule.
+                fields = f'- "{theirs.body["message"].partition("forbidden: ")[2]}"'
+            summary = f"{title} errors {fields}: {ours.code} {theirs.code}"
             messages = [response.body.get("message") if response.code >= 300 else "" for response in (ours, theirs)]
             return theirs.code < 300, [Difference(summary, f"{request}\n  ours:   {messages[0]}\n  theirs: {messages[1]}")]
         if theirs.code >= 300:
@@ -124,7 +139,7 @@ class Subject:
         for warning in sorted(set(ours.warnings) ^ set(theirs.warnings)):
             presence = "present absent" if warning in ours.warnings else "absent present"
             differences.append(Difference(f"{title} warning {without_indices(warning)}: {presence}", request))
-        for field, our_value, their_value in differing_fields(pruned(ours.body), pruned(theirs.body)):
+        for field, our_value, their_value in differing_fields(normalized(ours.body), normalized(theirs.body)):
             if self.is_comparable(verb, field, theirs.body):
                 differences.append(
                     Difference(f"{title} field {field}: {json.dumps(our_value)} {json.dumps(their_value)}", request)
@@ -140,13 +155,18 @@ class Subject:
 
 
 def compare_object(subject: Subject, schema: Schema, seed: int, cases: int, report: Report) -> None:
+    def run_case(verb: str, mutations: list[Mutation]) -> None:
+        is_accepted, differences = subject.compare_and_reduce(verb, mutations)
+        report.counts["accepted"] += is_accepted
+        report.record(differences)
+
     def run(verb: str, count: int) -> None:
         rng = random.Random(f"{seed} {subject.path} {verb}")
         for _ in range(count):
-            mutations = schema.mutations(subject.obj, rng, of_status=verb == "status")
-            is_accepted, differences = subject.compare_and_reduce(verb, mutations)
-            report.counts["accepted"] += is_accepted
-            report.record(differences)
+            run_case(verb, schema.mutations(subject.obj, rng, of_status=verb == "status"))
+
+    for mutation in schema.boundary_mutations(subject.obj):
+        run_case("create", [mutation])
 
     # An object gets `cases` cases for each of its fields, so that large kinds are covered as well as small ones.
     field_count = sum(1 for _ in schema.fields(subject.manifest([]), schema.root, ()))
@@ -174,13 +194,11 @@ def missing_kinds(server: Server, objects: list[Object]) -> list[str]:
 def main(clients: list[Server], seed: int, cases: int, kinds: list[str]) -> bool:
     print(f"seed {seed}; replay with --seed {seed} --cases {cases} [KIND...]", flush=True)
     compare.create_namespace(clients)
-    # The round trip through JSON turns YAML aliases into copies.
-    files = [yaml.safe_load((compare.HERE / file).read_text()) for file in ("pods.yaml", "objects.yaml")]
-    objects = [obj for file in json.loads(json.dumps(files)) for obj in file if obj["kind"] != "Thing"]
+    objects = [obj for obj in compare.valid_objects(clients[1]) if obj["kind"] != "Thing"]
     missing = missing_kinds(clients[1], objects)
     assert not missing, f"add a valid object of these kinds to objects.yaml: {missing}"
 
-    report = Report("generated")
+    report = Report("generated", clients[1].version())
     for obj in objects:
         subject = Subject(clients, obj)
         if kinds and obj["kind"] not in kinds:
@@ -195,7 +213,7 @@ def main(clients: list[Server], seed: int, cases: int, kinds: list[str]) -> bool
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("kubeconfig", help="kubeconfig of a new Trireme cluster without nodes")
-    parser.add_argument("bin_dir", help="directory that contains kube-apiserver 1.34 and etcd")
+    parser.add_argument("bin_dir", help="directory that contains kube-apiserver and etcd")
     parser.add_argument("kinds", nargs="*", help="kinds to compare (default: all)")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--cases", type=int, default=10, help="cases of each patch type per 100 fields of an object")

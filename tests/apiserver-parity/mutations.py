@@ -31,6 +31,8 @@ UNIONS = {
 }
 
 ARBITRARY_STRINGS = ["a", "b", "3a", "", "A_b", "a.example.com", "example.com/a", "/a", "*", "a" * 64]
+# Names that tell the name formats apart, and names at and above each length limit: CronJobs, DNS labels and subdomains.
+BOUNDARY_NAMES = ["3a", "3", "a.b", "a-", "A", "a:b", *("a" * (limit + excess) for limit in (52, 63, 253) for excess in (0, 1))]
 INTEGERS = [0, 1, 1, 2, 2, 3, 10, 100, 3600, 70000, -1]
 QUANTITIES = ["0", "1", "2", "100m", "0.5", "1500m", "1Gi", "1024Mi", "1e3", "0.0001", "-1"]
 RESOURCE_NAMES = ["cpu", "cpu", "memory", "memory", "storage", "ephemeral-storage", "hugepages-2Mi", "example.com/thing", "pods"]
@@ -135,6 +137,21 @@ class Schema:
                 alternatives = [other for other in members if name in members and other != name and other in value]
                 yield Field((*path, name), field_schema, alternatives)
                 yield from self.fields(value.get(name), field_schema, (*path, name))
+
+    def boundary_mutations(self, obj: Object) -> Iterator[Mutation]:
+        """Yields every boundary name for each `name` field, and an empty object for each field that takes an object."""
+        covered = set()
+        for path, schema, alternatives in self.fields(obj, self.root, ()):
+            # One item of a list stands for all of them.
+            field_names = tuple(step for step in path if isinstance(step, str))
+            if field_names in covered or path[0] in RESERVED_FIELDS:
+                continue
+            covered.add(field_names)
+
+            if self.resolve(schema)[1].get("type") == "object":
+                yield Mutation(path, {}, alternatives)
+            elif path[-1] == "name":
+                yield from (Mutation(path, name, alternatives) for name in BOUNDARY_NAMES)
 
     def mutations(self, obj: Object, rng: random.Random, of_status: bool) -> list[Mutation]:
         """Returns one to three mutations, either of the object's status or of the rest of the object."""

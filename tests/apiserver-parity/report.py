@@ -1,8 +1,10 @@
 """Counts comparisons, and checks each difference against the known differences in differences.txt."""
 
 import collections
+import json
 import pathlib
 import re
+import sys
 import threading
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
@@ -24,7 +26,7 @@ def known_patterns(section: str) -> list[re.Pattern[str]]:
     patterns = []
     current = None
     for line in KNOWN_DIFFERENCES.read_text(encoding="utf-8-sig").splitlines():
-        if heading := re.fullmatch(r"\[(\w+)\]", line):
+        if heading := re.fullmatch(r"\[([\w. ]+)\]", line):
             current = heading[1]
         elif line and not line.startswith("#") and current == section:
             patterns.append(re.compile(line))
@@ -43,12 +45,26 @@ def differing_fields(ours: Any, theirs: Any, path: str = "") -> Iterator[tuple[s
         yield path, ours, theirs
 
 
+def skip(reason: str) -> None:
+    """Reports skipped comparisons in the format of tests/skip."""
+    print(f"\nSKIPPED {pathlib.Path(sys.argv[0]).name}: {reason}", file=sys.stderr)
+
+
+def result_differences(name: str, ours: Any, theirs: Any, detail: str = "") -> list[Difference]:
+    """Returns a difference for each field in which two results differ."""
+    return [
+        Difference(f"{name} {field}: {json.dumps(our_value)} {json.dumps(their_value)}", detail)
+        for field, our_value, their_value in differing_fields(ours, theirs)
+    ]
+
+
 class Report:
     """The result of one suite. Threads can share it."""
 
-    def __init__(self, section: str) -> None:
+    def __init__(self, section: str, reference_version: str) -> None:
         self.section = section
-        self.patterns = known_patterns(section)
+        self.common_patterns = known_patterns(section)
+        self.patterns = self.common_patterns + known_patterns(f"{section} {reference_version}")
         self.matched: set[re.Pattern[str]] = set()
         self.printed: set[str] = set()
         self.counts: collections.Counter[str] = collections.Counter()
@@ -78,9 +94,10 @@ class Report:
     def finish(self, exhaustive: bool) -> bool:
         """Prints the totals, and returns True if all differences are known.
 
-        An `exhaustive` run sends the same requests every time, so every known difference must still occur in it.
+        An `exhaustive` run sends the same requests every time, so every known difference must still occur in it,
+        except for those that depend on the reference.
         """
-        unused = [pattern for pattern in self.patterns if exhaustive and pattern not in self.matched]
+        unused = [pattern for pattern in self.common_patterns if exhaustive and pattern not in self.matched]
         for pattern in unused:
             print(f"known difference no longer occurs: {pattern.pattern}")
         print(

@@ -44,7 +44,7 @@ def run_sequence(clusters: list[Cluster], report: Report, name: str, quiet_perio
         report.record(differences)
 
 
-def main(clusters: list[Cluster], args: argparse.Namespace) -> bool:
+def main(clusters: list[Cluster], reference_version: str, args: argparse.Namespace) -> bool:
     print(f"seed {args.seed}; to replay a sequence, pass its name", flush=True)
     names: list[str] = []
     for name in args.names or SCENARIOS:
@@ -53,7 +53,7 @@ def main(clusters: list[Cluster], args: argparse.Namespace) -> bool:
         for node, labels in SHARED_NODES.items():
             cluster.add_node(node, labels)
 
-    report = Report("sequences")
+    report = Report("sequences", reference_version)
     quiet_periods = [QUIET_SECONDS] if args.no_repeat else [QUIET_SECONDS, REPETITION_QUIET_SECONDS]
     with concurrent.futures.ThreadPoolExecutor(args.parallel) as pool:
         runs = [pool.submit(run_sequence, clusters, report, name, quiet_periods) for name in names]
@@ -67,7 +67,7 @@ def main(clusters: list[Cluster], args: argparse.Namespace) -> bool:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("kubeconfig", help="kubeconfig of a new Trireme cluster without nodes")
-    parser.add_argument("bin_dir", help="directory that contains the Kubernetes 1.34 control plane and etcd")
+    parser.add_argument("bin_dir", help="directory that contains the Kubernetes control plane and etcd")
     parser.add_argument("names", nargs="*", help=f"sequences, or scenarios among {', '.join(SCENARIOS)} (default: all)")
     parser.add_argument("--seed", type=int, default=1, help="seed of the first sequence of each scenario")
     parser.add_argument("--count", type=int, default=3, help="sequences per scenario")
@@ -75,4 +75,5 @@ if __name__ == "__main__":
     parser.add_argument("--no-repeat", action="store_true", help="report a difference without repeating the sequence")
     arguments = parser.parse_intermixed_args()
     with tempfile.TemporaryDirectory() as scratch, servers.theirs(arguments.bin_dir, scratch, controllers=True) as kubernetes:
-        sys.exit(0 if main([Cluster(servers.ours(arguments.kubeconfig, scratch)), Cluster(kubernetes)], arguments) else 1)
+        both = [Cluster(servers.ours(arguments.kubeconfig, scratch)), Cluster(kubernetes)]
+        sys.exit(0 if main(both, kubernetes.version(), arguments) else 1)

@@ -23,6 +23,8 @@ TIMEOUT_SECONDS = 300
 MAX_IDLE_SECONDS = 5
 # Placeholder status code for a connection error.
 NO_RESPONSE = 999
+# The Kubernetes version that Trireme implements. The reference has this version, or 1.34.
+TARGET_VERSION = "1.36"
 # The feature gates that are off by default in Kubernetes 1.34 and on in 1.36, and that affect the control plane.
 FEATURE_GATES = """
     ClearingNominatedNodeNameAfterBinding ContainerRestartRules DRAConsumableCapacity DRADeviceBindingConditions
@@ -70,13 +72,24 @@ class Server:
     def clone(self) -> "Server":
         return Server(self.address, self.context, self.headers)
 
-    def send(self, method: str, path: str, body: Any = None, media: str = "application/json") -> Response:
+    def with_token(self, token: str) -> "Server":
+        """Returns a connection that authenticates with `token` and has no client certificate."""
+        context = ssl.create_default_context(cadata=b"".join(self.context.get_ca_certs(binary_form=True)))
+        return Server(self.address, context, {"Authorization": f"Bearer {token}"})
+
+    def version(self) -> str:
+        info = self.request_ok("GET", "/version")
+        return f"{info['major']}.{info['minor'].rstrip('+')}"
+
+    def send(
+        self, method: str, path: str, body: Any = None, media: str = "application/json", headers: Object | None = None
+    ) -> Response:
         text = None if body is None else json.dumps(body, separators=(",", ":")).encode()
         if time.monotonic() - self.last_request > MAX_IDLE_SECONDS:
             self.connection.close()
         self.last_request = time.monotonic()
         try:
-            self.connection.request(method, path, text, {"Content-Type": media, **self.headers})
+            self.connection.request(method, path, text, {"Content-Type": media, **self.headers, **(headers or {})})
             response = self.connection.getresponse()
             content = response.read()
         except ConnectionError as error:
@@ -158,7 +171,9 @@ def write_kubeconfig(path: str, address: str, ca_file: str, token: str) -> None:
 
 
 @contextlib.contextmanager
-def theirs(bin_dir: str, scratch: str, controllers: bool = False) -> Iterator[Server]:
+def theirs(
+    bin_dir: str, scratch: str, controllers: bool = False, authorization: str = "--authorization-mode=RBAC"
+) -> Iterator[Server]:
     """Runs etcd and kube-apiserver. With `controllers`, also runs kube-controller-manager and kube-scheduler."""
     client_port, peer_port, port = free_ports(3)
     client_url = f"http://127.0.0.1:{client_port}"
@@ -169,8 +184,11 @@ def theirs(bin_dir: str, scratch: str, controllers: bool = False) -> Iterator[Se
     pathlib.Path(scratch, "tokens.csv").write_text(f"{token},admin,admin,system:masters\n")
     key = f"{scratch}/accounts.pem"
     subprocess.run(["openssl", "ecparam", "-name", "prime256v1", "-genkey", "-noout", "-out", key], check=True)
+    is_older = f"v{TARGET_VERSION}." not in subprocess.check_output([f"{bin_dir}/kube-apiserver", "--version"], text=True)
     # Streaming lists need a newer etcd than Debian's.
-    gates = "--feature-gates=WatchList=false," + ",".join(f"{gate}=true" for gate in FEATURE_GATES)
+    gates = "--feature-gates=WatchList=false"
+    if is_older:
+        gates += "".join(f",{gate}=true" for gate in FEATURE_GATES)
 
     with contextlib.ExitStack() as stack:
         liveness_checks = []
@@ -195,7 +213,7 @@ def theirs(bin_dir: str, scratch: str, controllers: bool = False) -> Iterator[Se
             "kube-apiserver",
             f"""--etcd-servers={client_url} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={port}
             --endpoint-reconciler-type=none --cert-dir={scratch} --token-auth-file={scratch}/tokens.csv
-            --authorization-mode=RBAC --service-account-key-file={key} --service-account-signing-key-file={key}
+            {authorization} --service-account-key-file={key} --service-account-signing-key-file={key}
             --service-account-issuer=parity --service-cluster-ip-range=10.96.0.0/16 --allow-privileged {gates}
             --runtime-config=admissionregistration.k8s.io/v1beta1=true""",
         )
@@ -204,8 +222,9 @@ def theirs(bin_dir: str, scratch: str, controllers: bool = False) -> Iterator[Se
         if controllers:
             write_kubeconfig(f"{scratch}/kubeconfig", address, ca_file, token)
             common = f"--kubeconfig={scratch}/kubeconfig --leader-elect=false --secure-port=0 --kube-api-qps=500 {gates}"
-            # In 1.34 this gate also makes the controllers wait for DeviceTaintRules, which 1.36 does not serve by default.
-            common += ",DRADeviceTaints=false"
+            if is_older:
+                # In 1.34 this gate also makes the controllers wait for DeviceTaintRules, which 1.36 does not serve by default.
+                common += ",DRADeviceTaints=false"
             start("kube-scheduler", common)
             start("kube-controller-manager", f"{common} --pvclaimbinder-sync-period=2s --flex-volume-plugin-dir={scratch}/flex")
             until("the controllers are running", lambda: connect("/api/v1/namespaces/default/serviceaccounts/default"))

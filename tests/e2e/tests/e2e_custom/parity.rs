@@ -47,7 +47,11 @@ fn folder(variable: &str, peer: &str, required: &[&str]) -> Option<PathBuf> {
 /// Starts a new cluster and runs the script `program` from `tests/apiserver-parity` against it. `peer` names the
 /// downloaded Python environment to use. The cluster has no nodes, so no image is pulled.
 fn run(peer: &str, program: &str, arguments: &[&OsStr]) -> Result<()> {
-    let cluster = Cluster::up(&UP)?;
+    run_against(Cluster::up(&UP)?, peer, program, arguments)
+}
+
+/// Runs the script `program` against `cluster`, and stops the cluster.
+fn run_against(cluster: Cluster, peer: &str, program: &str, arguments: &[&OsStr]) -> Result<()> {
     let python = peers().join(peer).join("bin/python");
     let status = Command::new(&python)
         .arg("-B")
@@ -103,6 +107,37 @@ fn controllers_and_scheduler_match_kubernetes() -> Result<()> {
 #[ignore = "needs the Kubernetes binaries; scripts/test.sh long runs it"]
 fn access_control_matches_kubernetes() -> Result<()> {
     compare_with_kubernetes("access.py", &CONTROL_PLANE)
+}
+
+#[test]
+#[ignore = "needs the Kubernetes binaries; scripts/test.sh long runs it"]
+fn impersonation_matches_kube_apiserver() -> Result<()> {
+    compare_with_kubernetes("impersonation.py", &API_SERVER)
+}
+
+#[test]
+#[ignore = "needs the Kubernetes binaries; scripts/test.sh long runs it"]
+fn authorization_webhooks_match_kube_apiserver() -> Result<()> {
+    let Some(programs) = folder("TRIREME_KUBERNETES", "kubernetes", &API_SERVER) else {
+        return Ok(());
+    };
+    let scratch = tempfile::tempdir()?;
+    let config = scratch.path().join("authorizers.yaml");
+    std::fs::write(
+        &config,
+        include_str!("../../../apiserver-parity/authorizers.yaml"),
+    )?;
+
+    let flag = format!("--authorization-config={}", config.display());
+    let mut options = UP.to_vec();
+    options.push(&flag);
+    let arguments = [programs.as_os_str(), config.as_os_str()];
+    run_against(
+        Cluster::up(&options)?,
+        "python",
+        "authorization.py",
+        &arguments,
+    )
 }
 
 #[test]

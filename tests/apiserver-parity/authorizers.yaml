@@ -1,0 +1,6 @@
+# The configuration with which the cluster for authorization.py starts.
+apiVersion: apiserver.config.k8s.io/v1
+kind: AuthorizationConfiguration
+authorizers:
+- {type: Node, name: node}
+- {type: RBAC, name: rbac}
