@@ -50,7 +50,7 @@ PATHS = [
     f"{NAMESPACE}/pods/missing/status",
     f"{NAMESPACE}/secrets?fieldSelector=metadata.name%3Da",
     "/apis/apps/v1/replicasets?labelSelector=a%3Db,!c",
-    "/missing",
+    "/api",
 ]
 
 
