@@ -46,7 +46,7 @@ pub fn apply_defaults(pod: &mut Value, range: &Range) {
         ("containers", "container"),
         ("initContainers", "init container"),
     ] {
-        let containers = pod["spec"][list].as_array_mut();
+        let containers = pod["spec"].get_mut(list).and_then(Value::as_array_mut);
         for container in containers.into_iter().flatten() {
             let name = text(container, "name").to_owned();
             for (field, field_noun, amounts) in [
@@ -254,6 +254,14 @@ mod tests {
         let once = pod.clone();
         apply_defaults(&mut pod, &range);
         assert_eq!(pod, once);
+    }
+
+    #[test]
+    fn missing_init_containers_stay_missing() {
+        let range = range(json!({"type": "Container", "default": {"cpu": "1"}}));
+        let mut pod = pod(json!({}), json!({}));
+        apply_defaults(&mut pod, &range);
+        assert_eq!(pod["spec"].get("initContainers"), None);
     }
 
     #[test]
