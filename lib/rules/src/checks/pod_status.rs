@@ -65,13 +65,11 @@ fn claims(pod: &Value, errors: &mut Errors) {
         .iter()
         .enumerate()
     {
-        // Use the path of the entry's `name` field for both checks below, as Kubernetes does, even though the first one
-        // checks `resourceClaimName`.
-        let path = format!("status.resourceClaimStatuses[{index}].name");
+        let path = format!("status.resourceClaimStatuses[{index}]");
         if !claim_status["resourceClaimName"].is_null() {
             FieldFormat::NON_EMPTY_SUBDOMAIN.check(
                 &claim_status["resourceClaimName"],
-                &path,
+                &format!("{path}.resourceClaimName"),
                 errors,
             );
         }
@@ -81,7 +79,7 @@ fn claims(pod: &Value, errors: &mut Errors) {
         {
             let detail = "must match the name of an entry in `spec.resourceClaims`";
             errors.push(FieldError::invalid(
-                path,
+                format!("{path}.name"),
                 text(claim_status, "name"),
                 detail,
             ));

@@ -81,6 +81,10 @@ fn pod_host_ips_and_claim_statuses_must_match() {
             json!({"resourceClaimStatuses": [{"name": "other"}]}),
             "status.resourceClaimStatuses[0].name",
         ),
+        (
+            json!({"resourceClaimStatuses": [{"name": "gpu", "resourceClaimName": "-"}]}),
+            "status.resourceClaimStatuses[0].resourceClaimName",
+        ),
     ];
     assert_status_errors(POD, json!({"resourceClaims": [{"name": "gpu"}]}), &cases);
 }
