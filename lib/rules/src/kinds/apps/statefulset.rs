@@ -15,6 +15,9 @@ use crate::kinds::rules::{Grants, Rules, age};
 use crate::printing::Column;
 use crate::printing::cells::{containers, number, replicas};
 
+/// The maximum length of a DNS label.
+const MAX_NAME_BYTES: usize = 63;
+
 /// The spec fields that can be changed after creation.
 const MUTABLE: [&str; 7] = [
     "replicas",
@@ -92,7 +95,7 @@ impl Rules for StatefulSet {
         workload::template(&effective, errors);
     }
 
-    /// The name is part of each pod's hostname, which cannot contain dots.
+    /// The name is part of each pod's hostname, which must be a DNS label.
     fn validate_create(&self, object: &Value, errors: &mut Errors) {
         let name = meta::name(object);
         if name.contains('.') {
@@ -101,6 +104,10 @@ impl Rules for StatefulSet {
                 name,
                 "must not contain dots",
             ));
+        }
+        if name.len() > MAX_NAME_BYTES {
+            let detail = format!("must be no more than {MAX_NAME_BYTES} characters");
+            errors.push(FieldError::invalid("metadata.name", name, detail));
         }
     }
 
@@ -237,8 +244,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn new_name_cannot_contain_dots() {
-        for (name, is_valid) in [("a-b", true), ("a.b", false)] {
+    fn new_name_must_be_a_dns_label() {
+        let long = "a".repeat(64);
+        for (name, is_valid) in [("a-b", true), ("a.b", false), (long.as_str(), false)] {
             let mut errors = Errors::new();
             StatefulSet.validate_create(&json!({"metadata": {"name": name}}), &mut errors);
             assert_eq!(errors.is_empty(), is_valid, "{name}");
