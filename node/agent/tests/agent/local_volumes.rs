@@ -17,7 +17,7 @@ cases![
 /// Creates a volume of this size, and the claim `data`, which requests the size but has 1Gi. Returns the directory.
 fn create_volume(fixture: &Fixture, size: &str, annotations: Value) -> PathBuf {
     let path = fixture.data().join("static-volume");
-    std::fs::create_dir(&path).unwrap();
+    std::fs::create_dir_all(&path).unwrap();
 
     let claim = json!({
         "metadata": {"name": "data", "namespace": "default"},
