@@ -19,10 +19,8 @@ install -s -m 755 "$built/simulation" "$root/usr/bin/trireme-simulate"
 install -D -m 644 -t "$root/lib/systemd/system" packaging/*.service
 install -d "$root/etc/trireme"
 install -d -m 700 "$root/etc/trireme/config.yaml.d"
-for part in server node; do
-  install -D -m 600 "packaging/trireme-$part.default" "$root/etc/default/trireme-$part"
-  echo "/etc/default/trireme-$part" >> "$root/DEBIAN/conffiles"
-done
+install -d "$root/etc/default"
+install -D -m 644 -t "$root/usr/share/trireme/defaults" packaging/*.default
 install -m 644 LICENSE "$root/usr/share/doc/trireme/copyright"
 install -m 644 -t "$root/usr/share/doc/trireme" README.md ARCHITECTURE.md CONTRIBUTING.md
 find docs -type f -exec install -D -m 644 {} "$root/usr/share/doc/trireme/{}" \;

@@ -80,6 +80,7 @@ if [ "$mode" = long ]; then
   step 'planted bugs' scripts/planted-bugs.sh
   step 'Jepsen tests' cargo run --locked --release --quiet --package jepsen -- all --output "$CARGO_TARGET_DIR/jepsen-results"
   step 'cargo install' scripts/installed.sh
+  step 'package upgrades' scripts/package-upgrades.sh
   step 'arm64' scripts/arm64.sh
   step 'fuzzing' scripts/fuzz.sh 45
   step 'benchmarks' scripts/bench.sh
