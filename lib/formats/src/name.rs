@@ -51,9 +51,11 @@ fn too_long(limit_bytes: usize) -> String {
 pub fn label(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     if text.len() > LABEL_MAX_BYTES {
-        errors.push(too_long(LABEL_MAX_BYTES));
+        errors.push(format!("must be no more than {LABEL_MAX_BYTES} characters"));
     }
-    if !matches_format!(LABEL_FORMAT, text) {
+    if text.contains('.') && matches_format!(SUBDOMAIN_FORMAT, text) {
+        errors.push("must not contain dots".to_owned());
+    } else if !matches_format!(LABEL_FORMAT, text) {
         let message = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', \
                        and must start and end with an alphanumeric character";
         errors.push(explain(message, LABEL_FORMAT, &["my-name", "123-abc"]));
@@ -353,7 +355,11 @@ mod tests {
               '[a-z0-9]([-a-z0-9]*[a-z0-9])?')"
             ]
         );
-        assert_eq!(label(&"a".repeat(64)), ["must be no more than 63 bytes"]);
+        assert_eq!(
+            label(&"a".repeat(64)),
+            ["must be no more than 63 characters"]
+        );
+        assert_eq!(label("a.b"), ["must not contain dots"]);
     }
 
     #[test]

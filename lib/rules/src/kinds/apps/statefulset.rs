@@ -15,9 +15,6 @@ use crate::kinds::rules::{Grants, Rules, age};
 use crate::printing::Column;
 use crate::printing::cells::{containers, number, replicas};
 
-/// The maximum length of a DNS label.
-const MAX_NAME_BYTES: usize = 63;
-
 /// The spec fields that can be changed after creation.
 const MUTABLE: [&str; 7] = [
     "replicas",
@@ -97,17 +94,12 @@ impl Rules for StatefulSet {
 
     /// The name is part of each pod's hostname, which must be a DNS label.
     fn validate_create(&self, object: &Value, errors: &mut Errors) {
-        let name = meta::name(object);
-        if name.contains('.') {
-            errors.push(FieldError::invalid(
-                "metadata.name",
-                name,
-                "must not contain dots",
-            ));
-        }
-        if name.len() > MAX_NAME_BYTES {
-            let detail = format!("must be no more than {MAX_NAME_BYTES} characters");
-            errors.push(FieldError::invalid("metadata.name", name, detail));
+        let set_name = meta::name(object);
+        // Metadata validation reports a name that is not even a subdomain.
+        if name::subdomain(set_name).is_empty() {
+            for problem in name::label(set_name) {
+                errors.push(FieldError::invalid("metadata.name", set_name, problem));
+            }
         }
     }
 
