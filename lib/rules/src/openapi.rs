@@ -244,6 +244,9 @@ fn info() -> Value {
 fn v2_chunks(kinds: &Kinds) -> impl Iterator<Item = Value> {
     let built_in_document = std::iter::once_with(|| {
         let mut definitions = definitions::definitions();
+        for (name, definition) in &mut definitions {
+            enums::add_values(name, definition);
+        }
         definitions::untype_legacy_fields(&mut definitions);
         let mut paths = Map::new();
         for kind in kinds.all() {

@@ -33,9 +33,11 @@ pub(super) fn add_values(name: &str, definition: &mut Value) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
+    use trireme_model::kinds::Kinds;
 
     use crate::openapi::definitions::{definitions, to_v3};
+    use crate::openapi::{v2, v2_protobuf};
 
     #[test]
     fn v3_has_the_values_of_strings_lists_and_maps() {
@@ -54,5 +56,19 @@ mod tests {
         assert_eq!(modes["items"]["enum"][0], "ReadOnlyMany");
         let statuses = property("PersistentVolumeClaimStatus", "allocatedResourceStatuses");
         assert!(statuses["additionalProperties"]["enum"].is_array());
+    }
+
+    #[test]
+    fn v2_has_the_values_in_json_and_protobuf() {
+        let kinds = Kinds::built_in();
+        let document: Value = serde_json::from_slice(&v2(&kinds).bytes).unwrap();
+        let container = &document["definitions"]["io.k8s.api.core.v1.Container"];
+        let policy = &container["properties"]["imagePullPolicy"];
+        assert_eq!(policy["enum"], json!(["Always", "IfNotPresent", "Never"]));
+
+        // `Schema.enum` (field 20), which contains `Any.yaml` (field 2).
+        let field: &[u8] = b"\xa2\x01\x11\x12\x0f\"IfNotPresent\"\n";
+        let protobuf = v2_protobuf(&kinds);
+        assert!(protobuf.windows(field.len()).any(|bytes| bytes == field));
     }
 }

@@ -34,11 +34,16 @@ fn named_message(name: &str, value: &[u8]) -> Vec<u8> {
     out
 }
 
+/// Encodes a value as gnostic's `Any` message.
+fn any_message(value: &Value) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_bytes(&mut out, 2, format!("{value}\n").as_bytes());
+    out
+}
+
 fn put_extensions(out: &mut Vec<u8>, number: u32, map: &Map<String, Value>) {
     for (name, value) in map.iter().filter(|(name, _)| name.starts_with("x-")) {
-        let mut any = Vec::new();
-        put_bytes(&mut any, 2, format!("{value}\n").as_bytes());
-        put_bytes(out, number, &named_message(name, &any));
+        put_bytes(out, number, &named_message(name, &any_message(value)));
     }
 }
 
@@ -173,6 +178,11 @@ fn schema(map: &Map<String, Value>) -> Vec<u8> {
     put_string(&mut out, 2, map.get("format"));
     put_string(&mut out, 4, map.get("description"));
     put_strings(&mut out, 19, map.get("required"));
+    if let Some(Value::Array(values)) = map.get("enum") {
+        for value in values {
+            put_bytes(&mut out, 20, &any_message(value));
+        }
+    }
 
     let mut additional = Vec::new();
     match map.get("additionalProperties") {
