@@ -79,6 +79,17 @@ pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
     found.map(|(resource, _)| resource)
 }
 
+/// Returns a warning if a static pod or its mirror pod has an inline CSI volume. The kubelet rejects such a pod, but
+/// release 0.2.0 runs it, and an upgrade must not stop it.
+pub fn csi_volume_warning(pod: &Value) -> Option<String> {
+    let volumes = items(&pod["spec"]["volumes"]);
+    let index = volumes.iter().position(|volume| !volume["csi"].is_null())?;
+    Some(format!(
+        "spec.volumes[{index}].csi: Kubernetes rejects a static pod with a CSI volume, because the volume \
+         references a CSIDriver object; use a DaemonSet"
+    ))
+}
+
 /// Returns true if a volume names a Secret with the credentials for its storage system.
 fn has_secret_reference(volume: &Value) -> bool {
     let mut sources = volume.as_object().into_iter().flatten();
@@ -127,7 +138,6 @@ mod tests {
         );
         assert_eq!(of(json!({"imagePullSecrets": [{}]})), Some("secrets"));
         assert_eq!(volume(json!({"configMap": {}})), Some("configmaps"));
-        // Unlike the kubelet, release 0.2.0 runs such a static pod, and an upgrade must not stop it.
         assert_eq!(volume(json!({"csi": {}})), None);
         assert_eq!(volume(json!({"iscsi": {}})), None);
         assert_eq!(

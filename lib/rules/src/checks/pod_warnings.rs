@@ -1,13 +1,16 @@
-//! Warnings about pods and pod templates that are valid but probably not as intended. The texts are those of Kubernetes.
+//! Warnings about pods and pod templates that are valid but probably not as intended. Those that Kubernetes also
+//! returns have its texts.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 use trireme_model::json::{items, text};
 use trireme_model::kinds::{self, Kind};
+use trireme_model::mirror_pod;
 use trireme_model::quantity::Quantity;
 
 use super::pod_exclusions::affinity_terms;
+use super::resources::uncovered_proxy_requests;
 
 /// Returns the field path and the value of an object's pod spec. The value is null if the object has none.
 pub(super) fn pod_spec<'a>(kind: &Kind, object: &'a Value) -> (&'static str, &'a Value) {
@@ -32,6 +35,10 @@ pub fn warnings(kind: &Kind, new: &Value, old: Option<&Value>) -> Vec<String> {
         return warnings;
     }
 
+    if mirror_pod::is_mirror(new) {
+        warnings.extend(mirror_pod::csi_volume_warning(new));
+    }
+    uncovered_proxy_requests(spec, path, &mut warnings);
     missing_selectors(spec, path, &mut warnings);
     unnamed_pull_secrets(spec, path, &mut warnings);
     fractional_bytes(&spec["overhead"], path, "overhead", &mut warnings);

@@ -148,6 +148,29 @@ fn totals_without_proxy(spec: &Value) -> (Amounts, Amounts) {
     container_totals(&spec)
 }
 
+/// Warns about each pod-level request that is too small once the mesh sidecar is counted.
+pub(super) fn uncovered_proxy_requests(spec: &Value, path: &str, warnings: &mut Vec<String>) {
+    let Some(fields) = spec.as_object() else {
+        return;
+    };
+    let Some(pod_requests) = spec["resources"]["requests"].as_object() else {
+        return;
+    };
+    let (totals, _) = container_totals(fields);
+    let (validated_totals, _) = totals_without_proxy(spec);
+    for (resource, request) in pod_requests {
+        if let Some(total) = totals.get(resource)
+            && validated_totals.get(resource) != Some(total)
+            && amount(request).is_some_and(|request| *total > request)
+        {
+            warnings.push(format!(
+                "{path}.resources.requests[{resource}]: does not cover the {PROXY_CONTAINER} sidecar; \
+                 set it to at least {total}"
+            ));
+        }
+    }
+}
+
 /// Validates pod-level `resources` against those of the containers.
 pub fn pod_level(spec: &Value, path: &str, errors: &mut Errors) {
     if spec["os"]["name"] == "windows" {

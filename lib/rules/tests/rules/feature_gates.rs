@@ -171,6 +171,39 @@ fn injected_sidecar_does_not_invalidate_pod_level_requests() {
 }
 
 #[test]
+fn pod_level_request_that_omits_the_injected_sidecar_causes_a_warning() {
+    let resources = json!({"requests": {"cpu": "10m"}});
+    let warnings_for = |cpu: &str| {
+        let injected = pod(json!({
+            "resources": {"requests": {"cpu": cpu}},
+            "containers": [{"name": "main", "image": "web", "resources": resources}],
+            "initContainers": [{"name": "istio-proxy", "image": "proxy", "restartPolicy": "Always", "resources": resources}],
+        }));
+        validate::with_warnings(kinds::POD, &injected, None).1
+    };
+    assert_eq!(
+        warnings_for("10m"),
+        [
+            "spec.resources.requests[cpu]: does not cover the istio-proxy sidecar; set it to at least 20m"
+        ]
+    );
+    assert_eq!(warnings_for("20m"), [""; 0]);
+}
+
+#[test]
+fn csi_volume_causes_a_warning_only_in_a_mirror_pod() {
+    let volume = json!({"name": "data", "csi": {"driver": "example.com"}});
+    let mut with_volume = pod(json!({"nodeName": "n1", "volumes": [volume]}));
+    let (_, warnings) = validate::with_warnings(kinds::POD, &with_volume, None);
+    assert_eq!(warnings, [""; 0]);
+
+    with_volume["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "hash"});
+    let (errors, warnings) = validate::with_warnings(kinds::POD, &with_volume, None);
+    assert_eq!(fields(errors), [""; 0]);
+    assert!(warnings[0].starts_with("spec.volumes[0].csi: "));
+}
+
+#[test]
 fn claim_request_can_be_lowered_while_it_exceeds_the_capacity() {
     let kind = kinds::PERSISTENT_VOLUME_CLAIM;
     let claim = |storage: &str| {
