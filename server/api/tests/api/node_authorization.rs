@@ -82,6 +82,33 @@ async fn a_node_reads_only_the_network_view_of_other_nodes_and_their_pods() {
 }
 
 #[tokio::test]
+async fn the_network_view_comes_with_a_warning() {
+    const WARNING_KEY: &str = "trireme-warning-bin";
+    let server = serve_cluster(Cluster::start().await).await;
+    create_nodes(&server.cluster).await;
+    let certificate = server.ca.issue("system:node:n1", NODES);
+    let mut client = ResourcesClient::new(server.channel(Some(&certificate)).await);
+
+    for (selector, is_reduced) in [("", true), ("metadata.name=n1", false)] {
+        let list = v1::ListRequest {
+            resource: resource("nodes"),
+            field_selector: selector.to_owned(),
+            ..Default::default()
+        };
+        let listed = client.list(list).await.unwrap();
+        assert_eq!(listed.metadata().get_bin(WARNING_KEY).is_some(), is_reduced);
+
+        let watch = v1::WatchRequest {
+            resource: resource("nodes"),
+            field_selector: selector.to_owned(),
+            ..Default::default()
+        };
+        let events = client.watch(watch).await.unwrap();
+        assert_eq!(events.metadata().get_bin(WARNING_KEY).is_some(), is_reduced);
+    }
+}
+
+#[tokio::test]
 async fn a_node_gets_tokens_only_for_the_audiences_of_the_pod() {
     let cluster = Cluster::start().await;
     let accounts = "/api/v1/namespaces/default/serviceaccounts";

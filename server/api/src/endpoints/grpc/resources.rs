@@ -304,6 +304,10 @@ async fn delete(call: &mut Call, request: v1::DeleteRequest) -> Result<v1::Delet
     })
 }
 
+/// The warning for a node's list or watch that Kubernetes would reject (AuthorizeNodeWithSelectors).
+const NETWORK_VIEW_WARNING: &str =
+    "only network fields are returned, because the request is not limited to this node";
+
 struct OpenWatch {
     watcher: Watcher,
     is_network_view: bool,
@@ -321,6 +325,9 @@ async fn watch(
         .await?;
     selection.reduce_for_node(&call.identity, &target.kind);
     let is_network_view = selection.is_network_view;
+    if is_network_view {
+        call.warnings.push(NETWORK_VIEW_WARNING.to_owned());
+    }
     // Without a resource version, the watch sends the current objects followed by a bookmark.
     let initial = request.resource_version.is_empty();
     let request = WatchRequest {

@@ -5,7 +5,7 @@ use tonic::{Response, Status as GrpcStatus};
 use trireme_model::status::Status;
 use trireme_proto::v1;
 
-use super::{Call, delete_options, message, network_view_message};
+use super::{Call, NETWORK_VIEW_WARNING, delete_options, message, network_view_message};
 use crate::endpoints::grpc::services::StreamedReply;
 use crate::endpoints::list_body::protobuf::{grpc_list, grpc_table};
 use crate::endpoints::streaming::{Parts, Streaming};
@@ -113,6 +113,7 @@ pub(super) async fn list(
         .selection
         .reduce_for_node(&call.identity, &request.target.kind);
     if request.selection.is_network_view {
+        call.warnings.push(NETWORK_VIEW_WARNING.to_owned());
         return list_network_view(call, request).await.map(Reply::Message);
     }
     reply(verb::list::list(&call.caller(), request).await?).await
