@@ -69,8 +69,15 @@ async fn pod_level_resize_needs_the_feature_if_the_node_declares_any() {
         let patch = json!({"spec": {"resources": {"requests": {"cpu": cpu}}}});
         cluster.patch(&path, "merge-patch+json", patch).await
     };
-    resize_with(&[], "200m").await.ok();
-    resize_with(&[FEATURE], "300m").await.ok();
+    let response = resize_with(&[], "200m").await;
+    let warning = response.headers["warning"].to_str().unwrap();
+    assert!(warning.contains("declares no features"), "{warning}");
+    response.ok();
+
+    let response = resize_with(&[FEATURE], "300m").await;
+    assert!(!response.headers.contains_key("warning"));
+    response.ok();
+
     let response = resize_with(&["ExtendWebSocketsToKubelet"], "400m").await;
     response.assert_error(403, "Forbidden", FEATURE);
 }

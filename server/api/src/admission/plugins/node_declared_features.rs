@@ -41,8 +41,16 @@ impl BuiltinPlugin for NodeDeclaredFeatureValidator {
             .into_iter()
             .filter(|feature| !declared.contains(&Value::from(*feature)))
             .collect();
+        if missing.is_empty() {
+            return Ok(());
+        }
         // Nodes of earlier releases declare no features, whichever they support.
-        if declared.is_empty() || missing.is_empty() {
+        if declared.is_empty() {
+            let warning = format!(
+                "pod update requires features {}, but node {node_name:?} declares no features; upgrade the node",
+                missing.join(", ")
+            );
+            review.warn(warning);
             return Ok(());
         }
         let message = format!(
