@@ -40,7 +40,7 @@ use crate::request::identity::Identity;
 use crate::request::respond::{self, Body};
 use crate::server::api::Api;
 use failover::Failover;
-use unauthenticated::ClosePolicy;
+use unauthenticated::{ClosePolicy, RequestBudget, UnauthenticatedCall};
 
 /// Backoff after `accept` fails, which usually means that the process has run out of file descriptors. The delay is
 /// long enough for some descriptors to be freed, and too short for clients to notice.
@@ -302,6 +302,7 @@ impl Port {
             let websocket = websocket.clone();
             let first_request = first_request.clone();
             let stalled = CloseConnection(stalled.clone());
+            let budget = Arc::new(RequestBudget::default());
             hyper::service::service_fn(move |mut request: Request<Incoming>| {
                 first_request.cancel();
                 if let Some(peer) = peer {
@@ -315,10 +316,11 @@ impl Port {
                 let identity = identity.clone();
                 let failover = failover.clone();
                 let xds = Failover::is_passive_xds(&request);
-                let is_exempt = identity.is_some() || is_grpc(&request);
-                let close_policy = match is_exempt {
-                    true => ClosePolicy::Never,
-                    false => ClosePolicy::of(&request, pages.as_deref()),
+                let budget = budget.clone();
+                let close_policy = match &identity {
+                    Some(_) => ClosePolicy::Never,
+                    None if is_grpc(&request) => ClosePolicy::BudgetedIfUnauthenticated,
+                    None => ClosePolicy::of(&request, pages.as_deref()),
                 };
                 let upgrade = Handshake::of(&request)
                     .map(|handshake| Box::new((handshake, websocket.clone())));
@@ -331,7 +333,7 @@ impl Port {
                         (response, session) = handshake.complete(response);
                         *websocket.lock().unwrap_or_else(PoisonError::into_inner) = session;
                     }
-                    if close_policy.closes_after(&response) {
+                    if close_policy.closes_after(&response, &budget) {
                         failover.close.cancel();
                     }
                     Ok::<_, Infallible>(failover.apply(xds, response))
@@ -473,8 +475,12 @@ async fn handle_grpc(
         }
         other => other,
     };
+    let is_unauthenticated = match &identity {
+        Ok(identity) => identity.is_anonymous(),
+        Err(status) => status.code == 401,
+    };
 
-    let response = match identity {
+    let mut response = match identity {
         Ok(identity) => {
             let entry = audit::begin_cluster_call(
                 &api.handler.auditor,
@@ -504,6 +510,9 @@ async fn handle_grpc(
         }
         Err(status) => grpc::status(&status).into_http(),
     };
+    if is_unauthenticated {
+        response.extensions_mut().insert(UnauthenticatedCall);
+    }
     response.map(|body: tonic::body::Body| {
         body.map_err(|status| Box::new(status) as BoxError)
             .boxed_unsync()
