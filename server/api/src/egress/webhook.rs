@@ -3,13 +3,16 @@
 //! A call is limited to [`TIMEOUT`] and its response to [`MAX_RESPONSE_BYTES`]. The `ca_bundle` module verifies the
 //! webhook's certificate.
 
+use std::error::Error;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::uri::InvalidUri;
-use http::{HeaderValue, Method, Request, Uri, header};
+use http::{HeaderValue, Method, Request, Response, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
 use trireme_model::Value;
 
 use super::dial::dial;
@@ -171,11 +174,7 @@ async fn post(
 
     let response = sender.send_request(request).await?;
     let code = response.status();
-    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
-        .collect()
-        .await
-        .map_err(ExchangeError::Body)?
-        .to_bytes();
+    let body = read_body(response).await?;
     if !code.is_success() {
         return Err(ExchangeError::Status(code));
     }
@@ -184,10 +183,38 @@ async fn post(
     serde_json::from_slice(&body).map_err(ExchangeError::InvalidJson)
 }
 
+/// Reads a response body. As in Go, a body that ends with the connection needs no TLS `close_notify` alert, which
+/// Python's `http.server` omits. Truncation is still detected, because a truncated JSON object does not parse.
+async fn read_body(response: Response<Incoming>) -> Result<Vec<u8>, ExchangeError> {
+    let headers = response.headers();
+    let ends_with_connection = !headers.contains_key(header::CONTENT_LENGTH)
+        && !headers.contains_key(header::TRANSFER_ENCODING);
+
+    let mut body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES);
+    let mut bytes = Vec::new();
+    while let Some(frame) = body.frame().await {
+        match frame {
+            Ok(frame) => bytes.extend_from_slice(&frame.into_data().unwrap_or_default()),
+            Err(error) if ends_with_connection && is_unexpected_eof(&*error) => break,
+            Err(error) => return Err(ExchangeError::Body(error)),
+        }
+    }
+    Ok(bytes)
+}
+
+fn is_unexpected_eof(error: &dyn Error) -> bool {
+    error
+        .source()
+        .and_then(|cause| cause.downcast_ref::<io::Error>())
+        .is_some_and(|cause| cause.kind() == io::ErrorKind::UnexpectedEof)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio_util::io::StreamReader;
 
     #[test]
     fn address_is_parsed_from_client_config() {
@@ -202,5 +229,29 @@ mod tests {
         for wrong in [json!({}), json!({"url": "http://a/"}), json!({"url": "/x"})] {
             assert!(Address::of(&wrong).is_err(), "{wrong}");
         }
+    }
+
+    /// Reads a response from a connection that ends with the error that rustls returns for a missing `close_notify`.
+    async fn read_without_close_notify(response: &str) -> Result<Vec<u8>, ExchangeError> {
+        let (client, mut server) = tokio::io::duplex(1024);
+        let (reader, writer) = tokio::io::split(client);
+        let end: io::Result<Bytes> = Err(io::ErrorKind::UnexpectedEof.into());
+        let reader = reader.chain(StreamReader::new(futures_util::stream::iter([end])));
+        let stream = Box::new(tokio::io::join(reader, writer));
+        let mut sender = node_client::handshake(stream).await.unwrap();
+
+        let pending = sender.send_request(Request::default());
+        server.read_u8().await.unwrap();
+        server.write_all(response.as_bytes()).await.unwrap();
+        server.shutdown().await.unwrap();
+        read_body(pending.await.unwrap()).await
+    }
+
+    #[tokio::test]
+    async fn only_a_body_without_a_length_may_end_with_the_connection() {
+        let complete = "HTTP/1.0 200 OK\r\n\r\n{}";
+        assert_eq!(read_without_close_notify(complete).await.unwrap(), b"{}");
+        let truncated = "HTTP/1.0 200 OK\r\nContent-Length: 9\r\n\r\n{}";
+        assert!(read_without_close_notify(truncated).await.is_err());
     }
 }
