@@ -7,6 +7,7 @@ pub(crate) mod mailbox;
 pub(crate) mod metrics;
 pub(crate) mod object_cache;
 pub(crate) mod pod_index;
+pub(crate) mod resize_metrics;
 pub(crate) mod token;
 
 use crate::config::AgentConfig;

@@ -289,6 +289,7 @@ async fn handle_request(
             let mut page = metrics::agent(&config.name, &usage, config.identity.validity());
             let mut encoder = trireme_metrics::Encoder::new(&mut page);
             crate::context::metrics::encode(&mut encoder);
+            crate::context::resize_metrics::encode(&server.pods, &mut encoder);
             trireme_network::dns::metrics::encode(&mut encoder);
             trireme_client::metrics::encode(&mut encoder);
             let version = format!("{KUBELET_VERSION_PREFIX}{}", config.version);

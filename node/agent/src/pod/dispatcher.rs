@@ -3,6 +3,7 @@
 use crate::context::events;
 use crate::context::mailbox::PodMessage;
 use crate::context::pod_index::{PodIndexWriter, is_terminal};
+use crate::context::resize_metrics::RetryTrigger;
 use crate::pod::backend::{ContainerStates, NodeBackend};
 use crate::pod::manifests::ManifestEvent;
 use crate::pod::static_pods::StaticPods;
@@ -114,7 +115,7 @@ pub(crate) async fn run(
             Some(joined) = dispatcher.workers.join_next() => match joined {
                 Ok(uid) => {
                     dispatcher.index.remove(&uid);
-                    context.allocation_changed.notify_one();
+                    context.allocation_changed.send_replace(RetryTrigger::PodsRemoved);
                     dispatcher.start_waiting_statics().await;
                 }
                 Err(error) => tracing::error!(%error, "a pod worker failed"),

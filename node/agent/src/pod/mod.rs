@@ -21,6 +21,7 @@ use crate::context::NodeContext;
 use crate::context::events::EventRecorder;
 use crate::context::object_cache::ObjectCache;
 use crate::context::pod_index::PodIndex;
+use crate::context::resize_metrics::RetryTrigger;
 use crate::context::token::Tokens;
 use crate::devices::DeviceManager;
 use crate::devices::dra::DraManager;
@@ -47,8 +48,8 @@ pub(crate) struct WorkerContext {
     pub pods: Arc<PodIndex>,
     /// Held while node resources are allocated to a pod, by admission or by a resize.
     pub allocation_lock: Mutex<()>,
-    /// Signalled when a pod requests a resize or releases resources.
-    pub allocation_changed: Notify,
+    /// Signalled when a pod requests a resize or releases resources. The value is the latest cause.
+    pub allocation_changed: watch::Sender<RetryTrigger>,
 }
 
 impl WorkerContext {
@@ -66,7 +67,7 @@ impl WorkerContext {
             node,
             pods,
             allocation_lock: Mutex::default(),
-            allocation_changed: Notify::new(),
+            allocation_changed: watch::Sender::new(RetryTrigger::Periodic),
         })
     }
 }

@@ -10,6 +10,7 @@ use trireme_node_lifecycle::resize;
 
 use crate::context::mailbox::PodMessage;
 use crate::context::pod_index::{PodHandle, is_terminal};
+use crate::context::resize_metrics::{self, RetryTrigger};
 use crate::pod::WorkerContext;
 
 /// Interval for retrying deferred resizes even if no capacity was released, as in the kubelet.
@@ -21,18 +22,21 @@ const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Admits the pending resizes that fit on the node, until `shutdown`.
 pub(crate) async fn run(context: Arc<WorkerContext>, shutdown: CancellationToken) {
     let mut node = context.node.clone();
+    let mut allocation = context.allocation_changed.subscribe();
+    let mut trigger = RetryTrigger::Periodic;
     loop {
-        admit_pending(&context).await;
-        tokio::select! {
-            () = context.allocation_changed.notified() => {}
-            Ok(()) = node.changed() => {}
-            () = tokio::time::sleep(RETRY_INTERVAL) => {}
+        admit_pending(&context, trigger).await;
+        trigger = tokio::select! {
+            Ok(()) = allocation.changed() => *allocation.borrow_and_update(),
+            // The kubelet has no trigger for a change to the Node, and finds it at the next periodic retry.
+            Ok(()) = node.changed() => RetryTrigger::Periodic,
+            () = tokio::time::sleep(RETRY_INTERVAL) => RetryTrigger::Periodic,
             () = shutdown.cancelled() => return,
-        }
+        };
     }
 }
 
-async fn admit_pending(context: &WorkerContext) {
+async fn admit_pending(context: &WorkerContext, mut trigger: RetryTrigger) {
     let Some(node) = context.node.borrow().clone() else {
         return;
     };
@@ -51,7 +55,7 @@ async fn admit_pending(context: &WorkerContext) {
     }
 
     waiting.sort_by_key(|(priority, _)| *priority);
-    for (_, handle) in waiting {
+    for ((is_increase, ..), handle) in waiting {
         let snapshot = handle.snapshot.borrow().clone();
         let Some(requested) = resize::pending_request(&snapshot.pod, &snapshot.runtime) else {
             continue;
@@ -78,6 +82,12 @@ async fn admit_pending(context: &WorkerContext) {
             || !is_admitted
         {
             continue;
+        }
+
+        resize_metrics::count_admission(&snapshot, trigger);
+        if !is_increase {
+            // The remaining resizes can use the capacity that this one releases.
+            trigger = RetryTrigger::PodResized;
         }
 
         // Wait until the pod worker has recorded the new allocation, so that the allocation counts against the node's

@@ -3,6 +3,7 @@
 use crate::context::mailbox::PodMessage;
 use crate::context::metrics;
 use crate::context::pod_index::{PodHandle, PodSnapshot, is_terminal};
+use crate::context::resize_metrics::{self, RetryTrigger};
 use crate::pod::WorkerContext;
 use crate::pod::backend::{ContainerStates, PodBackend, PodEvent, PodState, later};
 use crate::pod::mirror_pod::Mirror;
@@ -272,7 +273,9 @@ impl Worker {
         });
         self.notify(PodEvent::Published);
         if releases_resources {
-            self.context.allocation_changed.notify_one();
+            self.context
+                .allocation_changed
+                .send_replace(RetryTrigger::PodTerminated);
         }
         next_sync
     }
@@ -326,6 +329,10 @@ impl Worker {
             .runtime
             .observe(&self.state.pod, report, trireme_client::now())
         {
+            // This event occurs once for each request, however often the node evaluates the request.
+            if record.reason == "ResizeInfeasible" {
+                resize_metrics::count_infeasible();
+            }
             self.record_event(record);
         }
         if is_resize_admitted {
@@ -413,13 +420,19 @@ impl Worker {
         if let Some(writer) = &self.status {
             writer.observe(&pod);
         }
+        if spec_changed {
+            resize_metrics::count_requests(&self.state.pod, &pod);
+        }
+
         let previous = std::mem::replace(&mut self.state.pod, pod);
         self.state.allocated_pod = resize::allocated_pod(&self.state.pod, &self.state.runtime);
         if metadata_changed || spec_changed || deletion_changed {
             self.save_pod();
         }
         if resize::pending_request(&self.state.pod, &self.state.runtime).is_some() {
-            self.context.allocation_changed.notify_one();
+            self.context
+                .allocation_changed
+                .send_replace(RetryTrigger::PodUpdated);
         }
         self.notify(PodEvent::Updated {
             previous: &previous,

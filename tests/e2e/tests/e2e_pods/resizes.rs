@@ -51,6 +51,14 @@ pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()
     insufficient_capacity(kubectl)
 }
 
+/// Checks that a line of the node's metrics starts with `prefix`.
+fn expect_metric(kubectl: &Kubectl, prefix: &str) -> Result<()> {
+    let metrics = kubectl.ok(&["get", "--raw", "/api/v1/nodes/node-2/proxy/metrics"])?;
+    let is_present = metrics.lines().any(|line| line.starts_with(prefix));
+    ensure!(is_present, "no {prefix} in:\n{metrics}");
+    Ok(())
+}
+
 fn patch(kubectl: &Kubectl, container: &str, resources: Value) -> Result<()> {
     let patch = json!({"spec": {"containers": [{"name": container, "resources": resources}]}});
     let patch = patch.to_string();
@@ -128,6 +136,14 @@ fn without_restart(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         json!({"requests": {"cpu": "150m"}, "limits": {"cpu": "300m"}}),
     )?;
     wait_until_applied(kubectl, "300m", "30000")?;
+    expect_metric(
+        kubectl,
+        r#"kubelet_container_requested_resizes_total{operation="increase",requirement="limits",resource="cpu"}"#,
+    )?;
+    expect_metric(
+        kubectl,
+        r#"kubelet_pod_resize_duration_milliseconds_count{success="true"}"#,
+    )?;
 
     let edit = ["edit", "pod", "grows", "--subresource=resize"];
     let edited = kubectl
@@ -201,6 +217,11 @@ fn below_usage(kubectl: &Kubectl) -> Result<()> {
             Ok(())
         },
     )?;
+    expect_metric(kubectl, "kubelet_pod_in_progress_resizes 1")?;
+    expect_metric(
+        kubectl,
+        r#"kubelet_pod_resize_duration_milliseconds_count{success="false"}"#,
+    )?;
     let more = json!({"requests": {"memory": "32Mi"}, "limits": {"memory": "64Mi"}});
     patch(kubectl, "main", more)?;
     wait_until_applied(kubectl, "500m", "50000")?;
@@ -245,8 +266,20 @@ fn insufficient_capacity(kubectl: &Kubectl) -> Result<()> {
     patch(kubectl, "main", cpu(milli - 51))?;
     pending("Deferred", "Node didn't have enough resource: cpu")?;
     ensure!(status(kubectl, "main")?["allocatedResources"]["cpu"] == "150m");
+    expect_metric(
+        kubectl,
+        r#"kubelet_pod_pending_resizes{reason="deferred"} 1"#,
+    )?;
     kubectl.ok(&["delete", "pod", "holds-room"])?;
     wait_until_applied(kubectl, &limit, &((milli + 2001) * 100).to_string())?;
+    expect_metric(
+        kubectl,
+        r#"kubelet_pod_pending_resizes{reason="deferred"} 0"#,
+    )?;
+    expect_metric(
+        kubectl,
+        "kubelet_pod_deferred_accepted_resizes_total{retry_trigger=",
+    )?;
     ensure!(condition(kubectl, "PodResizePending")?.is_none());
     Ok(())
 }

@@ -1,10 +1,13 @@
 //! Applies the cgroup limits of an in-place pod resize.
 
+use std::time::Instant;
+
 use k8s_openapi::api::core::v1::Container;
 use trireme_container::{Cgroup, ContainerError, Limits};
 use trireme_node_lifecycle::resize::{Allocation, Resized};
 
 use super::execute::Context;
+use crate::context::resize_metrics;
 use crate::host::container_id::container_id;
 use crate::pod::container::{effective_limits, pod_limits};
 
@@ -45,7 +48,9 @@ pub(crate) async fn apply_resize(
     };
     let unchanged = result.clone();
     let work = move || {
+        let start = Instant::now();
         let outcome = try_apply_resize(&context, &containers, last, &mut result);
+        resize_metrics::record_duration(start.elapsed(), outcome.is_ok());
         result.error = outcome.err().map(|error| error.to_string());
         result
     };
