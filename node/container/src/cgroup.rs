@@ -4,6 +4,7 @@
 //! A cgroup is identified by its absolute path, which is the same in every hierarchy. On the hybrid layout, a cgroup is
 //! created in all hierarchies, because v2 provides `cgroup.kill` while v1 enforces the limits.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -26,6 +27,9 @@ pub struct Limits {
     /// CFS period in microseconds. Defaults to 100,000.
     pub cpu_period_us: Option<u64>,
     pub pids: Option<u64>,
+    /// Huge page limits by page size, which is named like `2MB`. A size without an entry is unlimited.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub huge_page_bytes: BTreeMap<String, u64>,
 }
 
 /// The pod's QoS class, which selects the parent of its cgroup.
@@ -186,6 +190,9 @@ impl Cgroup {
 
     /// Applies the limits that are set in `limits` and leaves the others unchanged.
     pub fn apply(&self, limits: &Limits) -> Result<(), ContainerError> {
+        for (size, bytes) in &limits.huge_page_bytes {
+            self.limit_huge_pages(size, *bytes)?;
+        }
         if is_unified() {
             self.apply_unified(limits)
         } else {

@@ -11,12 +11,15 @@ use crate::state::{SPEC_FILE, read_json, write_json};
 impl Limits {
     /// Returns these limits, with unset fields taken from `fallback`.
     fn or(&self, fallback: &Limits) -> Limits {
+        let mut huge_page_bytes = fallback.huge_page_bytes.clone();
+        huge_page_bytes.extend(self.huge_page_bytes.clone());
         Limits {
             memory_bytes: self.memory_bytes.or(fallback.memory_bytes),
             cpu_shares: self.cpu_shares.or(fallback.cpu_shares),
             cpu_quota_us: self.cpu_quota_us.or(fallback.cpu_quota_us),
             cpu_period_us: self.cpu_period_us.or(fallback.cpu_period_us),
             pids: self.pids.or(fallback.pids),
+            huge_page_bytes,
         }
     }
 }

@@ -3,7 +3,7 @@
 use crate::devices::ContainerEdits;
 use crate::host::checkpoint::PodDirectory;
 use crate::host::container_id::container_id;
-use crate::host::machine;
+use crate::host::{huge_pages, machine};
 use crate::pod::PodManager;
 use crate::pod::environment::{self, Sources};
 use crate::security::{apparmor, security_context, selinux};
@@ -57,7 +57,7 @@ fn cgroup_limits(
         cpu_shares: Some(shares(cpu_request.milli())),
         cpu_quota_us: cpu_limit.and_then(|limit| quota(limit.milli())),
         cpu_period_us: cpu_limit.and_then(|_| u64::try_from(CPU_PERIOD_US).ok()),
-        pids: None,
+        ..Limits::default()
     }
 }
 
@@ -452,7 +452,10 @@ pub(crate) async fn build_spec(
         mounts,
         devices: edits.nodes.into_iter().chain(disks).collect(),
         hooks: edits.hooks,
-        limits: effective_limits(pod, container),
+        limits: Limits {
+            huge_page_bytes: huge_pages::container_limits(pod, container),
+            ..effective_limits(pod, container)
+        },
         oom_score_adj: qos::oom_score(pod, container, memory_capacity_bytes),
         tty: container.tty == Some(true),
         stdin: container.stdin == Some(true),

@@ -161,7 +161,7 @@ fn max_limits(one: &Limits, other: &Limits) -> Limits {
         cpu_shares: larger(one.cpu_shares, other.cpu_shares),
         cpu_quota_us: quota,
         cpu_period_us: quota.and(one.cpu_period_us),
-        pids: None,
+        ..Limits::default()
     }
 }
 
