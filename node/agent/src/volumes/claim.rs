@@ -477,12 +477,19 @@ fn source(
         return Ok(Source::Disk(disk, mount_path));
     }
 
-    if !options.is_empty() {
-        let local = local
-            .filter(|_| !is_provisioned)
-            .ok_or(ClaimError::UnsupportedMountOptions)?;
+    if let Some(local) = local
+        && !is_provisioned
+        && !options.is_empty()
+    {
         let bind = LocalDevice::bind(PathBuf::from(&local.path), options);
         return Ok(Source::Disk(bind, mount_path));
+    }
+
+    // The remaining types take no mount options. They ignore the annotation, because existing volumes that have it must
+    // stay mountable.
+    let spec_options = spec.mount_options.as_deref().unwrap_or_default();
+    if !spec_options.is_empty() {
+        return Err(ClaimError::UnsupportedMountOptions);
     }
     if let Some(source) = &spec.host_path {
         let source = translate_host_path(directory, source);
@@ -549,6 +556,27 @@ mod tests {
         provisioned.set_up().unwrap();
         static_volume.set_up().unwrap();
         assert_eq!(std::fs::read_to_string(path.join("file")).unwrap(), "kept");
+    }
+
+    #[test]
+    fn volume_without_mount_options_ignores_the_annotation_and_rejects_the_field() {
+        let pod = PodDirectory::new(Path::new("/n"), "u");
+        let metadata = json!({
+            "labels": {NODE_LABEL: "a"},
+            "annotations": {PROVISIONED_BY: LOCAL_PATH, "volume.beta.kubernetes.io/mount-options": "noexec"},
+        });
+        for mut spec in [
+            json!({"hostPath": {"path": "/data"}}),
+            json!({"local": {"path": "/data"}}),
+            json!({"local": {"path": "/data"}, "volumeMode": "Block"}),
+        ] {
+            let annotated = source(&volume(&metadata, &spec), &pod, "a").unwrap();
+            assert_eq!(annotated.path(), Path::new("/data"));
+
+            spec["mountOptions"] = json!(["noexec"]);
+            let result = source(&volume(&metadata, &spec), &pod, "a");
+            assert!(matches!(result, Err(ClaimError::UnsupportedMountOptions)));
+        }
     }
 
     #[test]
