@@ -1,7 +1,7 @@
 //! PersistentVolumeClaim volumes. A claim is resolved once, during pod setup, and checkpointed with the pod, so that
 //! deleting the claim does not affect a pod that already uses it.
 
-use super::local_device::LocalDevice;
+use super::local_mount::LocalMount;
 use super::local_path::{self, Records};
 use super::ownership::FsGroup;
 use super::remote::{self, Entry, Remote, RemoteError};
@@ -85,9 +85,9 @@ pub(crate) struct ResolvedVolume {
     /// The name of the PersistentVolume, if it is a local directory.
     #[serde(default)]
     pub local_volume: Option<String>,
-    /// The device whose file system is mounted at `path`.
-    #[serde(default)]
-    pub device: Option<LocalDevice>,
+    /// The block device or directory that is mounted at `path`.
+    #[serde(default, rename = "device")]
+    pub local_mount: Option<LocalMount>,
     /// True for a local directory or raw device that the node has not provisioned.
     #[serde(default)]
     pub is_static: bool,
@@ -102,7 +102,7 @@ impl ResolvedVolume {
         let Some(name) = self
             .local_volume
             .as_ref()
-            .filter(|_| self.device.is_none() && self.path.is_dir())
+            .filter(|_| self.local_mount.is_none() && self.path.is_dir())
         else {
             return Ok(());
         };
@@ -175,8 +175,8 @@ pub(super) async fn prepare(
             None => {
                 let directory = directory.clone();
                 blocking(move || {
-                    if let Some(device) = &found.device {
-                        return device.mount(&found.path);
+                    if let Some(mount) = &found.local_mount {
+                        return mount.mount(&found.path);
                     }
                     Source::Local(found.path.clone()).set_up()?;
                     found.expose(&directory)
@@ -218,7 +218,7 @@ pub(super) async fn prepare(
 
     let own = volume.persistent_volume_claim.as_ref();
     let mut read_only = own.is_some_and(|own| own.read_only == Some(true));
-    let mut device = None;
+    let mut local_mount = None;
     let mut is_static = false;
     let path = match Remote::of_claim(&persistent, read_only) {
         Some(remote) => remote::mount(manager, directory, pod, &volume.name, remote).await?,
@@ -228,9 +228,9 @@ pub(super) async fn prepare(
             if let Source::Provisioned(_) = source {
                 provision(manager, pod, &claim, &persistent, &path).await?;
             }
-            if let Source::Disk(disk, _) = &source {
-                read_only |= disk.is_read_only();
-                device = Some(disk.clone());
+            if let Source::Mount(mount, _) = &source {
+                read_only |= mount.is_read_only();
+                local_mount = Some(mount.clone());
             }
             is_static = matches!(source, Source::Local(_) | Source::Device(_));
             let group = FsGroup::of(pod);
@@ -252,7 +252,7 @@ pub(super) async fn prepare(
     let found = ResolvedVolume {
         path,
         read_only,
-        device,
+        local_mount,
         is_static,
         group: annotations::group(&persistent),
         block,
@@ -348,7 +348,7 @@ enum Source {
     /// A local block device.
     Device(PathBuf),
     /// A local block device with a file system, or a directory with mount options, and its mount point.
-    Disk(LocalDevice, PathBuf),
+    Mount(LocalMount, PathBuf),
     Host(HostPathVolumeSource, PathBuf),
 }
 
@@ -358,7 +358,7 @@ impl Source {
             Source::Provisioned(path)
             | Source::Local(path)
             | Source::Device(path)
-            | Source::Disk(_, path)
+            | Source::Mount(_, path)
             | Source::Host(_, path) => path,
         }
     }
@@ -370,7 +370,7 @@ impl Source {
                 Err(io::Error::new(io::ErrorKind::NotFound, message))
             }
             Source::Provisioned(_) | Source::Local(_) => Ok(()),
-            Source::Disk(disk, target) => disk.mount(target),
+            Source::Mount(mount, target) => mount.mount(target),
             Source::Device(path) => block::require_block_device(path),
             Source::Host(source, _) => check_host_path(source)
                 .map_err(|error| io::Error::other(format!("hostPath type check failed: {error}"))),
@@ -392,8 +392,8 @@ impl Source {
         let keeps_group = group.is_some()
             && !matches!(self, Source::Provisioned(_))
             && is_mounted_by_other_pod(directory, name)?;
-        if let Source::Disk(disk, _) = self {
-            disk.format_if_blank()?;
+        if let Source::Mount(mount, _) = self {
+            mount.format_if_blank()?;
         }
         self.set_up()?;
 
@@ -469,20 +469,20 @@ fn source(
     if let Some(local) =
         local.filter(|local| block::require_block_device(Path::new(&local.path)).is_ok())
     {
-        let disk = LocalDevice {
+        let mount = LocalMount {
             path: PathBuf::from(&local.path),
             fs_type: local.fs_type.clone().filter(|fs_type| !fs_type.is_empty()),
             options,
         };
-        return Ok(Source::Disk(disk, mount_path));
+        return Ok(Source::Mount(mount, mount_path));
     }
 
     if let Some(local) = local
         && !is_provisioned
         && !options.is_empty()
     {
-        let bind = LocalDevice::bind(PathBuf::from(&local.path), options);
-        return Ok(Source::Disk(bind, mount_path));
+        let bind = LocalMount::bind(PathBuf::from(&local.path), options);
+        return Ok(Source::Mount(bind, mount_path));
     }
 
     // The remaining types take no mount options. They ignore the annotation, because existing volumes that have it must

@@ -8,7 +8,7 @@ pub(crate) mod csi;
 mod exclusive;
 pub(crate) mod image;
 pub(crate) mod label;
-mod local_device;
+mod local_mount;
 mod local_path;
 mod nfs;
 mod ownership;
@@ -390,7 +390,7 @@ pub(crate) fn missing_mounts(directory: &PodDirectory, pod: &Pod) -> Vec<PathBuf
     let remote_paths = entries.map(|(_, entry)| entry.record.remote.target_path(directory));
     let disk_paths = volumes(pod)
         .filter_map(|volume| claim::resolved(directory, &volume.name))
-        .filter_map(|resolved| resolved.device.is_some().then_some(resolved.path));
+        .filter_map(|resolved| resolved.local_mount.is_some().then_some(resolved.path));
     remote_paths
         .chain(disk_paths)
         .filter(|path| is_mounted(path).is_ok_and(|is_mounted| !is_mounted))

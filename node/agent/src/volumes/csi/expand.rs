@@ -245,7 +245,7 @@ async fn report_failure(manager: &VolumeManager, claim: &Value, error: &PluginEr
 
 /// Returns true if the volume grows when an administrator enlarges it and raises the PersistentVolume's capacity.
 fn is_sized_by_administrator(volume: &ResolvedVolume) -> bool {
-    volume.is_static || volume.device.is_some()
+    volume.is_static || volume.local_mount.is_some()
 }
 
 fn is_resized_by_node(volume: &ResolvedVolume) -> bool {
@@ -289,9 +289,9 @@ async fn expand_local_volume(
     }
     blocking(move || {
         volume
-            .device
+            .local_mount
             .iter()
-            .try_for_each(|device| device.grow(&volume.path))
+            .try_for_each(|mount| mount.grow(&volume.path))
     })
     .await?;
     report_expanded(

@@ -19,19 +19,20 @@ const SIGNATURE_BYTES: u64 = 1 << 20;
 /// The devices that are being probed or formatted. Two pods can use one claim.
 static BUSY: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
+/// The mount of a block device's file system, or the bind mount of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LocalDevice {
+pub(crate) struct LocalMount {
     pub path: PathBuf,
     pub fs_type: Option<String>,
     pub options: Vec<String>,
 }
 
-impl LocalDevice {
+impl LocalMount {
     /// Returns the bind mount of a directory. It is a slave mount, so that unmounts below the pod's directory do not
     /// propagate to the volume's own directory.
-    pub(super) fn bind(path: PathBuf, mut options: Vec<String>) -> LocalDevice {
+    pub(super) fn bind(path: PathBuf, mut options: Vec<String>) -> LocalMount {
         options.extend(["bind", "slave"].map(str::to_owned));
-        LocalDevice {
+        LocalMount {
             path,
             fs_type: Some("none".to_owned()),
             options,
