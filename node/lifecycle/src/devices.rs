@@ -238,6 +238,14 @@ impl Ledger {
         self.resources.keys()
     }
 
+    /// Returns the healthy devices, allocated or not, by resource name. A disconnected plugin has none.
+    pub fn healthy_devices(&self) -> BTreeMap<String, DeviceIds> {
+        self.resources
+            .iter()
+            .map(|(name, resource)| (name.clone(), resource.healthy()))
+            .collect()
+    }
+
     /// Returns two counts for each device plugin resource: the number of all its devices (capacity) and the number of
     /// healthy devices (allocatable).
     pub fn counts(&self) -> BTreeMap<String, (usize, usize)> {

@@ -89,8 +89,6 @@ type Allocations = BTreeMap<String, BTreeMap<String, Allocation>>;
 struct RegisteredPlugin {
     number: u64,
     plugin: Plugin,
-    /// The healthy devices in the plugin's latest list.
-    healthy: DeviceIds,
 }
 
 #[derive(Default)]
@@ -314,11 +312,7 @@ impl Devices {
 
     /// Returns the healthy devices, allocated or not, by resource name.
     fn allocatable(&self) -> BTreeMap<String, DeviceIds> {
-        self.state()
-            .plugins
-            .iter()
-            .map(|(resource, registered)| (resource.clone(), registered.healthy.clone()))
-            .collect()
+        self.state().ledger.healthy_devices()
     }
 
     /// Returns the health of a pod's devices.
@@ -372,11 +366,7 @@ impl Devices {
         }
         state.registrations += 1;
         let number = state.registrations;
-        let registered = RegisteredPlugin {
-            number,
-            plugin,
-            healthy: DeviceIds::new(),
-        };
+        let registered = RegisteredPlugin { number, plugin };
         state.plugins.insert(resource.to_owned(), registered);
         Ok(number)
     }
@@ -387,10 +377,6 @@ impl Devices {
         let mut state = self.state();
         if !state.is_newest(resource, number) {
             return false;
-        }
-        if let Some(registered) = state.plugins.get_mut(resource) {
-            let healthy = devices.iter().filter(|(_, is_healthy)| **is_healthy);
-            registered.healthy = healthy.map(|(id, _)| id.clone()).collect();
         }
         let is_new = !state.ledger.has_resource(resource);
         state.ledger.update_devices(resource, devices);
