@@ -22,9 +22,14 @@ pub struct StallTime {
 }
 
 impl Cgroup {
+    /// Returns true if the host's cgroup version can report pressure.
+    pub fn supports_pressure() -> bool {
+        is_unified()
+    }
+
     /// Reads the pressure on `cpu`, `memory` or `io`. Returns `None` if the kernel does not provide it.
     pub fn pressure(&self, resource: &str) -> Option<Pressure> {
-        if !is_unified() {
+        if !Cgroup::supports_pressure() {
             return None;
         }
         parse(&self.read(resource, &format!("{resource}.pressure"))?)

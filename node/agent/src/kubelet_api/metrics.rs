@@ -329,11 +329,14 @@ pub(crate) fn cadvisor(usage: &UsageSnapshot, cores: usize) -> String {
     let mut encoder = Encoder::new(&mut page.text).with_timestamp(page.at_ms);
     super::cgroup_metrics::encode(&cgroups, &mut encoder);
 
-    let all_cgroups: Vec<_> = rows
-        .iter()
-        .map(|(row, _)| (row.labels(&[]), Cgroup::new(row.id)))
-        .collect();
-    super::pressure::encode(&all_cgroups, &mut encoder);
+    let pressure_cgroups: Vec<_> = if Cgroup::supports_pressure() {
+        rows.iter()
+            .map(|(row, _)| (row.labels(&[]), Cgroup::new(row.id)))
+            .collect()
+    } else {
+        Vec::new()
+    };
+    super::pressure::encode(&pressure_cgroups, &mut encoder);
     type Number = fn(&Interface) -> u64;
 
     let network: [(&str, Number); 6] = [
