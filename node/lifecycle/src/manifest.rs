@@ -68,7 +68,7 @@ pub fn read(
         });
     }
 
-    let warnings = (rules.check_schema)(POD, &mut object, duplicates, FieldValidation::Warn)
+    let mut warnings = (rules.check_schema)(POD, &mut object, duplicates, FieldValidation::Warn)
         .map_err(|status| ManifestError::Invalid(status.message))?;
     if meta::name(&object).is_empty() {
         return Err(ManifestError::MissingName);
@@ -76,6 +76,7 @@ pub fn read(
     if let Some(resource) = mirror_pod::referenced_resource(&object) {
         return Err(ManifestError::ForbiddenReference(resource.to_owned()));
     }
+    warnings.extend(mirror_pod::csi_volume_warning(&object));
 
     let uid = uid_of(&object, path, node);
     let name = format!("{}-{node}", meta::name(&object));
