@@ -1,4 +1,4 @@
-//! Computes `status.allocatedResources` and `status.resources` of a pod (KEP-5419).
+//! Computes `status.allocatedResources` and `status.resources` of a pod (KEP-5419), and what its containers inherit.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -18,12 +18,36 @@ pub(crate) fn report(pod: &Pod, runtime: &PodRuntime, status: &mut PodStatus) {
     if let Some(allocated) = resize::allocated_pod_resources(pod, runtime) {
         // The scheduler and quota use these values in place of `spec.resources`, and add the overhead themselves.
         status.allocated_resources = allocated.requests.clone();
-        let resizing = runtime.resizing.as_ref();
-        let before = resizing.and_then(|resizing| resizing.whole.clone());
-        status.resources = Some(before.unwrap_or(allocated));
+        status.resources = applied_pod_resources(pod, runtime);
     } else if let Some(spec) = &pod.spec {
         report_container_totals(spec, runtime, status);
     }
+}
+
+/// Returns the pod-level resources that are in effect. During a resize, they are the previous ones.
+fn applied_pod_resources(pod: &Pod, runtime: &PodRuntime) -> Option<ResourceRequirements> {
+    let resizing = runtime.resizing.as_ref();
+    let before = resizing.and_then(|resizing| resizing.whole.clone());
+    before.or_else(|| resize::allocated_pod_resources(pod, runtime))
+}
+
+/// Adds the values that a running container's cgroup inherits from the pod-level limits. Like the kubelet, it adds them
+/// only to a list that the container already has.
+pub(crate) fn add_inherited(pod: &Pod, runtime: &PodRuntime, container: &mut ResourceRequirements) {
+    let pod_level = applied_pod_resources(pod, runtime);
+    let inherit = |list: &mut Option<BTreeMap<String, ApiQuantity>>, name: &str| {
+        if let Some(list) = list.as_mut().filter(|list| !list.is_empty())
+            && let Some(limit) = resources::limit(pod_level.as_ref(), name)
+        {
+            list.entry(name.to_owned())
+                .or_insert_with(|| ApiQuantity(limit.to_string()));
+        }
+    };
+    for name in CGROUP_RESOURCES {
+        inherit(&mut container.limits, name);
+    }
+    // Without a CPU request, the CPU weight is derived from the limit.
+    inherit(&mut container.requests, "cpu");
 }
 
 fn report_container_totals(spec: &PodSpec, runtime: &PodRuntime, status: &mut PodStatus) {

@@ -164,6 +164,14 @@ fn container_status(
     // Report no resources for a container that has never started.
     let allocated = (record.attempts > 0).then(|| resize::allocated_resources(found, runtime));
     let actual = record.still.clone().filter(|_| record.alive());
+    let mut resources = allocated
+        .clone()
+        .map(|allocated| actual.unwrap_or(allocated));
+    if state.running.is_some()
+        && let Some(resources) = &mut resources
+    {
+        resource_status::add_inherited(pod, runtime, resources);
+    }
     let mounts = found
         .container
         .volume_mounts
@@ -176,10 +184,8 @@ fn container_status(
         name: found.container.name.clone(),
         image,
         image_id,
-        allocated_resources: allocated
-            .as_ref()
-            .and_then(|resources| resources.requests.clone()),
-        resources: allocated.map(|allocated| actual.unwrap_or(allocated)),
+        allocated_resources: allocated.and_then(|resources| resources.requests),
+        resources,
         container_id: id
             .filter(|id| !id.is_empty())
             .map(|id| format!("{RUNTIME_SCHEME}{id}")),
