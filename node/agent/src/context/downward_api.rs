@@ -33,6 +33,16 @@ pub(crate) struct DownwardValues {
     pub node_storage_bytes: i128,
 }
 
+/// Go's `unicode.IsPrint`: false for the Unicode categories C and Z, except for the ASCII space.
+fn is_printable(character: char) -> bool {
+    if character.is_ascii() {
+        return !character.is_ascii_control();
+    }
+    // `escape_debug` escapes the same categories. At the start of a string, it also escapes combining marks.
+    let text = format!(" {character}");
+    text.escape_debug().eq(text.chars())
+}
+
 /// Quotes a string like Go's `%q`, the format of labels in downward API files.
 fn quoted(text: &str) -> String {
     let mut out = String::from('"');
@@ -43,10 +53,14 @@ fn quoted(text: &str) -> String {
             '\n' => out.push_str("\\n"),
             '\r' => out.push_str("\\r"),
             '\t' => out.push_str("\\t"),
-            c if (c as u32) < 0x20 || c as u32 == 0x7f => {
-                out.push_str(&format!("\\x{:02x}", c as u32));
-            }
-            c => out.push(c),
+            '\x07' => out.push_str("\\a"),
+            '\x08' => out.push_str("\\b"),
+            '\x0b' => out.push_str("\\v"),
+            '\x0c' => out.push_str("\\f"),
+            c if is_printable(c) => out.push(c),
+            c @ ..='\x7f' => out.push_str(&format!("\\x{:02x}", c as u32)),
+            c @ ..='\u{ffff}' => out.push_str(&format!("\\u{:04x}", c as u32)),
+            c => out.push_str(&format!("\\U{:08x}", c as u32)),
         }
     }
     out.push('"');
@@ -180,6 +194,15 @@ pub(crate) fn resource(
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn escapes_only_unprintable_characters() {
+        assert_eq!(
+            quoted("\x07\x1b\u{a0}\u{e0001}"),
+            r#""\a\x1b\u00a0\U000e0001""#
+        );
+        assert_eq!(quoted("e\u{301}'\u{65e5}"), "\"e\u{301}'\u{65e5}\"");
+    }
 
     #[test]
     fn renders_fields_and_resources() {
