@@ -348,13 +348,17 @@ fn pod_level_resize_applies_without_restart() {
 #[test]
 fn container_status_shows_inherited_limits() {
     let harness = Harness::running(pod(json!({
-        "resources": requesting("2", "1Gi"),
+        "resources": {"limits": {"cpu": "2", "memory": "1Gi"}},
         "containers": [{"name": "a", "image": "x", "resources": {
             "requests": {"memory": "64Mi"}, "limits": {"memory": "64Mi"},
         }}],
     })));
     let statuses = harness.status().container_statuses.unwrap();
-    assert_eq!(json!(statuses[0].resources), requesting("2", "64Mi"));
+    let enforced = json!({"cpu": "2", "memory": "64Mi"});
+    assert_eq!(
+        json!(statuses[0].resources),
+        json!({"requests": enforced, "limits": enforced})
+    );
     assert_eq!(
         json!(statuses[0].allocated_resources),
         json!({"memory": "64Mi"})
