@@ -42,14 +42,14 @@ Object = dict[str, Any]
 T = TypeVar("T")
 
 
-def until(description: str, check: Callable[[], T | None]) -> T:
-    """Polls `check` until it returns a truthy value, and returns that value."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
+def until(description: str, check: Callable[[], T | None], timeout: float = TIMEOUT_SECONDS, interval: float = 0.1) -> T:
+    """Polls `check` every `interval` seconds until it returns a truthy value, and returns that value."""
+    deadline = time.monotonic() + timeout
     while time.monotonic() < deadline:
         with contextlib.suppress(OSError):
             if found := check():
                 return found
-        time.sleep(0.1)
+        time.sleep(interval)
     raise TimeoutError(description)
 
 
@@ -215,12 +215,12 @@ def theirs(
             --endpoint-reconciler-type=none --cert-dir={scratch} --token-auth-file={scratch}/tokens.csv
             {authorization} --service-account-key-file={key} --service-account-signing-key-file={key}
             --service-account-issuer=parity --service-cluster-ip-range=10.96.0.0/16 --allow-privileged {gates}
-            --runtime-config=admissionregistration.k8s.io/v1beta1=true""",
+            --runtime-config=admissionregistration.k8s.io/v1beta1=true --kubelet-preferred-address-types=InternalIP""",
         )
         server = until("kube-apiserver is ready", lambda: connect("/readyz"))
+        write_kubeconfig(f"{scratch}/kubeconfig", address, ca_file, token)
 
         if controllers:
-            write_kubeconfig(f"{scratch}/kubeconfig", address, ca_file, token)
             common = f"--kubeconfig={scratch}/kubeconfig --leader-elect=false --secure-port=0 --kube-api-qps=500 {gates}"
             if is_older:
                 # In 1.34 this gate also makes the controllers wait for DeviceTaintRules, which 1.36 does not serve by default.

@@ -1,6 +1,6 @@
 //! Checks Trireme's API against independent Kubernetes software:
 //!
-//! - kube-apiserver, kube-controller-manager and kube-scheduler
+//! - kube-apiserver, kube-controller-manager, kube-scheduler and the kubelet
 //! - a controller from kube-controller-manager
 //! - a controller built with kube-rs
 //! - the Python package `kubernetes-validate`
@@ -26,6 +26,13 @@ const CONTROL_PLANE: [&str; 4] = [
     "kube-apiserver",
     "kube-controller-manager",
     "kube-scheduler",
+];
+const NODE: [&str; 5] = [
+    "kubelet",
+    "containerd",
+    "containerd-shim-runc-v2",
+    "ctr",
+    "runc",
 ];
 
 /// Returns the directory that is named by the environment variable `variable`. If the variable is unset, the download
@@ -138,6 +145,26 @@ fn authorization_webhooks_match_kube_apiserver() -> Result<()> {
         "authorization.py",
         &arguments,
     )
+}
+
+#[test]
+#[ignore = "runs pods on a kubelet for minutes; scripts/test.sh long runs it"]
+fn container_environment_matches_kubelet() -> Result<()> {
+    let Some(control_plane) = folder("TRIREME_KUBERNETES", "kubernetes", &API_SERVER) else {
+        return Ok(());
+    };
+    let Some(node) = folder("TRIREME_KUBELET", "kubelet", &NODE) else {
+        return Ok(());
+    };
+    let trireme = e2e::cluster::trireme()?;
+    let arguments = [
+        control_plane.as_os_str(),
+        node.as_os_str(),
+        trireme.as_os_str(),
+    ];
+
+    let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
+    run_against(cluster, "python", "containers.py", &arguments)
 }
 
 #[test]
