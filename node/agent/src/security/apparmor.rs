@@ -30,6 +30,14 @@ pub(crate) enum AppArmorError {
     LoadDefault(io::Error),
 }
 
+impl AppArmorError {
+    /// Returns true if a retry cannot help, because the parser is missing or has rejected the default profile.
+    fn is_unsupported(&self) -> bool {
+        matches!(self, AppArmorError::LoadDefault(cause)
+            if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::Unsupported))
+    }
+}
+
 /// Returns the name of the container's AppArmor profile, if any. `data` is the node's data directory.
 pub(crate) async fn profile(
     pod: &Pod,
@@ -43,20 +51,29 @@ pub(crate) async fn profile(
         Profile::Named(name) => Ok(Some(name)),
         Profile::Default if !is_privileged => default_profile(data).await.map(Some),
         Profile::Unspecified if !is_privileged && machine::security_modules().app_armor => {
-            // On a host without the AppArmor tools, a pod that requests no profile still runs, as it does with
-            // containerd. Log a warning once.
-            static WARNED: Once = Once::new();
-            let warn_once = |cause: &AppArmorError| {
-                WARNED.call_once(|| {
-                    tracing::warn!(
-                        cause = cause.to_string(),
-                        "containers without an explicit AppArmor profile will run unconfined"
-                    )
-                });
-            };
-            Ok(default_profile(data).await.inspect_err(warn_once).ok())
+            unconfined_if_unsupported(default_profile(data).await)
         }
         _ => Ok(None),
+    }
+}
+
+/// On a host without usable AppArmor tools, a pod that requests no profile still runs, as it does with containerd.
+/// A temporary failure, such as a timeout, must not remove the confinement.
+fn unconfined_if_unsupported(
+    loaded: Result<String, AppArmorError>,
+) -> Result<Option<String>, AppArmorError> {
+    static WARNED: Once = Once::new();
+    match loaded {
+        Err(cause) if cause.is_unsupported() => {
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    cause = cause.to_string(),
+                    "containers without an explicit AppArmor profile will run unconfined"
+                )
+            });
+            Ok(None)
+        }
+        other => other.map(Some),
     }
 }
 
@@ -96,9 +113,11 @@ async fn load(mut parser: Command, data: &Path) -> io::Result<()> {
         .arg(file)
         .kill_on_drop(true);
     let output = tokio::time::timeout(LOAD_TIMEOUT, parser.output()).await??;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(io::Error::other(
+    match output.status.code() {
+        Some(0) => Ok(()),
+        None => Err(io::Error::other(output.status.to_string())),
+        Some(_) => Err(io::Error::new(
+            io::ErrorKind::Unsupported,
             String::from_utf8_lossy(&output.stderr).trim(),
         )),
     }
@@ -113,6 +132,16 @@ mod tests {
         let list = "web-2 (enforce)\n/usr/bin/a (b) (complain)\n";
         assert!(is_listed(list, "web-2") && is_listed(list, "/usr/bin/a (b)"));
         assert!(!is_listed(list, "web"));
+    }
+
+    #[test]
+    fn temporary_failures_do_not_remove_confinement() {
+        let after = |kind: io::ErrorKind| {
+            unconfined_if_unsupported(Err(AppArmorError::LoadDefault(kind.into())))
+        };
+        assert!(after(io::ErrorKind::TimedOut).is_err());
+        assert!(after(io::ErrorKind::StorageFull).is_err());
+        assert_eq!(after(io::ErrorKind::NotFound).unwrap(), None);
     }
 
     #[tokio::test]
