@@ -138,7 +138,7 @@ fn encode_counts(pods: &PodIndex, encoder: &mut Encoder<'_>) {
     );
     for snapshot in pods.admitted() {
         let is_ready = snapshot.runtime.volumes == trireme_node_lifecycle::VolumeState::Ready;
-        for volume in volumes::volumes(&snapshot.pod) {
+        for volume in volumes::usage::used(&snapshot.pod) {
             let labels = |state| {
                 Labels::of("plugin_name", volumes::plugin_name(volume)).with("state", state)
             };

@@ -16,6 +16,7 @@ pub(crate) mod payload;
 mod project_quota;
 pub(crate) mod reclaim;
 pub(crate) mod remote;
+pub(crate) mod usage;
 
 use crate::context::NodeContext;
 use crate::context::metrics;
@@ -165,16 +166,20 @@ fn fs_group(pod: &Pod) -> Option<u32> {
         .and_then(|group| u32::try_from(group).ok())
 }
 
-/// Sets up all of the pod's volumes. Returns one error message per failed volume.
+/// Sets up the selected volumes of a pod. Returns one error message per failed volume.
 pub(crate) async fn prepare(
     manager: &VolumeManager,
     directory: &PodDirectory,
     sources: &Sources<'_>,
+    selected: &[&Volume],
 ) -> Result<(), Vec<String>> {
     // Set up the volumes concurrently, because some of them may have to wait until they are attached to the node.
-    let all = volumes(sources.pod).map(|volume| set_up(manager, directory, sources, volume));
+    let all = selected
+        .iter()
+        .map(|volume| set_up(manager, directory, sources, volume));
     let results = join_all(all).await;
-    let problems: Vec<String> = volumes(sources.pod)
+    let problems: Vec<String> = selected
+        .iter()
         .zip(results)
         .filter_map(|(volume, result)| Some(result.err()?.event_message(volume)))
         .collect();
@@ -216,7 +221,7 @@ pub(crate) async fn refresh(
     sources: &Sources<'_>,
 ) -> Result<(), Vec<String>> {
     let mut problems = Vec::new();
-    for volume in volumes(sources.pod).filter(|volume| payload::is_api_volume(volume)) {
+    for volume in usage::used(sources.pod).filter(|volume| payload::is_api_volume(volume)) {
         if let Err(cause) = set_up_local(directory, volume, sources).await {
             problems.push(cause.event_message(volume));
         }
@@ -353,7 +358,7 @@ pub(crate) async fn replace_unmounted(
     node_memory_bytes: i128,
 ) -> Vec<String> {
     let mut messages = Vec::new();
-    for volume in volumes(pod) {
+    for volume in usage::used(pod) {
         let empty_dir = volume.empty_dir.as_ref();
         let in_memory = empty_dir.filter(|source| {
             source

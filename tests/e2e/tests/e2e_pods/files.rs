@@ -18,6 +18,8 @@ items:
     volumes:
     - {name: fast, emptyDir: {medium: Memory}}
     - {name: tools, image: {reference: "IMAGE", pullPolicy: Always}}
+    - {name: unused, secret: {secretName: missing}}
+    - {name: debug-only, emptyDir: {medium: Memory}}
     initContainers:
     - name: first
       image: IMAGE
@@ -148,8 +150,36 @@ pub fn check_all(kubectl: &Kubectl, image: &str) -> Result<()> {
         })?;
     }
 
+    check_volume_of_ephemeral_container(kubectl, image)?;
+
     let names = ["furnished", "strict", "no-part", "no-image", "last-words"];
     kubectl
         .ok(&[&["delete", "pod", "--now", "--wait=false"][..], &names].concat())
         .map(drop)
+}
+
+/// A volume that no container used at first is set up when an ephemeral container mounts it.
+fn check_volume_of_ephemeral_container(kubectl: &Kubectl, image: &str) -> Result<()> {
+    let mut pod = kubectl.json(&["get", "pod", "furnished"])?;
+    pod["metadata"]["resourceVersion"].take();
+    pod["spec"]["ephemeralContainers"] = json!([{
+        "name": "debug", "image": image, "command": ["cat", "/proc/mounts"],
+        "volumeMounts": [{"name": "debug-only", "mountPath": "/debug"}],
+    }]);
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, pod.to_string())?;
+    let path = "/api/v1/namespaces/default/pods/furnished/ephemeralcontainers";
+    kubectl.ok(&[
+        "replace",
+        "--raw",
+        path,
+        "-f",
+        &file.path().to_string_lossy(),
+    ])?;
+    eventually("the ephemeral container has its volume", TIMEOUT, || {
+        let mounts = kubectl.ok(&["logs", "furnished", "-c", "debug"])?;
+        ensure!(mounts.contains(" /debug tmpfs "), "{mounts}");
+        Ok(())
+    })?;
+    Ok(())
 }

@@ -19,7 +19,7 @@ use crate::pod::{PodManager, container, hosts};
 use crate::security::runtime_class::{self, RuntimeClassError};
 use crate::security::userns::UserNamespaceError;
 use crate::volumes;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, Volume};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -353,20 +353,34 @@ async fn prepare_volumes(context: &Context) -> Report {
     if let Err(error) = dra::prepare(&context.manager.dra, &context.pod, &context.directory).await {
         return Report::ClaimsFailed(error.to_string());
     }
+    let used: Vec<_> = volumes::usage::used(&context.pod).collect();
+    match set_up_volumes(context, &used).await {
+        Ok(()) => Report::VolumesReady,
+        Err(problems) => Report::VolumesFailed(problems),
+    }
+}
+
+/// Sets up the selected volumes. Returns one error message per failed volume.
+pub(super) async fn set_up_volumes(
+    context: &Context,
+    selected: &[&Volume],
+) -> Result<(), Vec<String>> {
     let sources = volumes::payload::Sources {
         pod: &context.pod,
         references: &context.manager.references,
         tokens: &context.manager.tokens,
         downward_values: &context.downward_values,
     };
-    if let Err(problems) =
-        volumes::prepare(&context.manager.volumes, &context.directory, &sources).await
-    {
-        return Report::VolumesFailed(problems);
-    }
+    volumes::prepare(
+        &context.manager.volumes,
+        &context.directory,
+        &sources,
+        selected,
+    )
+    .await?;
     context.manager.mounts.protect(context.directory.volumes());
     volumes::csi::expand::watch_claims(&context.manager.volumes, &context.pod);
-    Report::VolumesReady
+    Ok(())
 }
 
 async fn create_sandbox(context: &Context) -> Result<Sandboxed, SandboxError> {

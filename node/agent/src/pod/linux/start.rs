@@ -1,7 +1,7 @@
 //! Starts containers: ensures their images, creates them in the runtime, and watches for their exit.
 
 use super::LinuxPod;
-use super::execute::Context;
+use super::execute::{Context, set_up_volumes};
 use crate::context::metrics;
 use crate::devices::{cdi, dra};
 use crate::host::container_id::container_id;
@@ -179,6 +179,12 @@ async fn try_start(
     let Some(sandboxed) = &context.sandbox else {
         return Err(StartFailure::create("the pod's sandbox is not ready"));
     };
+    let added_volumes = volumes::usage::added_by(&context.pod, &spec.name);
+    if !added_volumes.is_empty() {
+        set_up_volumes(context, &added_volumes)
+            .await
+            .map_err(|problems| StartFailure::Config(problems.join("; ")))?;
+    }
     let name = spec.image.as_deref().unwrap_or_default();
     let image = stored(context, name).await.map_err(StartFailure::create)?;
     let namespace = context.pod.metadata.namespace.clone().unwrap_or_default();
