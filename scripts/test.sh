@@ -79,6 +79,7 @@ if [ "$mode" = long ]; then
   step 'large S3 upload' cargo test --locked --workspace --bin trireme -- --nocapture --ignored a_file_above_the_limit
   step 'planted bugs' scripts/planted-bugs.sh
   step 'Jepsen tests' cargo run --locked --release --quiet --package jepsen -- all --output "$CARGO_TARGET_DIR/jepsen-results"
+  step 'advisories' scripts/advisories.sh
   step 'cargo install' scripts/installed.sh
   step 'package upgrades' scripts/package-upgrades.sh
   step 'arm64' scripts/arm64.sh
