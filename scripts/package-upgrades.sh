@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Checks that dpkg upgrades each earlier package, and rolls it back, without a prompt and without losing the user's
 # options. The earlier packages have their release's configuration files and maintainer scripts, but no binaries.
+# Also checks that purging deletes join tokens and keeps data. `e2e_manual` checks the purge of a running node.
 # Usage: scripts/package-upgrades.sh [BINARIES]
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -56,8 +57,25 @@ install_and_check() {
   [ "$(stat -c %a "$root/etc/default/trireme-node")" = 600 ] || fail "$1 left no private options file for the node"
 }
 
+# Usage: purge_and_check [FILE...]
+# Creates the files first, and checks that they survive the purge.
 purge_and_check() {
+  local token_files=(/etc/trireme/{token,config.yaml,config.yaml.d/join.yaml,config.yaml.d/join.yml})
+  local file
+  for file in "${token_files[@]}" "$@"; do install -D -m 600 /dev/null "$root$file"; done
+
+  run_dpkg --remove trireme
+  for file in "${token_files[@]}"; do
+    [ -e "$root$file" ] || fail "removing the package without purging it deleted $file"
+  done
+
   run_dpkg --purge trireme
+  for file in "${token_files[@]}"; do
+    [ ! -e "$root$file" ] || fail "purging left $file"
+  done
+  for file in "$@"; do
+    [ -e "$root$file" ] || fail "purging deleted $file"
+  done
   if compgen -G "$root/etc/default/trireme-*"; then fail 'purging left these files'; fi
 }
 
@@ -75,7 +93,7 @@ for version in "${!commits[@]}"; do
   run_dpkg --install "$earlier"
   edit_options
   for package in "$current" "$earlier" "$current"; do install_and_check "$package"; done
-  purge_and_check
+  purge_and_check /etc/trireme/secrets.key /var/lib/trireme/{server/tls/ca-key.pem,node/node.json}
   echo "package upgrades: upgrade from $version, rollback and purge passed"
 done
 
@@ -84,4 +102,5 @@ run_dpkg --install "$current"
 edit_options
 install_and_check "$current"
 purge_and_check
+[ ! -e "$root/etc/trireme" ] || fail 'purging left /etc/trireme'
 echo 'package upgrades: new installation, reinstallation and purge passed'

@@ -62,6 +62,10 @@ pub struct Options {
     /// after the node has left
     #[arg(long)]
     delete_volumes: bool,
+    /// Only stop the containers and remove the network, so that the node can start again with its credentials and its
+    /// pods' files. The package uses this flag when it is removed
+    #[arg(long, hide = true, conflicts_with = "delete_volumes")]
+    keep_state: bool,
 }
 
 pub fn run(options: Options) -> Result<()> {
@@ -112,6 +116,14 @@ pub fn run(options: Options) -> Result<()> {
         if let Ok(address) = cluster_dns.parse::<IpAddr>() {
             trireme_network::dns::release_address(address)?;
         }
+        if options.keep_state {
+            println!(
+                "stopped the containers of node {name} and removed its network; its state remains in {}",
+                data.display()
+            );
+            return Ok(());
+        }
+
         trireme_agent::remove_pod_logs(&data).context("failed to remove the container logs")?;
         trireme_agent::remove_kubelet_link(&data)
             .context("failed to remove the link /var/lib/kubelet")?;
@@ -337,6 +349,7 @@ mod tests {
             data: scratch.path().to_owned(),
             cgroup_root: None,
             delete_volumes: true,
+            keep_state: false,
         };
         assert!(run(options).is_err());
         assert_eq!(entries(scratch.path()).expect("listed").len(), 2);

@@ -267,7 +267,38 @@ fn run_manual(runner: &mut ManualRunner) -> Result<()> {
             )?;
         }
     }
-    Ok(())
+    check_purge(runner, &machines[3])
+}
+
+/// Purges the package from a running node, and installs it again with the commands in `installation`.
+fn check_purge(runner: &mut ManualRunner, installation: &Block) -> Result<()> {
+    const DNS_ADDRESS: &str = "169.254.20.10/32";
+    const UNRELATED_ADDRESS: &str = "198.51.100.1/32";
+
+    let wait_for_dns_address = |rack: &mut Rack| {
+        eventually("the node has the DNS address", TIMEOUT, || {
+            rack.run("n1", &format!("ip address show lo | grep {DNS_ADDRESS}"))
+        })
+    };
+    let rack = &mut runner.rack;
+    wait_for_dns_address(rack)?;
+    rack.run("n1", &format!("ip address add {UNRELATED_ADDRESS} dev lo"))?;
+    rack.run(
+        "n1",
+        "echo 'token: secret' > /etc/trireme/config.yaml.d/join.yaml",
+    )?;
+
+    rack.run("n1", "apt-get purge -y trireme")?;
+    rack.run("n1", "test ! -e /etc/trireme")?;
+    rack.run("n1", "test -s /var/lib/trireme/node/node.json")?;
+    rack.run("n1", "test -s /var/lib/trireme/node/tls/node-key.pem")?;
+    let addresses = rack.run("n1", "ip address show lo")?;
+    ensure!(!addresses.contains(DNS_ADDRESS), "{addresses}");
+    ensure!(addresses.contains(UNRELATED_ADDRESS), "{addresses}");
+
+    runner.run_block(installation)?;
+    wait_for_dns_address(&mut runner.rack)?;
+    runner.wait_until_healthy("the reinstalled node is ready", 3)
 }
 
 /// Runs every procedure of the recovery page. Afterwards, s1 is the only server, and s2 and s3 are powered off.
