@@ -63,8 +63,9 @@ impl Cluster for ClusterService {
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
 
-        let restrictions = tokens::find_restrictions(&self.replica, &token)
-            .map_err(|error| Status::internal(error.to_string()))?;
+        let restrictions =
+            tokens::find_restrictions(&self.replica, &token, self.identity.restored_revision)
+                .map_err(|error| Status::internal(error.to_string()))?;
         if restrictions.is_none() && self.awaits_publication(&token) {
             return Err(Status::unavailable(
                 "the cluster is still starting and has not published its join token yet; try again",

@@ -81,6 +81,9 @@ pub struct Identity {
     /// backup was taken from.
     #[serde(default)]
     pub restored: bool,
+    /// The revision of that backup. It is 0 without a restore, and after a restore by release 0.2.0 or earlier.
+    #[serde(default)]
+    pub restored_revision: u64,
     /// The cluster's IPv6 pod and Service CIDRs; empty if it has none.
     #[serde(default)]
     pub ipv6: String,

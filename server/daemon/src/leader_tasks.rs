@@ -224,16 +224,18 @@ async fn run_leader_tasks(
             stop.clone()
         ),
         crate::mesh_ca::run(client.clone(), replica.clone(), stop.clone()),
-        crate::api_endpoints::publish(replica, api.clone(), stop.clone()),
-        publish_initial_token(client, inputs.directory, identity.restored, stop),
+        crate::api_endpoints::publish(replica.clone(), api.clone(), stop.clone()),
+        publish_initial_token(client, &replica, inputs.directory, &identity, stop),
     );
 }
 
 /// Publishes the initial join token as a Secret. This happens only once, so that deleting the Secret revokes the token.
+/// After a restore, it replaces the tokens of the backup.
 async fn publish_initial_token(
     client: Client,
+    replica: &Replica,
     directory: Option<Directory>,
-    restored: bool,
+    identity: &Identity,
     stop: CancellationToken,
 ) {
     let Some(directory) = directory else { return };
@@ -248,7 +250,7 @@ async fn publish_initial_token(
         return;
     };
 
-    let name = token::first_name(&token, restored);
+    let name = token::first_name(&token, identity.restored);
     let object = token::object(
         &name,
         &token,
@@ -265,6 +267,15 @@ async fn publish_initial_token(
             Err(error) if error.is_already_exists() => break,
             Err(error) => tracing::warn!(%error, "failed to publish the join token; retrying"),
         }
+        if sleep_with_backoff(&mut backoff, &stop).await.is_err() {
+            return;
+        }
+    }
+
+    while let Err(error) =
+        token::expire_restored(&client, replica, identity.restored_revision).await
+    {
+        tracing::warn!(%error, "failed to expire the join tokens of the backup; retrying");
         if sleep_with_backoff(&mut backoff, &stop).await.is_err() {
             return;
         }

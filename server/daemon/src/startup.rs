@@ -267,6 +267,7 @@ fn new_identity(options: &ServerOptions, cidrs: &ClusterCidrs) -> Result<Identit
         member: false,
         others: Vec::new(),
         restored: false,
+        restored_revision: 0,
         ipv6: cidrs.ipv6.map(|cidr| cidr.to_string()).unwrap_or_default(),
         is_moving: false,
         key_digest: String::new(),

@@ -8,10 +8,10 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use trireme_client::JoinToken;
-use trireme_model::kinds;
+use trireme_client::{Client, JoinToken, PatchType};
+use trireme_model::{kinds, meta};
 use trireme_raft::Replica;
-use trireme_state::RangeRequest;
+use trireme_state::{RangeError, RangeRequest, Revision};
 
 pub const SECRET_TYPE: &str = "trireme.io/join-token";
 pub const NAMESPACE: &str = "kube-system";
@@ -19,8 +19,8 @@ pub const NAMESPACE: &str = "kube-system";
 pub const FIRST_NAME: &str = "join-token";
 /// Length of the random secret in a join token. 192 bits are too many to guess.
 const SECRET_BYTES: usize = 24;
-/// Maximum number of Secrets in `kube-system` that are searched for a token.
-const MAX_SECRETS: usize = 1000;
+/// Bounds the memory of a search through the Secrets in `kube-system`.
+const PAGE_BYTES: usize = 256 << 10;
 
 /// Returns the name of the Secret that holds a cluster's initial join token. A cluster restored from a backup needs a
 /// different name, because the backup already contains the original cluster's token Secret.
@@ -144,34 +144,82 @@ fn secret_field(scope: TokenScope) -> &'static str {
     }
 }
 
-/// Looks up a token in the local replica and returns its restrictions. Call it after a read barrier.
-pub fn find_restrictions(
-    replica: &Replica,
-    token: &JoinToken,
-) -> Result<Option<TokenRestrictions>, trireme_state::RangeError> {
+/// The Secret of a join token.
+struct StoredToken {
+    object: Value,
+    create_revision: Revision,
+}
+
+/// Reads the tokens that are not being deleted from the local replica.
+fn stored_tokens(replica: &Replica) -> Result<Vec<StoredToken>, RangeError> {
     let start = kinds::SECRET.prefix(Some(NAMESPACE)).into_bytes();
     let mut end = start.clone();
     // The prefix ends in `/`, so incrementing that byte gives the end of the range.
     if let Some(last) = end.last_mut() {
         *last += 1;
     }
-    let found = replica.range(&RangeRequest {
+    let mut request = RangeRequest {
         start: Bytes::from(start),
         end: Bytes::from(end),
-        limit: MAX_SECRETS,
+        limit_bytes: PAGE_BYTES,
+        skip_count: true,
         ..RangeRequest::default()
-    })?;
+    };
+
+    let mut tokens = Vec::new();
+    loop {
+        let page = replica.range(&request)?;
+        for kv in &page.kvs {
+            let object: Value = serde_json::from_slice(&kv.value).unwrap_or_default();
+            if object["type"] == SECRET_TYPE && object["metadata"]["deletionTimestamp"].is_null() {
+                tokens.push(StoredToken {
+                    object,
+                    create_revision: kv.create_revision,
+                });
+            }
+        }
+        match page.kvs.last() {
+            Some(last) if page.more => request.start = [&last.key[..], &[0]].concat().into(),
+            _ => return Ok(tokens),
+        }
+    }
+}
+
+/// Looks up a token in the local replica and returns its restrictions. Call it after a read barrier. Tokens up to
+/// `restored_revision` are ignored: they came from a backup, and must not give access to the new cluster's keys.
+pub fn find_restrictions(
+    replica: &Replica,
+    token: &JoinToken,
+    restored_revision: Revision,
+) -> Result<Option<TokenRestrictions>, RangeError> {
     let expected = STANDARD.encode(token.secret());
-    Ok(found.kvs.iter().find_map(|kv| {
-        let object: Value = serde_json::from_slice(&kv.value).ok()?;
-        let restrictions = TokenRestrictions::of(&object);
-        let known = object["type"] == SECRET_TYPE
-            && object["metadata"]["deletionTimestamp"].is_null()
-            && object["data"][secret_field(restrictions.scope)]
+    Ok(stored_tokens(replica)?.iter().find_map(|stored| {
+        let restrictions = TokenRestrictions::of(&stored.object);
+        let known = stored.create_revision > restored_revision
+            && stored.object["data"][secret_field(restrictions.scope)]
                 .as_str()
                 .is_some_and(|known| constant_time_eq(known.as_bytes(), expected.as_bytes()));
         known.then_some(restrictions)
     }))
+}
+
+/// Marks the tokens from a restored backup as expired, so that servers that join later reject them too.
+pub(crate) async fn expire_restored(
+    client: &Client,
+    replica: &Replica,
+    restored_revision: Revision,
+) -> anyhow::Result<()> {
+    // No server's clock is behind this time.
+    let patch = json!({"stringData": {"ends": Timestamp::UNIX_EPOCH.to_string()}});
+    for stored in stored_tokens(replica)? {
+        if stored.create_revision <= restored_revision {
+            let name = meta::name(&stored.object);
+            client
+                .patch(kinds::SECRET, NAMESPACE, name, "", PatchType::Merge, &patch)
+                .await?;
+        }
+    }
+    Ok(())
 }
 
 /// Compares two byte strings in constant time: the running time depends on their lengths, but not on their contents.

@@ -160,6 +160,7 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
         member: true,
         others: Vec::new(),
         restored: false,
+        restored_revision: 0,
         ipv6: String::new(),
         is_moving: false,
         key_digest: String::new(),

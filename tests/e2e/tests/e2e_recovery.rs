@@ -134,6 +134,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     let file = cluster.scratch().join("by-hand.backup");
     let manual_backup = text(&file)?;
     let data_flag = ["--data", text(&data)?];
+    let old_token = run_ok(&["token", "--data", text(&data)?])?;
     let saved = run_ok(&[&["backup", "save", manual_backup][..], &data_flag].concat())?;
     ensure!(saved.contains("revision"), "{saved}");
     ensure!(run_ok(&["backup", "verify", manual_backup])?.contains("is valid"));
@@ -220,6 +221,15 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
         ensure!(secrets.matches("join-token").count() == 2, "{secrets}");
         run_ok(&["token", "--data", restored])
     })?;
+    // These Secrets precede the token's, so the search for the token needs several pages.
+    for number in 0..3 {
+        let secret = serde_json::json!({
+            "apiVersion": "v1", "kind": "Secret",
+            "metadata": {"name": format!("filler-{number}"), "namespace": "kube-system"},
+            "stringData": {"value": "x".repeat(200_000)},
+        });
+        kubectl.apply(&secret.to_string())?;
+    }
     let other = cluster.scratch().join("other");
     let join = format!("{address}:6443");
     let second = cluster.machine("server-2")?["address"].clone();
@@ -242,6 +252,29 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
         ensure!(members.contains("second"), "{members}");
         Ok(())
     })?;
+
+    // The CA hash in a token is public, so the holder of an old token can replace it.
+    let (old_secret, _) = old_token.rsplit_once('.').context("invalid token")?;
+    let (_, ca_hash) = token.trim().rsplit_once('.').context("invalid token")?;
+    let updated_token = format!("{old_secret}.{ca_hash}");
+    let third = cluster.scratch().join("third");
+    for (server, reason) in [(address, "revoked"), (second, "expired")] {
+        let join = [
+            "server",
+            "--data",
+            text(&third)?,
+            "--name",
+            "third",
+            "--address",
+            "127.0.0.1",
+            "--join",
+            server,
+            "--token",
+            &updated_token,
+        ];
+        let stderr = run_expecting_failure(&join)?;
+        ensure!(stderr.contains(reason), "{stderr}");
+    }
     cluster.down()
 }
 

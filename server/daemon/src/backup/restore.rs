@@ -81,6 +81,7 @@ fn write_files(
         member: true,
         others: Vec::new(),
         restored: true,
+        restored_revision: backup.header.revision,
         ipv6: backup.header.ipv6.clone(),
         is_moving: false,
         key_digest: String::new(),
