@@ -150,6 +150,8 @@ fn access_review(node: &str, user: &Value, subresource: &str) -> Value {
         "spec": {
             "user": user["username"],
             "groups": user["groups"],
+            "uid": user["uid"],
+            "extra": user["extra"],
             "resourceAttributes": {
                 "verb": "get", "version": "v1", "resource": "nodes", "subresource": subresource, "name": node,
             },
@@ -172,6 +174,14 @@ mod tests {
         for closed in ["/exec/default/web/main", "/", "/containerLogs/a/b/c"] {
             assert_eq!(required_subresources(closed), [""; 0], "{closed}");
         }
+    }
+
+    #[test]
+    fn access_review_has_the_whole_identity() {
+        let user = json!({"username": "a", "uid": "1", "extra": {"scopes": ["read"]}});
+        let review = access_review("n1", &user, "metrics");
+        assert_eq!(review["spec"]["uid"], "1");
+        assert_eq!(review["spec"]["extra"], user["extra"]);
     }
 
     #[test]
