@@ -35,7 +35,7 @@ const STATE_DIRECTORIES: [&str; 11] = [
     "volume-records",
 ];
 /// Files that contain the agent's state.
-const STATE_FILES: [&str; 9] = [
+const STATE_FILES: [&str; 10] = [
     "apparmor.profile",
     node_record::CGROUP_ROOT_FILE,
     "device-drivers.json",
@@ -45,6 +45,7 @@ const STATE_FILES: [&str; 9] = [
     "pod-cidr.json",
     "tls/node.pem",
     "tls/node-key.pem",
+    "wireguard.key",
 ];
 const VOLUMES: &str = "volumes";
 /// Name prefix of the directories of provisioned volumes.
