@@ -22,7 +22,7 @@ install -d -m 700 "$root/etc/trireme/config.yaml.d"
 install -d "$root/etc/default"
 install -D -m 644 -t "$root/usr/share/trireme/defaults" packaging/*.default
 install -m 644 LICENSE "$root/usr/share/doc/trireme/copyright"
-install -m 644 -t "$root/usr/share/doc/trireme" README.md ARCHITECTURE.md CONTRIBUTING.md
+install -m 644 -t "$root/usr/share/doc/trireme" README.md ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md SECURITY.md
 find docs -type f -exec install -D -m 644 {} "$root/usr/share/doc/trireme/{}" \;
 install -D -m 644 -t "$root/usr/share/trireme" packaging/monitoring/*
 "$built/trireme" completions bash > "$root/usr/share/bash-completion/completions/trireme"
