@@ -35,17 +35,19 @@ case "${1:-all}" in
     $sudo "$CARGO_TARGET_DIR/release/bench" "$@"
     ;;
   release)
-    # The released binary is not stored in the repository. RELEASE selects its commit.
+    # RELEASE is a version or a commit. The default is the previous release.
     shift; scripts/setup.sh bench
-    release=${RELEASE:-ff9cbddf}
-    archive="${TRIREME_RELEASES:-../shared/releases}/$release/trireme.zst"
-    if [ ! -e "$archive" ]; then
-      echo "bench: $archive not found, skipping the comparison (set TRIREME_RELEASES to the directory that contains $release/)"
+    release=${RELEASE:-$(scripts/old-release.sh --list | sed -n 1p)}
+    status=0
+    binaries=$(scripts/old-release.sh "$release") || status=$?
+    if [ "$status" = 75 ]; then
+      echo "SKIPPED bench release: the binaries of $release are unavailable"
       exit 0
     fi
+    [ "$status" = 0 ] || exit "$status"
     old=$(mktemp)
     trap 'rm -f "$old"' EXIT
-    zstd -dqfo "$old" "$archive"
+    zstd -dqfo "$old" "$binaries/trireme.zst"
     chmod +x "$old"
     "$CARGO_TARGET_DIR/release/bench" release --old "$old" --new "$CARGO_TARGET_DIR/release/trireme" "$@"
     ;;

@@ -8,7 +8,7 @@
 //!
 //! | version | introduces |
 //! |---|---|
-//! | 1 | the commands of commit 12b4c14: [`Command::Txn`], [`Command::Compact`] |
+//! | 1 | the commands of release 0.1.0-alpha: [`Command::Txn`], [`Command::Compact`] |
 //! | 2 | [`Command::FinalizeVersion`] and the version field in [`Meta`]; encrypted Secrets, which are opaque bytes to this crate |
 //! | 3 | [`Command::Etcd`] and its key space; [`Command::Sequence`] |
 //!

@@ -1,24 +1,27 @@
 //! Locates the files of earlier Trireme releases for upgrade and compatibility tests. These files are the released
 //! binaries and archived data stores that those binaries wrote.
 //!
-//! Only one small store is checked in as test data. The other files are read from `shared/releases` next to the
-//! checkout, or from the directory that `TRIREME_RELEASES` names. If a file is missing, the test reports which check it
-//! skips, and runs its remaining checks.
+//! The data is checked in under `tests/data/releases`. `scripts/old-release.sh` locates the binaries, and builds them
+//! in `make test-long`. If a file is missing, the test reports which check it skips, and runs its remaining checks.
 
 use std::fs::File;
 use std::io::BufReader;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-/// The commit of the first release.
-pub const FIRST: &str = "12b4c14";
-/// The commit of the second release, which supports cluster version 2 and has no etcd API.
-pub const SECOND: &str = "5c8f601f";
-/// The commit of the latest release.
-pub const LATEST: &str = "ff9cbddf";
+/// The version of the first release.
+pub const FIRST: &str = "0.1.0-alpha";
+/// The version of the second release, which supports cluster version 2 and has no etcd API.
+pub const SECOND: &str = "0.1.0";
+/// The version of the latest release before the current one.
+pub const LATEST: &str = "0.2.0";
+
+/// The exit code with which a script reports a missing prerequisite.
+const SKIP_EXIT_CODE: i32 = 75;
 
 /// The kind, namespace, name and UID of an API object that an earlier release stored.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,36 +33,54 @@ pub struct StoredObject {
     pub uid: String,
 }
 
-/// Returns the path of the file `name` that belongs to the release built from `commit`. If the file is missing, reports
-/// that the check `check_name` is skipped and returns `None`.
-pub fn find(commit: &str, name: &str, check_name: &str) -> Option<PathBuf> {
-    let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let checked_in = tests.join("../data/releases");
-    let shared = std::env::var_os("TRIREME_RELEASES")
-        .map_or_else(|| tests.join("../../../shared/releases"), PathBuf::from);
-    let candidates = [checked_in, shared].map(|folder| folder.join(commit).join(name));
-    let found = candidates.iter().find(|path| path.exists()).cloned();
-    if found.is_none() {
-        trireme_skip::skip(format!(
-            "{check_name}: {} is missing; set TRIREME_RELEASES to a directory that contains {commit}/",
-            candidates[1].display()
-        ));
+/// Returns the path of the data file `name` that release `version` wrote. If the file is missing, reports that the
+/// check `check_name` is skipped and returns `None`.
+pub fn find(version: &str, name: &str, check_name: &str) -> Option<PathBuf> {
+    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../data/releases");
+    let path = releases.join(version).join(name);
+    if !path.exists() {
+        trireme_skip::skip(format!("{check_name}: {} is missing", path.display()));
+        return None;
     }
-    found
+    Some(path)
+}
+
+/// Returns the directory with the compressed binaries of release `version`. If they have not been built, reports that
+/// the check `check_name` is skipped and returns `None`.
+fn find_binaries(version: &str, check_name: &str) -> Result<Option<PathBuf>> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/old-release.sh");
+    let output = Command::new(&script)
+        .args(["--no-build", version])
+        .output()
+        .with_context(|| format!("failed to run {}", script.display()))?;
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    if output.status.code() == Some(SKIP_EXIT_CODE) {
+        trireme_skip::skip(format!("{check_name}: {}", stderr.trim_end()));
+        return Ok(None);
+    }
+    ensure!(
+        output.status.success(),
+        "failed to locate release {version}: {stderr}"
+    );
+
+    let directory = String::from_utf8(output.stdout)?;
+    Ok(Some(PathBuf::from(directory.trim_end())))
 }
 
 /// Unpacks a release's binaries below `scratch` and returns the path of `trireme`, or `None` if they are unavailable.
-pub fn program(commit: &str, scratch: &Path, check_name: &str) -> Result<Option<PathBuf>> {
-    let binaries: &[&str] = match commit {
+pub fn program(version: &str, scratch: &Path, check_name: &str) -> Result<Option<PathBuf>> {
+    let Some(archives) = find_binaries(version, check_name)? else {
+        return Ok(None);
+    };
+    let binaries: &[&str] = match version {
         FIRST => &["trireme"],
         _ => &["trireme", "trireme-shim", "trireme-proxy"],
     };
-    let directory = scratch.join(format!("release-{commit}"));
+    let directory = scratch.join(format!("release-{version}"));
     std::fs::create_dir_all(&directory)?;
     for name in binaries {
-        let Some(packed) = find(commit, &format!("{name}.zst"), check_name) else {
-            return Ok(None);
-        };
+        let packed = archives.join(format!("{name}.zst"));
         let binary = directory.join(name);
         let unpack = || -> std::io::Result<()> {
             zstd::stream::copy_decode(File::open(&packed)?, File::create(&binary)?)?;
@@ -70,24 +91,26 @@ pub fn program(commit: &str, scratch: &Path, check_name: &str) -> Result<Option<
     Ok(Some(directory.join("trireme")))
 }
 
-/// Unpacks the archived data of a three-server cluster that the release at `commit` created. The data goes into `data`,
+/// Unpacks the archived data of a three-server cluster that release `version` created. The data goes into `data`,
 /// for use with `trireme up --data`. Returns the API objects that the archive contains, or `None` if it is unavailable.
-pub fn store(commit: &str, data: &Path, check_name: &str) -> Result<Option<Vec<StoredObject>>> {
-    let packed = find(commit, "store.tar.zst", check_name);
-    let (Some(packed), Some(objects)) = (packed, objects(commit, check_name)?) else {
+pub fn store(version: &str, data: &Path, check_name: &str) -> Result<Option<Vec<StoredObject>>> {
+    let packed = find(version, "store.tar.zst", check_name);
+    let (Some(packed), Some(objects)) = (packed, objects(version, check_name)?) else {
         return Ok(None);
     };
     let staging = data.with_extension("unpacked");
     let unpack = || -> Result<()> {
         let stream = zstd::Decoder::new(BufReader::new(File::open(&packed)?))?;
         tar::Archive::new(stream).unpack(&staging)?;
-        let home = format!("trireme-{commit}");
+        // The archive contains a single directory.
+        let entry = std::fs::read_dir(&staging)?.next();
+        let home = entry.context("the archive is empty")??.file_name();
         std::fs::rename(staging.join(&home).join("up"), data)?;
         std::fs::remove_dir_all(&staging)?;
         // The archived `up.json` contains absolute paths from when the archive was made. Rewrite them to the new data
         // directory, so that several copies of the cluster can run at once.
         let record = data.join("up.json");
-        let old_home = format!("/var/tmp/{home}/up");
+        let old_home = format!("/var/tmp/{}/up", home.display());
         let text = std::fs::read_to_string(&record)?;
         ensure!(
             text.contains(&old_home),
@@ -100,10 +123,10 @@ pub fn store(commit: &str, data: &Path, check_name: &str) -> Result<Option<Vec<S
     Ok(Some(objects))
 }
 
-/// Returns the list of API objects that the archived store and the archived backup of the release at `commit` contain.
+/// Returns the list of API objects that the archived store and the archived backup of release `version` contain.
 /// Returns `None` if the list is unavailable.
-pub fn objects(commit: &str, check_name: &str) -> Result<Option<Vec<StoredObject>>> {
-    let Some(objects) = find(commit, "store.objects", check_name) else {
+pub fn objects(version: &str, check_name: &str) -> Result<Option<Vec<StoredObject>>> {
+    let Some(objects) = find(version, "store.objects", check_name) else {
         return Ok(None);
     };
     let lines = std::fs::read_to_string(&objects)?;

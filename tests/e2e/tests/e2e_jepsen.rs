@@ -250,7 +250,7 @@ fn nodes_fail_over_to_servers_that_joined_later() -> Result<()> {
     machines.end()
 }
 
-/// Release 5c8f601f serves as the planted bug: its node agents do not discover servers.
+/// Release 0.1.0 serves as the planted bug: its node agents do not discover servers.
 #[test]
 #[ignore = "takes about a minute"]
 fn late_servers_finds_missing_server_discovery() -> Result<()> {

@@ -1,4 +1,4 @@
-//! Golden tests for the binary encoding. `tests/data/releases/COMMIT/forms.txt` contains the exact bytes that each
+//! Golden tests for the binary encoding. `tests/data/releases/VERSION/forms.txt` contains the exact bytes that each
 //! release wrote, with one line per kind of record and message.
 //!
 //! To record the current release, run `TRIREME_RECORD=FILE cargo test -p trireme-raft golden`.
@@ -328,7 +328,7 @@ fn bytes(hex: &str) -> Vec<u8> {
 }
 
 /// Returns the golden test cases for the records that cluster version 2 added, and for the protobuf messages that wrap
-/// RPCs between servers. The golden files contain these cases from release 5c8f601f onwards.
+/// RPCs between servers. The golden files contain these cases from release 0.1.0 onwards.
 fn version_2_samples() -> Vec<Sample> {
     let finalize_entry = Entry {
         log_id: log_id(300, 1003),
@@ -383,21 +383,21 @@ fn assert_recorded(samples: Vec<Sample>, recording: &str) {
 }
 
 #[test]
-fn encodings_match_release_12b4c14() {
-    let recording = include_str!("../../../../tests/data/releases/12b4c14/forms.txt");
+fn encodings_match_release_0_1_0_alpha() {
+    let recording = include_str!("../../../../tests/data/releases/0.1.0-alpha/forms.txt");
     assert_recorded(samples(), recording);
 }
 
 #[test]
-fn encodings_match_release_5c8f601f() {
+fn encodings_match_release_0_1_0() {
     let mut samples = samples();
     samples.extend(version_2_samples());
-    let recording = include_str!("../../../../tests/data/releases/5c8f601f/forms.txt");
+    let recording = include_str!("../../../../tests/data/releases/0.1.0/forms.txt");
     assert_recorded(samples, recording);
 }
 
 #[test]
-fn encodings_match_release_ff9cbddf() {
+fn encodings_match_release_0_2_0() {
     let mut samples = samples();
     samples.extend(version_2_samples());
     samples.extend(version_3::samples());
@@ -408,7 +408,7 @@ fn encodings_match_release_ff9cbddf() {
         std::fs::write(file, lines.collect::<String>()).unwrap();
         return;
     }
-    let recording = include_str!("../../../../tests/data/releases/ff9cbddf/forms.txt");
+    let recording = include_str!("../../../../tests/data/releases/0.2.0/forms.txt");
     assert_recorded(samples, recording);
 }
 

@@ -7,7 +7,7 @@
 //! 3. The follower [receives](receive) the data, verifies all checksums and installs the snapshot. If the verification
 //!    fails, the leader replaces its checkpoint.
 //!
-//! Release 5c8f601f and earlier have no `PrepareSnapshot`. A transfer to or from such a release consists of
+//! Release 0.1.0 and earlier have no `PrepareSnapshot`. A transfer to or from such a release consists of
 //! `InstallSnapshot` alone, and cannot be resumed.
 
 pub mod receive;

@@ -8,7 +8,7 @@ use trireme_state::{ClusterVersion, FIRST_CLUSTER_VERSION, MAX_CLUSTER_VERSION};
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Release {
-    /// Emulates Trireme's first release (commit 12b4c14). That release has no cluster versions, and does not implement
+    /// Emulates Trireme's first release (0.1.0-alpha). That release has no cluster versions, and does not implement
     /// the `Describe` RPC that reports them.
     First,
     #[default]

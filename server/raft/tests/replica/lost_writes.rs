@@ -481,8 +481,8 @@ fn a_wal_that_rocksdb_deleted_is_not_a_loss() {
 
 #[test]
 fn a_bit_flip_in_the_wal_of_a_release_is_rejected() {
-    for commit in [FIRST, SECOND, THIRD] {
-        let recorded = RecordedStores::unpack(commit);
+    for version in [FIRST, SECOND, THIRD] {
+        let recorded = RecordedStores::unpack(version);
         let mut image = image_of(&recorded.store("server-2"));
         let wal = files_with(&image, ".log").pop().unwrap();
         let wal = image.get_mut(&wal).unwrap();
@@ -490,7 +490,7 @@ fn a_bit_flip_in_the_wal_of_a_release_is_rejected() {
         wal[middle] ^= 1;
         assert_rejected(
             open_as(&image, &Owner::new(recorded.ids["server-2"])),
-            commit,
+            version,
         );
     }
 }

@@ -19,10 +19,10 @@ use crate::fleet::{ANY_PORT, Fleet, TIMEOUT, create, txn, value, wait_until, wai
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_store_of_every_release_opens_intact() {
-    for commit in [FIRST, SECOND, THIRD] {
-        let mut cluster = Cluster::new(commit).await;
-        let mut expected = expected(commit);
-        if commit != FIRST {
+    for version in [FIRST, SECOND, THIRD] {
+        let mut cluster = Cluster::new(version).await;
+        let mut expected = expected(version);
+        if version != FIRST {
             // Do not expect Secrets. They are encrypted from cluster version 2 on, so this test cannot parse them. The
             // `e2e_upgrade` test reads them through the API instead.
             expected.retain(|object| !object.starts_with("[\"Secret\""));
@@ -36,7 +36,7 @@ async fn the_store_of_every_release_opens_intact() {
             server.replica.read_barrier().await.unwrap();
             let found = objects(&server.replica);
             let missing: Vec<_> = expected.difference(&found).collect();
-            assert!(missing.is_empty(), "{commit}: {id} lacks {missing:?}");
+            assert!(missing.is_empty(), "{version}: {id} lacks {missing:?}");
         }
         for name in NAMES {
             cluster.stop(name).await;
@@ -72,8 +72,8 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn new(commit: &'static str) -> Cluster {
-        let recorded = RecordedStores::unpack(commit);
+    async fn new(version: &'static str) -> Cluster {
+        let recorded = RecordedStores::unpack(version);
         let mut addresses = BTreeMap::new();
         for id in recorded.ids.values() {
             let listener = TcpListener::bind(ANY_PORT).await.unwrap();

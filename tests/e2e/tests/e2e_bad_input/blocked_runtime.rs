@@ -24,12 +24,12 @@ fn a_blocked_api_runtime_causes_no_election() -> Result<()> {
     Ok(())
 }
 
-/// Release 5c8f601f serves as the planted bug: it runs Raft on the API server's runtime.
+/// Release 0.1.0 serves as the planted bug: it runs Raft on the API server's runtime.
 #[test]
 fn blocking_finds_a_shared_runtime() -> Result<()> {
     let scratch = tempfile::tempdir_in("/var/tmp")?;
     // If the release is unavailable, the skip has already been reported.
-    if let Some(program) = release::program("5c8f601f", scratch.path(), "shared runtime")? {
+    if let Some(program) = release::program(release::SECOND, scratch.path(), "shared runtime")? {
         ensure!(blocking_causes_election(&program)?, "the bug was not found");
     }
     Ok(())

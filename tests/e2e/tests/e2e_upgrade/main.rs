@@ -28,23 +28,23 @@ fn scratch() -> Result<tempfile::TempDir> {
 /// written in the earlier steps.
 #[test]
 fn recorded_store_survives_upgrade_and_rollback() -> Result<()> {
-    for commit in [FIRST, SECOND, LATEST] {
+    for version in [FIRST, SECOND, LATEST] {
         let scratch = scratch()?;
         let check_name = "that the released store opens";
-        let Some(stored) = release::store(commit, &scratch.path().join("cluster"), check_name)?
+        let Some(stored) = release::store(version, &scratch.path().join("cluster"), check_name)?
         else {
             continue;
         };
         let check_name =
             "that the released binary reopens a store that the current one has written";
         let mut binaries = vec![("current", trireme()?)];
-        if let Some(released) = release::program(commit, scratch.path(), check_name)? {
-            binaries.extend([(commit, released), ("current", trireme()?)]);
+        if let Some(released) = release::program(version, scratch.path(), check_name)? {
+            binaries.extend([(version, released), ("current", trireme()?)]);
         }
         // Run in a private network namespace. The archived cluster data from the earlier release has the IP addresses
         // of its servers hard-coded, and other test clusters on this host may be using those addresses.
         isolation::in_private_network(move || {
-            recorded::open(commit, Cluster::unstarted(scratch), stored, &binaries)
+            recorded::open(version, Cluster::unstarted(scratch), stored, &binaries)
         })?;
     }
     Ok(())
@@ -55,12 +55,12 @@ fn recorded_backup_restores_completely() -> Result<()> {
     [SECOND, LATEST].into_iter().try_for_each(restore_backup_of)
 }
 
-fn restore_backup_of(commit: &str) -> Result<()> {
+fn restore_backup_of(version: &str) -> Result<()> {
     let check_name = "that the released backup restores";
-    let backup = release::find(commit, "cluster.backup", check_name)
+    let backup = release::find(version, "cluster.backup", check_name)
         .context("the recorded backup is missing")?;
     let stored =
-        release::objects(commit, check_name)?.context("the recorded object list is missing")?;
+        release::objects(version, check_name)?.context("the recorded object list is missing")?;
     let scratch = scratch()?;
     isolation::in_private_network(|| recorded::restore(&backup, stored, scratch.path()))
 }
@@ -115,16 +115,16 @@ struct MixedCluster<'a> {
 }
 
 impl MixedCluster<'_> {
-    /// Starts a cluster with the binary of the release at `commit`, runs `test` on it and stops the cluster. If that
+    /// Starts a cluster with the binary of release `version`, runs `test` on it and stops the cluster. If that
     /// binary is unavailable, reports that the check described by `check_name` is skipped.
     fn run(
-        commit: &str,
+        version: &str,
         check_name: &str,
         size: &[&str],
         test: fn(&MixedCluster) -> Result<()>,
     ) -> Result<()> {
         let scratch = scratch()?;
-        let Some(released) = release::program(commit, scratch.path(), check_name)? else {
+        let Some(released) = release::program(version, scratch.path(), check_name)? else {
             return Ok(());
         };
         let mut cluster = Cluster::unstarted(scratch);

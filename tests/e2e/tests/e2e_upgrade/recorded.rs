@@ -15,7 +15,7 @@ use crate::{KUBECTL, TIMEOUT};
 /// Starts the cluster on the archived store of an earlier release, once with each of `binaries`. Each time, verifies
 /// that all expected objects exist, and then creates, updates and deletes some objects.
 pub fn open(
-    commit: &str,
+    version: &str,
     mut cluster: Cluster,
     stored: Vec<StoredObject>,
     binaries: &[(&str, PathBuf)],
@@ -31,7 +31,7 @@ pub fn open(
         expect_objects(&kubectl, &expected)
             .with_context(|| format!("after opening with {name}"))?;
         println!(
-            "store of {commit} opened by {name} in {:.1} s: found all {} objects ({recorded} recorded)",
+            "store of {version} opened by {name} in {:.1} s: found all {} objects ({recorded} recorded)",
             cluster.up_took.as_secs_f64(),
             expected.len()
         );

@@ -2,7 +2,7 @@
 //!
 //! Release 0.2.0 and its predecessors do not know the standby process, and fail if the DNS port is in use. After a rollback,
 //! the standby must therefore notice such an agent while it starts. Every agent locks the data directory and then reads the
-//! node's key. Only an agent that takes over from the standby also holds a lock on the directory `network`. Release 12b4c14
+//! node's key. Only an agent that takes over from the standby also holds a lock on the directory `network`. Release 0.1.0-alpha
 //! locks nothing, and is recognized by its command line when it reads the key.
 
 use crate::host::drift::POLL_INTERVAL;

@@ -1,5 +1,5 @@
 //! Golden test cases for the records of cluster version 3, and for the RPCs that were released with it. The golden files
-//! contain these cases from release ff9cbddf onwards.
+//! contain these cases from release 0.2.0 onwards.
 
 use std::collections::BTreeMap;
 

@@ -9,27 +9,25 @@ use trireme_raft::Replica;
 use trireme_state::RangeRequest;
 
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/releases");
-pub const FIRST: &str = "12b4c14";
-pub const SECOND: &str = "5c8f601f";
-pub const THIRD: &str = "ff9cbddf";
+pub const FIRST: &str = "0.1.0-alpha";
+pub const SECOND: &str = "0.1.0";
+pub const THIRD: &str = "0.2.0";
 
 /// The data directories of a three-server cluster that a past release wrote, unpacked from an archive into a temporary
 /// directory.
 pub struct RecordedStores {
-    commit: &'static str,
     directory: TempDir,
     /// Server IDs by name.
     pub ids: BTreeMap<String, u64>,
 }
 
 impl RecordedStores {
-    pub fn unpack(commit: &'static str) -> RecordedStores {
+    pub fn unpack(version: &str) -> RecordedStores {
         let directory = TempDir::new().unwrap();
-        let packed = std::fs::File::open(format!("{RELEASES}/{commit}/store.tar.zst")).unwrap();
+        let packed = std::fs::File::open(format!("{RELEASES}/{version}/store.tar.zst")).unwrap();
         let packed = zstd::Decoder::new(packed).unwrap();
         tar::Archive::new(packed).unpack(&directory).unwrap();
         let mut recorded = RecordedStores {
-            commit,
             directory,
             ids: BTreeMap::new(),
         };
@@ -43,8 +41,10 @@ impl RecordedStores {
     }
 
     fn data(&self, name: &str) -> PathBuf {
-        let home = format!("trireme-{}/up", self.commit);
-        self.directory.path().join(home).join(name)
+        // The archive contains a single directory.
+        let mut entries = std::fs::read_dir(self.directory.path()).unwrap();
+        let home = entries.next().unwrap().unwrap().path();
+        home.join("up").join(name)
     }
 
     pub fn store(&self, name: &str) -> PathBuf {
@@ -52,10 +52,10 @@ impl RecordedStores {
     }
 }
 
-/// Returns the objects that the archived store of release `commit` must contain, as that release's API listed them.
+/// Returns the objects that the archived store of release `version` must contain, as that release's API listed them.
 /// Each string holds an object's kind, namespace, name and UID.
-pub fn expected(commit: &str) -> BTreeSet<String> {
-    let text = std::fs::read_to_string(format!("{RELEASES}/{commit}/store.objects")).unwrap();
+pub fn expected(version: &str) -> BTreeSet<String> {
+    let text = std::fs::read_to_string(format!("{RELEASES}/{version}/store.objects")).unwrap();
     text.lines().map(str::to_owned).collect()
 }
 
