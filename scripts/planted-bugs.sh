@@ -1,15 +1,25 @@
 #!/usr/bin/env bash
 # Plants each bug that needs real files or processes, and requires that one run of its test finds it.
-# Usage: scripts/planted-bugs.sh
+# Usage: scripts/planted-bugs.sh [release|dev]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$HOME/.cargo/bin:$PATH"
-export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}"
+profile=${1:-release}
+
+# This build has its own target directory, so that no package or other test can use its binaries.
+export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}/planted-bugs"
+export TRIREME_BINARY="$CARGO_TARGET_DIR/${profile/dev/debug}/trireme"
+export TRIREME_PROXY="$TRIREME_BINARY-proxy"
+cargo_options=(--locked --profile "$profile" --workspace --features trireme-raft/planted-bugs)
+scripts/checkout.sh
+cargo build "${cargo_options[@]}" --bin trireme --bin trireme-shim --bin trireme-proxy \
+  --test replica --test e2e_repair --test e2e_disk
+scripts/checkout.sh built
 
 # Arguments: the bug, the test binary, the start of the test's name, and a part of the expected failure.
 check() {
   local output
-  if ! output=$(TRIREME_PLANTED_BUG=$1 cargo test --locked --release --workspace --test "$2" "$3" 2>&1) &&
+  if ! output=$(TRIREME_PLANTED_BUG=$1 cargo test "${cargo_options[@]}" --test "$2" "$3" 2>&1) &&
     [[ $output == *"$4"*'0 passed; 1 failed'* ]]; then
     echo "$1: found by $2"
   else

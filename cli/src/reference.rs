@@ -23,7 +23,6 @@ const VARIABLES: &[(&str, &str, &str)] = &[
     ("SYSTEMD_EXEC_PID", "`server`, `node`", "Set by systemd, which then performs the restarts of `trireme upgrade`."),
     ("NOTIFY_SOCKET", "`server`, `node`", "Socket for systemd's readiness notification."),
     ("WATCHDOG_USEC", "`server`, `node`", "Set by systemd's `WatchdogSec`, which is not supported and causes a warning."),
-    ("TRIREME_PLANTED_BUG", "`server`", "Plants a known bug to check that a test finds it. Never set it in a real cluster."),
     ("SUDO_UID", "`up`", "With `SUDO_GID`, the owner of the generated kubeconfig."),
     ("SOURCE_DATE_EPOCH", "`image build`", "Timestamp for reproducible image builds."),
     ("SSH_AUTH_SOCK", "`image build`", "Socket of the SSH agent, if `--ssh` names none."),
@@ -50,6 +49,9 @@ const VARIABLES: &[(&str, &str, &str)] = &[
     ("ISTIO_PROMETHEUS_ANNOTATIONS", "proxy", "JSON object with the `port` and `path` of the application's metrics, which port 15020 merges."),
     ("OUTPUT_CERTS", "proxy", "Directory to which the proxy writes `cert-chain.pem` and `root-cert.pem`."),
 ];
+
+/// Environment variables that only tests and test builds read. The reference page does not list them.
+const TEST_VARIABLES: &[&str] = &["UPDATE_GOLDEN", "TRIREME_RECORD", "TRIREME_PLANTED_BUG"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -197,8 +199,7 @@ fn every_variable_that_the_product_reads_by_name_is_listed() {
                     .split(call)
                     .skip(1)
                     .filter_map(|rest| rest.split('"').next());
-                // Only tests read these variables, so the reference page does not list them.
-                let is_for_tests = |name: &str| ["UPDATE_GOLDEN", "TRIREME_RECORD"].contains(&name);
+                let is_for_tests = |name: &str| TEST_VARIABLES.contains(&name);
                 for name in names.filter(|name| *name == name.to_uppercase() && !is_for_tests(name))
                 {
                     assert!(

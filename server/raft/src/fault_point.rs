@@ -1,12 +1,15 @@
 //! Fault points, like FoundationDB's `BUGGIFY`: places where the simulator makes a replica take a rare but legal path.
 //!
 //! Some points instead plant a known bug, which the simulator must find. Bugs that need real files or processes are
-//! planted through the environment variable `TRIREME_PLANTED_BUG`, and `scripts/planted-bugs.sh` names their tests.
+//! planted through the environment variable `TRIREME_PLANTED_BUG`. Only a build with the Cargo feature `planted-bugs`
+//! reads it, and only `scripts/planted-bugs.sh` makes such a build.
 //!
-//! Only the simulator installs a hook. Without one, a fault point costs a few loads and branches. The points are not
-//! behind a Cargo feature, so that the tests run the build that ships.
+//! Only the simulator installs a hook. Without one, a fault point costs a load and a branch. The points themselves are
+//! not behind the feature, so that the simulator runs the code that ships.
 
-use std::sync::{LazyLock, OnceLock};
+#[cfg(feature = "planted-bugs")]
+use std::sync::LazyLock;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// Upper bound of an injected delay. It is longer than an election, so the leader can change during the delay.
@@ -71,6 +74,7 @@ pub enum FaultPoint {
 }
 
 /// The bug that `TRIREME_PLANTED_BUG` names. Bugs that weaken a quorum cannot be planted in a real process.
+#[cfg(feature = "planted-bugs")]
 static PLANTED_BY_ENVIRONMENT: LazyLock<Option<FaultPoint>> = LazyLock::new(|| {
     let name = std::env::var("TRIREME_PLANTED_BUG").ok()?;
     tracing::error!(name, "TRIREME_PLANTED_BUG is set; use it only in tests");
@@ -98,10 +102,11 @@ pub fn install(hook: impl Fn(FaultPoint) -> bool + Send + Sync + 'static) {
 
 impl FaultPoint {
     pub fn fires(self) -> bool {
-        match HOOK.get() {
-            Some(hook) => hook(self),
-            None => *PLANTED_BY_ENVIRONMENT == Some(self),
+        #[cfg(feature = "planted-bugs")]
+        if *PLANTED_BY_ENVIRONMENT == Some(self) {
+            return true;
         }
+        HOOK.get().is_some_and(|hook| hook(self))
     }
 
     /// Sleeps for a random time if the fault point fires.

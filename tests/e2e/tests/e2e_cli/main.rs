@@ -129,3 +129,23 @@ fn a_backup_url_is_rejected_before_anything_is_created() -> Result<()> {
     ensure!(created.is_err_and(|error| error.kind() == ErrorKind::NotFound));
     Ok(())
 }
+
+/// Only the build of `scripts/planted-bugs.sh` may read `TRIREME_PLANTED_BUG`.
+#[test]
+fn the_binary_has_no_variable_that_plants_bugs() -> Result<()> {
+    let contains = |text: &str| -> Result<bool> {
+        let mut grep = Command::new("grep");
+        grep.args(["--quiet", "--fixed-strings", text])
+            .arg(trireme()?);
+        Ok(grep.status()?.success())
+    };
+    ensure!(
+        contains("TRIREME_CERTIFICATE_SECONDS")?,
+        "the search misses a variable that the binary reads"
+    );
+    ensure!(
+        !contains("TRIREME_PLANTED_BUG")?,
+        "the binary was built with the feature planted-bugs"
+    );
+    Ok(())
+}
