@@ -94,9 +94,9 @@ pub struct View {
     assumed: BTreeMap<ObjectKey, (String, String)>,
     /// Pods whose binding failed, with the number of consecutive failures and the end of their backoff.
     failed_bindings: BTreeMap<ObjectKey, (u32, Timestamp)>,
-    /// The error from each controller's last failed write, keyed by controller name and reconciliation key. An entry is
-    /// kept until a write by that controller for that key succeeds.
-    failures: BTreeMap<(&'static str, ObjectKey), String>,
+    /// The error from each controller's last failed write, by reconciliation key and controller name. An entry is kept
+    /// until a write by that controller for that key succeeds, or until the workload that reports it is deleted.
+    failures: BTreeMap<ObjectKey, BTreeMap<&'static str, String>>,
     metrics: Option<PodMetrics>,
     /// The scaling history of each HPA.
     scaling_histories: BTreeMap<ObjectKey, ScalingHistory>,
@@ -178,6 +178,9 @@ impl View {
                 }
                 if kind == kinds::HORIZONTAL_POD_AUTOSCALER {
                     self.scaling_histories.remove(&key);
+                }
+                if self.failures.contains_key(&key) && !self.reports_failures(&key) {
+                    self.failures.remove(&key);
                 }
                 Ok(Transition {
                     key,
@@ -280,10 +283,25 @@ impl View {
         key: &ObjectKey,
         error: Option<String>,
     ) {
-        match error {
-            Some(error) => self.failures.insert((controller, key.clone()), error),
-            None => self.failures.remove(&(controller, key.clone())),
-        };
+        if let Some(error) = error
+            && self.reports_failures(key)
+        {
+            let errors = self.failures.entry(key.clone()).or_default();
+            errors.insert(controller, error);
+        } else if let Some(errors) = self.failures.get_mut(key) {
+            errors.remove(controller);
+            if errors.is_empty() {
+                self.failures.remove(key);
+            }
+        }
+    }
+
+    /// Returns true if `key` names a workload that reports failed writes in its status. No other errors are kept,
+    /// because nothing would read or remove them.
+    fn reports_failures(&self, key: &ObjectKey) -> bool {
+        [kinds::REPLICA_SET, kinds::REPLICATION_CONTROLLER]
+            .into_iter()
+            .any(|kind| self.objects.get(kind, key).is_some())
     }
 
     /// If the pod is in backoff after a failed binding, returns the time at which the backoff ends.
@@ -293,9 +311,7 @@ impl View {
     }
 
     pub(crate) fn failure(&self, controller: &'static str, key: &ObjectKey) -> Option<&str> {
-        self.failures
-            .get(&(controller, key.clone()))
-            .map(String::as_str)
+        self.failures.get(key)?.get(controller).map(String::as_str)
     }
 
     /// Sets `spec.nodeName` on an updated pod if the scheduler has bound the pod but the watch has not delivered the
@@ -328,5 +344,38 @@ impl View {
         self.usage.remove(key, &object);
         self.objects.remove(key, &object);
         Some(object)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_failure_is_kept_only_while_its_workload_exists() {
+        let mut view = View::new(Timestamp::UNIX_EPOCH);
+        let key = ObjectKey::new("default", "web");
+        let replica_set = json!({
+            "apiVersion": "apps/v1",
+            "kind": "ReplicaSet",
+            "metadata": {"namespace": "default", "name": "web", "uid": "1"},
+            "spec": {"selector": {}},
+        });
+        view.update(kinds::REPLICA_SET, Change::Upsert(replica_set))
+            .unwrap();
+        view.record_failure("test", &key, Some("forbidden".to_owned()));
+        view.update(kinds::SERVICE, Change::Delete(key.clone()))
+            .unwrap();
+        assert_eq!(view.failure("test", &key), Some("forbidden"));
+
+        view.update(kinds::REPLICA_SET, Change::Delete(key.clone()))
+            .unwrap();
+        assert!(view.failures.is_empty());
+
+        // A write that was in flight can fail after the deletion.
+        view.record_failure("test", &key, Some("forbidden".to_owned()));
+        assert!(view.failures.is_empty());
     }
 }
