@@ -5,6 +5,7 @@
 //! if the queue is full. A writer also limits its total rate, so that a mass rollout cannot fill the store with events.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -78,10 +79,11 @@ struct TokenBucket {
     since: Timestamp,
 }
 
-/// A map of bounded size that evicts its oldest entries.
+/// A map of bounded size that evicts its oldest entries. It stores 64-bit hashes of its keys, because the keys of a
+/// full cache would take several megabytes. A collision would only count one event as a repetition of another.
 struct BoundedCache<T> {
-    entries: BTreeMap<String, T>,
-    order: VecDeque<String>,
+    entries: BTreeMap<u64, T>,
+    order: VecDeque<u64>,
 }
 
 /// Creates an `EventRecorder`, which queues Kubernetes Events, and the `EventWriter` that sends them to the API server.
@@ -162,7 +164,7 @@ impl EventWriter {
                 Ok(created) => {
                     let name = meta::name(&created).to_owned();
                     self.written.insert(
-                        identity,
+                        &identity,
                         WrittenEvent {
                             namespace,
                             name,
@@ -213,7 +215,7 @@ impl EventWriter {
                 tokens: BURST,
                 since: now,
             };
-            self.budgets.insert(object.to_owned(), full);
+            self.budgets.insert(object, full);
         }
         self.budgets
             .get_mut(object)
@@ -274,6 +276,12 @@ impl TokenBucket {
     }
 }
 
+fn hash_key(key: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(key.as_bytes());
+    hasher.finish()
+}
+
 impl<T> BoundedCache<T> {
     fn new() -> BoundedCache<T> {
         BoundedCache {
@@ -283,12 +291,13 @@ impl<T> BoundedCache<T> {
     }
 
     fn get_mut(&mut self, key: &str) -> Option<&mut T> {
-        self.entries.get_mut(key)
+        self.entries.get_mut(&hash_key(key))
     }
 
-    fn insert(&mut self, key: String, entry: T) {
-        if self.entries.insert(key.clone(), entry).is_none() {
-            self.order.push_back(key);
+    fn insert(&mut self, key: &str, entry: T) {
+        let hash = hash_key(key);
+        if self.entries.insert(hash, entry).is_none() {
+            self.order.push_back(hash);
         }
         while self.order.len() > MAX_CACHE_ENTRIES {
             if let Some(oldest) = self.order.pop_front() {
@@ -298,8 +307,9 @@ impl<T> BoundedCache<T> {
     }
 
     fn remove(&mut self, key: &str) {
-        if self.entries.remove(key).is_some() {
-            self.order.retain(|entry| entry != key);
+        let hash = hash_key(key);
+        if self.entries.remove(&hash).is_some() {
+            self.order.retain(|entry| *entry != hash);
         }
     }
 }
@@ -345,7 +355,7 @@ mod tests {
     fn cache_evicts_oldest_entry() {
         let mut cache = BoundedCache::new();
         for index in 0..=MAX_CACHE_ENTRIES {
-            cache.insert(index.to_string(), index);
+            cache.insert(&index.to_string(), index);
         }
         assert!(cache.get_mut("0").is_none());
         assert_eq!(cache.get_mut("1"), Some(&mut 1));
