@@ -322,6 +322,9 @@ impl ControlLoop {
             self.view.record_recommendations(&item.1, &plan.recommended);
             if let Some(after) = plan.requeue_after {
                 self.queue.add_after(item.clone(), after.unsigned_abs());
+            } else if plan.is_empty() && item.0 != scheduler {
+                // Otherwise the timer of a deleted object stays until it is due, which can take months for a CronJob.
+                self.queue.cancel_timer(&item);
             }
 
             if plan.is_empty() {

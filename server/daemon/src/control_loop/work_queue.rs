@@ -179,6 +179,13 @@ impl WorkQueue {
         self.timers.insert((due, item));
     }
 
+    /// Removes the item's timer, if it has one.
+    pub fn cancel_timer(&mut self, item: &WorkItem) {
+        if let Some((item, due)) = self.due.remove_entry(item) {
+            self.timers.remove(&(due, item));
+        }
+    }
+
     /// Returns the next time at which [`release`](Self::release) has work even if the view does not change.
     pub fn next_due(&self) -> Option<Instant> {
         let firsts = [self.timers.first(), self.batched.front()];
@@ -311,6 +318,17 @@ mod tests {
         assert_eq!(next(&mut queue, INITIAL_BACKOFF, 7), None);
         assert_eq!(next(&mut queue, INITIAL_BACKOFF, 7), Some(item(0, 0)));
         assert_eq!(next(&mut queue, MAX_BACKOFF, 7), None);
+    }
+
+    #[test]
+    fn a_cancelled_timer_leaves_no_state() {
+        let mut queue = WorkQueue::new(Instant::now());
+        queue.add_after(item(0, 0), BATCH_DELAY);
+        queue.add_after(item(0, 1), BATCH_DELAY);
+        queue.cancel_timer(&item(0, 0));
+        assert_eq!(queue.due.len(), 1);
+        assert_eq!(next(&mut queue, BATCH_DELAY, 0), Some(item(0, 1)));
+        assert_eq!(next(&mut queue, BATCH_DELAY, 0), None);
     }
 
     #[test]
