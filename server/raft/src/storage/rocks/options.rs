@@ -1,9 +1,16 @@
 //! RocksDB tuning options and their rationale.
+//!
+//! Servers that link different RocksDB versions, from 7.8 on, exchange SST files and open each other's stores. The file
+//! format and the compression must therefore not depend on RocksDB's defaults.
 
-use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode, LogLevel, Options};
+use std::sync::OnceLock;
+
+use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, Options};
 
 use crate::storage::engine::{Column, Tuning};
 
+/// The newest SST format that RocksDB 7.8 and [`table_properties`](super::table_properties) can read.
+const SST_FORMAT_VERSION: i32 = 5;
 /// Bounds of the write buffer (memtable) size. Smaller buffers would be flushed and compacted constantly under load.
 const MIN_WRITE_BUFFER_BYTES: usize = 3 << 20;
 const MAX_WRITE_BUFFER_BYTES: usize = 5 << 20;
@@ -63,6 +70,8 @@ pub(super) fn options() -> Options {
     // Leave readahead to the kernel. In Debian's build of RocksDB, an assertion in the readahead buffer aborts the
     // process when a compaction reads a truncated file.
     options.set_compaction_readahead_size(0);
+    // The advice disables the kernel's readahead, and since 9.0, RocksDB does not withdraw it for a compaction.
+    options.set_advise_random_on_open(false);
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
     options
@@ -87,11 +96,23 @@ pub(super) fn write_buffer_bytes(id: u64) -> usize {
     MIN_WRITE_BUFFER_BYTES + ((spread * share) >> 64) as usize
 }
 
+/// Returns the table options that all column families have in common: the SST format and the shared block cache.
+fn table_options() -> BlockBasedOptions {
+    static CACHE: OnceLock<Option<Cache>> = OnceLock::new();
+
+    let mut table = BlockBasedOptions::default();
+    table.set_format_version(SST_FORMAT_VERSION);
+    if let Some(cache) = CACHE.get_or_init(|| Cache::new_lru_cache(BLOCK_CACHE_BYTES).ok()) {
+        table.set_block_cache(cache);
+    }
+    table
+}
+
 /// Returns the options of the column family that stores a column.
 pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Options {
-    use std::sync::OnceLock;
-    static CACHE: OnceLock<Cache> = OnceLock::new();
     let mut options = Options::default();
+    // Release binaries support only Snappy. Since 11.5, RocksDB prefers LZ4 if it was built with it.
+    options.set_compression_type(DBCompressionType::Snappy);
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_max_write_buffer_number(WRITE_BUFFERS);
     options.set_target_file_size_base(FILE_BYTES);
@@ -100,11 +121,7 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     options.set_level_zero_slowdown_writes_trigger(SLOWDOWN_TRIGGER);
     options.set_level_zero_stop_writes_trigger(STOP_TRIGGER);
 
-    let mut table = BlockBasedOptions::default();
-    if let Ok(cache) = Cache::new_lru_cache(BLOCK_CACHE_BYTES) {
-        table.set_block_cache(CACHE.get_or_init(|| cache));
-    }
-
+    let mut table = table_options();
     // The index and filter blocks of each open file (about 1% of its size) stay in memory, because each lookup consults
     // several files.
     table.set_block_size(BLOCK_BYTES);
@@ -178,5 +195,66 @@ pub(super) fn version_marker_options(cluster_version: &str) -> Options {
     let mut options = Options::default();
     let name = format!("of a newer release of trireme: this store is of level {cluster_version}");
     options.set_comparator(&name, |one, other| one.cmp(other));
+    options.set_block_based_table_factory(&table_options());
     options
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::super::table_properties::properties_of;
+    use super::super::{Database, descriptors};
+    use super::*;
+
+    /// The highest checksum type that RocksDB 7.8 knows.
+    const XXH3: u8 = 4;
+
+    fn assert_readable_by_rocksdb_7_8(path: &Path) {
+        let bytes = std::fs::read(path).unwrap();
+        // The footer has a checksum type, 40 bytes of block handles, the format version and a magic number.
+        let footer = bytes.last_chunk::<53>().unwrap();
+        assert!(footer[0] <= XXH3, "checksum type {}", footer[0]);
+        assert_eq!(footer[41..45], 5u32.to_le_bytes(), "format version");
+
+        let properties = properties_of(path).unwrap();
+        assert_eq!(properties[&b"rocksdb.compression"[..]], b"Snappy");
+    }
+
+    #[test]
+    fn every_column_family_with_data_writes_the_format_of_rocksdb_7_8() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let names = ["default", "log", "meta", "state-0"].map(String::from);
+        let mut options = options();
+        options.create_if_missing(true);
+        options.create_missing_column_families(true);
+        let families = descriptors(&names, MIN_WRITE_BUFFER_BYTES);
+        let database = Database::open_cf_descriptors(&options, directory.path(), families).unwrap();
+
+        for name in &names {
+            let family = database.cf_handle(name).unwrap();
+            database.put_cf(&family, "key", "value").unwrap();
+            database.flush_cf(&family).unwrap();
+        }
+
+        let files = database.live_files().unwrap();
+        assert_eq!(files.len(), names.len());
+        for file in files {
+            let name = file.name.trim_start_matches('/');
+            assert_readable_by_rocksdb_7_8(&directory.path().join(name));
+        }
+    }
+
+    #[test]
+    fn snapshot_imports_write_the_format_of_rocksdb_7_8() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let path = directory.path().join("import.sst");
+        let options = family_options(Column::State, MIN_WRITE_BUFFER_BYTES);
+        let mut writer = rocksdb::SstFileWriter::create(&options);
+        writer.open(&path).unwrap();
+        writer.put("key", "value").unwrap();
+        writer.finish().unwrap();
+
+        assert_readable_by_rocksdb_7_8(&path);
+    }
 }

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use bytes::{Bytes, BytesMut};
-use rocksdb::{AsColumnFamilyRef, IngestExternalFileOptions, Options, SstFileWriter};
+use rocksdb::{AsColumnFamilyRef, IngestExternalFileOptions, Options, ReadOptions, SstFileWriter};
 
 use super::options::options;
 use super::scrub::verify_database;
@@ -252,7 +252,10 @@ impl RocksCheckpoint {
         std::fs::create_dir_all(&scratch)?;
 
         let result = (|| {
-            let mut iterator = from.raw_iterator_cf(&state);
+            // Each block is read once, so caching would only fill RocksDB's default cache of up to 32 MiB.
+            let mut read = ReadOptions::default();
+            read.fill_cache(false);
+            let mut iterator = from.raw_iterator_cf_opt(&state, read);
             iterator.seek_to_first();
             let mut files = Vec::new();
             while iterator.valid() {

@@ -26,6 +26,17 @@ pub struct TableFamily {
 
 /// Returns the column family of an SST file, or `None` if the file is too damaged to tell.
 pub fn family_of(path: &Path) -> Option<TableFamily> {
+    let properties = properties_of(path)?;
+    let id = properties.get(&b"rocksdb.column.family.id"[..])?;
+    let name = properties.get(&b"rocksdb.column.family.name"[..]);
+    Some(TableFamily {
+        id: u64::take(&mut &id[..]).ok()?,
+        name: String::from_utf8(name.cloned().unwrap_or_default()).ok()?,
+    })
+}
+
+/// Returns the properties of an SST file by name, or `None` if they are unreadable.
+pub fn properties_of(path: &Path) -> Option<BTreeMap<Vec<u8>, Vec<u8>>> {
     let file = File::open(path).ok()?;
     let footer_offset = file
         .metadata()
@@ -39,13 +50,7 @@ pub fn family_of(path: &Path) -> Option<TableFamily> {
     }
 
     let metaindex = read_block(&file, &footer[1..])?;
-    let properties = read_block(&file, metaindex.get(&b"rocksdb.properties"[..])?)?;
-    let id = properties.get(&b"rocksdb.column.family.id"[..])?;
-    let name = properties.get(&b"rocksdb.column.family.name"[..]);
-    Some(TableFamily {
-        id: u64::take(&mut &id[..]).ok()?,
-        name: String::from_utf8(name.cloned().unwrap_or_default()).ok()?,
-    })
+    read_block(&file, metaindex.get(&b"rocksdb.properties"[..])?)
 }
 
 /// Returns the keys and values of the block whose offset and size are at the start of `handle`.
