@@ -19,14 +19,19 @@ pub(super) fn verify_files(database: &Path, synced: &MarkerContent) -> io::Resul
     if let Some(corruption) = wal::find_corruption(database)? {
         return Err(damaged(corruption));
     }
-    wal::verify_manifest(database)?;
+
+    let manifest = current_manifest(database)?;
+    let synced_bytes = synced
+        .sizes
+        .as_ref()
+        .and_then(|sizes| sizes.files.get(&manifest));
+    wal::verify_manifest(database, synced_bytes.copied().unwrap_or(0))?;
+
     match &synced.sizes {
         // Compare the file sizes that were recorded in the `synced` file only if they refer to the current RocksDB
         // manifest. Every open starts a new manifest, so sizes recorded with another manifest predate the last recovery
         // and do not apply.
-        Some(sizes) if sizes.manifest == current_manifest(database)? => {
-            verify_file_sizes(database, sizes)
-        }
+        Some(sizes) if sizes.manifest == manifest => verify_file_sizes(database, sizes),
         _ => Ok(()),
     }
 }

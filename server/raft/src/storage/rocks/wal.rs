@@ -46,14 +46,15 @@ pub(super) fn find_corruption(database: &Path) -> io::Result<Option<String>> {
     Ok(None)
 }
 
-/// Checks the manifest of a database that may have crashed, which can end with a torn write.
-pub(super) fn verify_manifest(database: &Path) -> io::Result<()> {
+/// Checks the manifest of a database that may have crashed, which can end with a torn write after its first
+/// `synced_bytes`.
+pub(super) fn verify_manifest(database: &Path, synced_bytes: u64) -> io::Result<()> {
     let name = current_manifest(database)?;
     let offset = match std::fs::read(database.join(&name)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Err(damaged(format!("db/{name} is missing")));
         }
-        bytes => corrupt_offset(&bytes?),
+        bytes => corrupt_offset_with_synced(&bytes?, synced_bytes),
     };
     offset.map_or(Ok(()), |offset| Err(corrupt_manifest(&name, offset)))
 }
@@ -79,9 +80,17 @@ pub(super) fn verify_checkpoint_manifest(checkpoint: &Path) -> io::Result<()> {
 }
 
 fn corrupt_offset(wal: &[u8]) -> Option<usize> {
+    corrupt_offset_with_synced(wal, 0)
+}
+
+/// Returns the offset of the first invalid record, unless a torn write explains it. No write within the first
+/// `synced_bytes` can be torn.
+fn corrupt_offset_with_synced(wal: &[u8], synced_bytes: u64) -> Option<usize> {
     let invalid = first_invalid(wal)?;
     let intact = (invalid + 1..wal.len()).find(|offset| record_at(wal, *offset).is_some())?;
-    let is_torn = has_unwritten_sector(wal, invalid, intact) && !replay_resumes(wal, invalid);
+    let is_synced = synced_bytes >= intact as u64;
+    let is_torn =
+        !is_synced && has_unwritten_sector(wal, invalid, intact) && !replay_resumes(wal, invalid);
     (!is_torn).then_some(invalid)
 }
 
@@ -232,6 +241,18 @@ mod tests {
             torn[unwritten.clone()].fill(0);
             assert_eq!(corrupt_offset(&torn), None, "{unwritten:?}");
         }
+    }
+
+    #[test]
+    fn a_zeroed_sector_is_corruption_only_if_it_was_synced() {
+        let mut wal = wal_of(&[100, 3_000, 100]);
+        let start = record_end(&wal, 0);
+        let end = record_end(&wal, start);
+        wal[1024..1536].fill(0);
+
+        assert_eq!(corrupt_offset_with_synced(&wal, end as u64), Some(start));
+        // The synced size may have been measured in the middle of a write.
+        assert_eq!(corrupt_offset_with_synced(&wal, 1024), None);
     }
 
     #[test]
