@@ -4,6 +4,7 @@
 mod recorded;
 mod rolling;
 mod snapshots;
+mod store_files;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -102,6 +103,16 @@ fn snapshots_install_across_versions() -> Result<()> {
         &["--servers", "3", "--nodes", "0"],
         snapshots::in_both_directions,
     )
+}
+
+/// Checks that the latest release and the current binary recover each other's store files after a crash. With
+/// `TRIREME_BINARY` set to a release binary, the two link different RocksDB versions.
+#[test]
+#[ignore = "writes several gigabytes; scripts/test.sh long runs it"]
+fn store_files_survive_crashes_across_versions() -> Result<()> {
+    let check_name = "that each version recovers the other's store after a crash";
+    let size = ["--servers", "1", "--nodes", "0"];
+    MixedCluster::run(LATEST, check_name, &size, store_files::alternate_binaries)
 }
 
 /// A test cluster whose servers can be switched between a released binary and the current binary. The released binary
