@@ -1,106 +1,110 @@
 #!/usr/bin/env bash
-# Checks that dpkg upgrades each earlier package, and rolls it back, without a prompt and without losing the user's
-# options. The earlier packages have their release's configuration files and maintainer scripts, but no binaries.
-# Also checks that purging deletes join tokens and keeps data. `e2e_manual` checks the purge of a running node.
-# Usage: scripts/package-upgrades.sh [BINARIES]
+# Upgrades a running server from each earlier package on Debian 12, rolls it back and upgrades it again. No step may
+# prompt, or lose the user's options or the cluster's data. Also checks that purging deletes join tokens and keeps data.
+# Usage: scripts/package-upgrades.sh [ARTIFACTS]
 set -euo pipefail
+artifacts=${1:+$(realpath -m "$1")}
 cd "$(dirname "$0")/.."
-declare -A commits=([0.1.0]=5c8f601f [0.2.0]=ff9cbddf)
-edited_options='OPTIONS="--bootstrap"'
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
-root="$work/root"
+source scripts/release/common.sh
+source scripts/release/machines.sh
+artifacts=${artifacts:-$CARGO_TARGET_DIR/artifacts}
+declare -A COMMITS=([0.1.0]=5c8f601f [0.2.0]=ff9cbddf)
+EDITED_OPTIONS='OPTIONS="--bootstrap --address 192.0.2.11"'
+earlier_packages="$PEERS/earlier-packages"
 
-fail() {
-  echo "package upgrades: $1" >&2
-  exit 1
-}
+# Packages a release's binaries with that release's own script.
+build_earlier_package() (
+  binaries=$(scripts/old-release.sh "$1")
+  work=$(mktemp -d)
+  trap 'rm -rf "$work"' EXIT
+  git archive "${COMMITS[$1]}" | tar --extract --directory "$work"
+  mkdir -p "$work/target/release" "$earlier_packages"
+  zstd --decompress --quiet --output-dir-flat "$work/target/release" "$binaries"/trireme*.zst
+  # The script of 0.2.0 requires the simulator, which is not archived and plays no part in an upgrade.
+  cp /bin/false "$work/target/release/simulation"
+  chmod 755 "$work"/target/release/*
 
-# Usage: build_earlier_package VERSION FILE
-build_earlier_package() {
-  local tree="$work/$1" sources="${commits[$1]}:packaging" name
-  mkdir -p "$tree/DEBIAN" "$tree/etc/default"
-  for name in trireme-server trireme-node; do
-    git show "$sources/$name.default" > "$tree/etc/default/$name"
-    echo "/etc/default/$name" >> "$tree/DEBIAN/conffiles"
+  # Skip the slow compression, and do not derive the dependencies from the host, which may not be Debian 12.
+  sed -i 's/-Zxz -z1/-Zzstd/; s/^depends=.*/depends="librocksdb7.8, libseccomp2, libzstd1"/' "$work/scripts/package.sh"
+  CARGO_TARGET_DIR="$work/target" "$work/scripts/package.sh" > /dev/null
+  mv "$work"/target/*.deb "$earlier_packages/trireme_$1.deb"
+)
+
+# Downloads the libraries that the earlier packages need. The machines have no access to Debian's archive.
+download_libraries() (
+  work=$(mktemp -d)
+  trap 'rm -rf "$work"' EXIT
+  mkdir -p "$work"/{lists,libraries}/partial
+  apt=(apt-get -qq -o "Dir=$1" -o "Dir::State::status=$1/var/lib/dpkg/status" -o "Dir::State::Lists=$work/lists"
+    -o "Dir::Cache=$work" -o "Dir::Cache::Archives=$work/libraries" -o APT::Sandbox::User=root)
+  "${apt[@]}" update --error-on=any || skip "Debian's archive is unreachable"
+  "${apt[@]}" install --download-only librocksdb7.8
+  mv "$work/libraries" "$earlier_packages"
+)
+
+if [ -z "${MACHINES_DIR:-}" ]; then
+  check_prerequisites "$artifacts"
+  git show --quiet "${COMMITS[@]}" > /dev/null 2>&1 || skip 'the earlier releases are not in the Git history'
+  root=$(scripts/release/debian-root.sh 12)
+  for version in "${!COMMITS[@]}"; do
+    [ -e "$earlier_packages/trireme_$version.deb" ] || build_earlier_package "$version"
   done
-  for name in postinst prerm postrm; do
-    git show "$sources/$name" | install -m 755 /dev/stdin "$tree/DEBIAN/$name"
-  done
-  git show "$sources/control" \
-    | sed "s/VERSION/$1/; s/ARCHITECTURE/all/; /SIZE/d; /DEPENDS/d" > "$tree/DEBIAN/control"
-  dpkg-deb --build "$tree" "$2" > /dev/null
-}
-
-create_empty_root() {
-  rm -rf "$root"
-  mkdir -p "$root/bin" "$root/var/lib/dpkg"
-  cp /bin/busybox "$root/bin"
-  chroot "$root" /bin/busybox --install /bin
-}
-
-# Runs dpkg so that a prompt fails, even if dpkg's configuration on this machine would answer it.
-run_dpkg() {
-  if ! dpkg --root "$root" --log /dev/null --force-depends --refuse-confold,confdef,confnew "$@" < /dev/null > "$work/log" 2>&1; then
-    cat "$work/log" >&2
-    fail "dpkg $* failed"
-  fi
-}
-
-edit_options() {
-  echo "$edited_options" > "$root/etc/default/trireme-server"
-}
-
-install_and_check() {
-  run_dpkg --install "$1"
-  [ "$(cat "$root/etc/default/trireme-server")" = "$edited_options" ] || fail "$1 replaced the user's options"
-  [ "$(stat -c %a "$root/etc/default/trireme-node")" = 600 ] || fail "$1 left no private options file for the node"
-}
-
-# Usage: purge_and_check [FILE...]
-# Creates the files first, and checks that they survive the purge.
-purge_and_check() {
-  local token_files=(/etc/trireme/{token,config.yaml,config.yaml.d/join.yaml,config.yaml.d/join.yml})
-  local file
-  for file in "${token_files[@]}" "$@"; do install -D -m 600 /dev/null "$root$file"; done
-
-  run_dpkg --remove trireme
-  for file in "${token_files[@]}"; do
-    [ -e "$root$file" ] || fail "removing the package without purging it deleted $file"
-  done
-
-  run_dpkg --purge trireme
-  for file in "${token_files[@]}"; do
-    [ ! -e "$root$file" ] || fail "purging left $file"
-  done
-  for file in "$@"; do
-    [ -e "$root$file" ] || fail "purging deleted $file"
-  done
-  if compgen -G "$root/etc/default/trireme-*"; then fail 'purging left these files'; fi
-}
-
-if ! git show --quiet "${commits[@]}" > /dev/null 2>&1; then
-  echo 'package upgrades: the earlier releases are not in the Git history'
-  exit 75
+  [ -d "$earlier_packages/libraries" ] || download_libraries "$root"
+  run_isolated scripts/package-upgrades.sh "$artifacts"
+  exit
 fi
-scripts/package.sh "$work/current" "$@" > /dev/null
-current=$(echo "$work"/current/*.deb)
 
-for version in "${!commits[@]}"; do
-  earlier="$work/trireme_$version.deb"
-  build_earlier_package "$version" "$earlier"
-  create_empty_root
-  run_dpkg --install "$earlier"
-  edit_options
-  for package in "$current" "$earlier" "$current"; do install_and_check "$package"; done
-  purge_and_check /etc/trireme/secrets.key /var/lib/trireme/{server/tls/ca-key.pem,node/node.json}
-  echo "package upgrades: upgrade from $version, rollback and purge passed"
+# Standard input is empty, so a prompt fails the installation.
+install_package() {
+  on "$machine" "apt-get install --yes --allow-downgrades -o Dpkg::Options::=--refuse-confold,confdef,confnew /mnt/trireme_$1.deb"
+  on "$machine" "dpkg-query --show trireme | cut -f2 | grep -xF $1"
+}
+
+# Usage: write_data STEP
+# Restarts the server afterwards, so that this release's RocksDB also writes the data to a table file.
+write_data() {
+  wait_on "$machine" 'kubectl get namespace default'
+  on "$machine" "kubectl create secret generic step-$1 --from-literal step=$1"
+  on "$machine" 'kubectl get secrets -o "jsonpath={.items[*].metadata.uid} {.items[*].data}" > /root/data'
+  on "$machine" 'systemctl restart trireme-server'
+}
+
+check_server() {
+  on "$machine" "test /proc/$(main_pid "$machine" trireme-server)/exe -ef /usr/bin/trireme"
+  on "$machine" 'systemctl is-enabled trireme-server'
+  on "$machine" "echo '$EDITED_OPTIONS' | cmp - /etc/default/trireme-server"
+  on "$machine" 'stat -c %a /etc/default/trireme-node | grep -x 600'
+  wait_on "$machine" 'kubectl get secrets -o "jsonpath={.items[*].metadata.uid} {.items[*].data}" | cmp - /root/data'
+}
+
+check_purge() {
+  local token_files='/etc/trireme/{token,server-token,node-token,config.yaml,config.yaml.d/join.{yaml,yml}}'
+  on "$machine" "touch $token_files /etc/trireme/secrets.key"
+  on "$machine" "apt-get remove --yes trireme; ls $token_files /etc/default/trireme-server"
+  on "$machine" 'apt-get purge --yes trireme; ls /etc/trireme/secrets.key /var/lib/trireme/server/tls/ca-key.pem'
+  on "$machine" '! find /etc -path "*trireme*" ! -type d ! -name secrets.key | grep .'
+}
+
+create_network
+cp -r "$earlier_packages"/* "$MACHINES_DIR/shared"
+cp "$artifacts/trireme_${VERSION}_$HOST_ARCHITECTURE.deb" "$MACHINES_DIR/shared/trireme_$VERSION.deb"
+
+for earlier in "${!COMMITS[@]}"; do
+  machine="from-${earlier//./-}"
+  boot "$machine" 12 192.0.2.11
+  on "$machine" 'dpkg --install /mnt/libraries/*.deb'
+  install_package "$earlier"
+  on "$machine" "echo '$EDITED_OPTIONS' > /etc/default/trireme-server; systemctl enable --now trireme-server"
+
+  step=0
+  for version in "$VERSION" "$earlier" "$VERSION"; do
+    step=$((step + 1))
+    write_data "$step"
+    install_package "$version"
+    check_server
+  done
+
+  check_purge
+  power_off "$machine"
+  echo "package-upgrades: upgrade from $earlier, rollback and purge passed"
 done
-
-create_empty_root
-run_dpkg --install "$current"
-edit_options
-install_and_check "$current"
-purge_and_check
-[ ! -e "$root/etc/trireme" ] || fail 'purging left /etc/trireme'
-echo 'package upgrades: new installation, reinstallation and purge passed'
