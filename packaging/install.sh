@@ -7,8 +7,8 @@ VERSION='@VERSION@'
 MIN_GLIBC='@GLIBC@'
 DEFAULT_LOCATION='@DOWNLOAD_URL@'
 PREFIX=/usr/local
-# This version rejects `numgen` in a concatenated map key.
-NEWEST_UNSUPPORTED_NFT=1.0.2
+# The oldest version with which nodes are tested.
+MIN_NFT=1.0.2
 # Allows for a joining server to download a snapshot.
 DEFAULT_START_TIMEOUT_SECONDS=300
 # Allows for the automatic upgrades that run after a machine's first boot.
@@ -272,8 +272,8 @@ OPTIONS=\"$flags\""
 check_nftables() {
   has_command nft || fail 'a node requires nftables; install it, and run this script again'
   nft_version=$(nft --version | cut -d' ' -f2)
-  if ! is_older "$NEWEST_UNSUPPORTED_NFT" "${nft_version#v}"; then
-    fail "nftables $nft_version cannot load a node's Service rules; install a newer version, and run this script again"
+  if is_older "${nft_version#v}" "$MIN_NFT"; then
+    fail "a node requires nftables $MIN_NFT or later, but found $nft_version; install a newer version, and run this script again"
   fi
 }
 

@@ -23,6 +23,7 @@
 mod desired;
 mod diff;
 mod element;
+mod legacy;
 mod loopback;
 mod table;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::net::Ipv4Addr;
 
-use super::ServiceRulesConfig;
 use super::desired::{Frontend, Key, SourceFilter, Value};
+use super::{ServiceRulesConfig, legacy};
 use crate::intercept::PROBE_MARK;
 use crate::pod::{LINK_PREFIX, POD_GATEWAY};
 use crate::route::VXLAN_INTERFACE;
@@ -211,6 +211,17 @@ impl Chains {
             .ceilings
             .iter()
             .all(|(kind, ceiling)| self.ceilings.get(kind).is_some_and(|own| own >= ceiling))
+    }
+
+    /// Returns the longest session affinity timeout, if any chain has one.
+    fn max_affinity_timeout_s(&self) -> Option<u32> {
+        self.ceilings
+            .keys()
+            .filter_map(|(_, selection, _)| match selection {
+                Selection::Random => None,
+                Selection::Sticky { timeout_s } => Some(*timeout_s),
+            })
+            .max()
     }
 
     fn iter(&self) -> impl Iterator<Item = Chain> {
@@ -437,8 +448,16 @@ pub(super) fn script<A: Address>(
 }}
 "
     );
+
+    let is_legacy_nft = legacy::is_required();
+    if is_legacy_nft {
+        script = legacy::pass_index_in_priority(&script);
+        if let Some(timeout_s) = chains.max_affinity_timeout_s() {
+            script = legacy::set_affinity_timeout(&script, timeout_s);
+        }
+    }
     if !is_ipv4 {
-        script = hash_affinity_keys(&script);
+        script = hash_affinity_keys(&script, is_legacy_nft);
     }
     A::translate_rules(script)
 }
@@ -446,8 +465,14 @@ pub(super) fn script<A: Address>(
 /// In the IPv6 script, replaces the session affinity key with two hashes of that key. The full IPv6 key is too long,
 /// because nft 1.0 limits the keys of dynamically added elements to 16 bytes. If two clients collide on both hashes,
 /// they are sent to the same endpoint.
-fn hash_affinity_keys(script: &str) -> String {
+fn hash_affinity_keys(script: &str, is_legacy_nft: bool) -> String {
     let hash = |seed: u8| format!("jhash {CLIENT} mod {} seed {seed}", u32::MAX);
+    if is_legacy_nft {
+        // nft 1.0.2 cannot concatenate hashes, so the key is a single one. `numgen` only declares a 32-bit integer.
+        return script
+            .replace(CLIENT, &hash(1))
+            .replace(CLIENT_TYPE, "typeof numgen random mod 2 : ct mark");
+    }
     script
         .replace(CLIENT, &format!("{} . {}", hash(1), hash(2)))
         .replace(CLIENT_TYPE, "typeof @nh,64,32 . @nh,96,32 : ct mark")
