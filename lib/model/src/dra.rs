@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
+use k8s_openapi::api::core::v1::PodResourceClaim;
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 use serde_json::Value;
 
 use crate::json::{items, text};
 use crate::meta;
+use crate::pod_parts::PodParts;
 
 pub const GROUP: &str = crate::kinds::resource::GROUP;
 /// Finalizer that protects a ResourceClaim while the scheduler has devices allocated to it.
@@ -31,18 +32,18 @@ pub const MAX_CONSUMERS: usize = 256;
 /// Returns each entry of the pod's `spec.resourceClaims`, paired with the name of the ResourceClaim object that it
 /// refers to. The name is `None` if that object has not been generated from its template yet. An entry is skipped if
 /// the pod's status says that it needs no ResourceClaim.
-pub fn claims_of(pod: &Pod) -> impl Iterator<Item = (&PodResourceClaim, Option<&str>)> {
+pub fn claims_of(pod: &dyn PodParts) -> impl Iterator<Item = (&PodResourceClaim, Option<&str>)> {
     let entries = pod
-        .spec
-        .iter()
+        .spec()
+        .into_iter()
         .flat_map(|spec| spec.resource_claims.iter().flatten());
     entries.filter_map(|entry| {
         if let Some(name) = &entry.resource_claim_name {
             return Some((entry, Some(name.as_str())));
         }
         let mut generated = pod
-            .status
-            .iter()
+            .status()
+            .into_iter()
             .flat_map(|status| status.resource_claim_statuses.iter().flatten());
         match generated.find(|generated| generated.name == entry.name) {
             None => Some((entry, None)),
@@ -51,19 +52,19 @@ pub fn claims_of(pod: &Pod) -> impl Iterator<Item = (&PodResourceClaim, Option<&
     })
 }
 
-pub fn is_reserved_for(claim: &ResourceClaim, pod: &Pod) -> bool {
+pub fn is_reserved_for(claim: &ResourceClaim, pod: &dyn PodParts) -> bool {
     let mut consumers = claim
         .status
         .iter()
         .flat_map(|status| status.reserved_for.iter().flatten());
-    consumers.any(|consumer| Some(&consumer.uid) == pod.metadata.uid.as_ref())
+    consumers.any(|consumer| Some(&consumer.uid) == pod.metadata().uid.as_ref())
 }
 
 /// Returns true if the pod is the claim's controller, which is required for claims generated from a template.
-pub fn is_controlled_by(claim: &ResourceClaim, pod: &Pod) -> bool {
+pub fn is_controlled_by(claim: &ResourceClaim, pod: &dyn PodParts) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     owners.any(|owner| {
-        owner.controller == Some(true) && Some(&owner.uid) == pod.metadata.uid.as_ref()
+        owner.controller == Some(true) && Some(&owner.uid) == pod.metadata().uid.as_ref()
     })
 }
 

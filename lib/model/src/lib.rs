@@ -35,6 +35,7 @@ pub mod mirror_pod;
 pub mod object_rules;
 pub mod patch;
 pub mod pod_network;
+pub mod pod_parts;
 pub mod quota;
 pub mod resize;
 pub mod scale;

@@ -20,6 +20,7 @@ use serde_json::Value;
 
 use crate::dra::MAX_ALLOCATION_RESULTS;
 use crate::kinds::{self, Kind};
+use crate::pod_parts::PodParts;
 use crate::quantity::{Format, Quantity};
 use crate::resize;
 use crate::typed::Typed;
@@ -44,7 +45,7 @@ const DEVICE_CLASS_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
 /// An object whose quota usage is calculated.
 #[derive(Clone, Copy)]
 pub enum Subject<'a> {
-    Pod(&'a Pod),
+    Pod(&'a dyn PodParts),
     Service(&'a Service),
     Claim(&'a PersistentVolumeClaim),
     Devices(&'a ResourceClaim),
@@ -190,20 +191,17 @@ pub fn usage(kind: &Kind, subject: Subject<'_>, now: Timestamp) -> Amounts {
 
 /// Returns the time from which a pod stops consuming quota. A pod that still exists after its deletion grace period is
 /// considered stuck on a lost node, and no longer counts against the quota.
-pub fn usage_ends_at(pod: &Pod) -> Option<Timestamp> {
-    let phase = pod
-        .status
-        .as_ref()
-        .and_then(|status| status.phase.as_deref());
+pub fn usage_ends_at(pod: &dyn PodParts) -> Option<Timestamp> {
+    let phase = pod.status().and_then(|status| status.phase.as_deref());
     if matches!(phase, Some("Succeeded" | "Failed")) {
         return Some(Timestamp::MIN);
     }
-    let at = pod.metadata.deletion_timestamp.as_ref()?.0;
-    let grace = pod.metadata.deletion_grace_period_seconds?;
+    let at = pod.metadata().deletion_timestamp.as_ref()?.0;
+    let grace = pod.metadata().deletion_grace_period_seconds?;
     at.checked_add(SignedDuration::from_secs(grace)).ok()
 }
 
-fn add_pod_usage(pod: &Pod, used: &mut Amounts) {
+fn add_pod_usage(pod: &dyn PodParts, used: &mut Amounts) {
     used.insert("pods".to_owned(), count_quantity(1));
     for (name, amount) in requests(pod) {
         if COMPUTE_RESOURCES.contains(&name.as_str()) || name.starts_with("hugepages-") {
@@ -323,8 +321,8 @@ fn limits_of(resources: &ResourceRequirements) -> Option<&BTreeMap<String, Raw>>
 
 /// Returns a pod's effective resource requests: the most that its containers request at any one time, plus the pod
 /// overhead.
-pub fn requests(pod: &Pod) -> Amounts {
-    let Some(spec) = &pod.spec else {
+pub fn requests(pod: &dyn PodParts) -> Amounts {
+    let Some(spec) = pod.spec() else {
         return Amounts::new();
     };
     let mut total = pod_total(pod, spec, resize::Side::Requests);
@@ -333,8 +331,8 @@ pub fn requests(pod: &Pod) -> Amounts {
 }
 
 /// Returns a pod's effective limits, calculated like [`requests`].
-pub fn limits(pod: &Pod) -> Amounts {
-    let Some(spec) = &pod.spec else {
+pub fn limits(pod: &dyn PodParts) -> Amounts {
+    let Some(spec) = pod.spec() else {
         return Amounts::new();
     };
     let mut total = pod_total(pod, spec, resize::Side::Limits);
@@ -347,14 +345,14 @@ pub fn limits(pod: &Pod) -> Amounts {
 
 /// Returns a copy of a pod with only its spec. [`requests`] and [`limits`] of the copy are the desired amounts, whatever
 /// the state of a resize.
-pub fn spec_only(pod: &Pod) -> Pod {
+pub fn spec_only(pod: &dyn PodParts) -> Pod {
     Pod {
-        spec: pod.spec.clone(),
+        spec: pod.spec().cloned(),
         ..Pod::default()
     }
 }
 
-fn pod_total(pod: &Pod, spec: &PodSpec, side: resize::Side) -> Amounts {
+fn pod_total(pod: &dyn PodParts, spec: &PodSpec, side: resize::Side) -> Amounts {
     let amounts_of =
         |container: &Container| read(Some(&*resize::effective_resources(pod, container, side)));
     let mut running = Amounts::new();
@@ -396,8 +394,11 @@ fn max_assign(total: &mut Amounts, other: &Amounts) {
 
 /// Checks that every container sets the requests and limits that a ResourceQuota requires. `names` lists the resources
 /// that the quota limits. Returns the Kubernetes error message if a request or limit is missing.
-pub fn missing_requirements<'a>(pod: &Pod, names: impl Iterator<Item = &'a str>) -> Option<String> {
-    let spec = pod.spec.as_ref()?;
+pub fn missing_requirements<'a>(
+    pod: &dyn PodParts,
+    names: impl Iterator<Item = &'a str>,
+) -> Option<String> {
+    let spec = pod.spec()?;
     let has_amounts = |resources: &ResourceRequirements| {
         let mut lists = requests_of(resources)
             .into_iter()

@@ -4,9 +4,10 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, ResourceRequirements};
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Raw;
 
+use crate::pod_parts::PodParts;
 use crate::quantity::Quantity;
 
 /// Pod condition that explains why the node has not accepted a resize. Present only while the resize is pending.
@@ -41,7 +42,7 @@ impl Side {
 /// Returns a container's effective resources: the maximum of its desired, allocated and actual values. The desired
 /// values of an infeasible resize are ignored.
 pub fn effective_resources<'a>(
-    pod: &'a Pod,
+    pod: &'a dyn PodParts,
     container: &'a Container,
     side: Side,
 ) -> Cow<'a, Amounts> {
@@ -61,12 +62,12 @@ pub fn effective_resources<'a>(
 
 /// Returns the effective pod-level requests or limits: the maximum of the desired, allocated and actual values, as for
 /// a container. The result is empty if the pod spec sets none.
-pub fn effective_pod_resources(pod: &Pod, side: Side) -> Cow<'_, Amounts> {
-    let pod_level = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+pub fn effective_pod_resources(pod: &dyn PodParts, side: Side) -> Cow<'_, Amounts> {
+    let pod_level = pod.spec().and_then(|spec| spec.resources.as_ref());
     let Some(desired) = pod_level.and_then(|resources| side.of(resources)) else {
         return Cow::Borrowed(&EMPTY);
     };
-    let status = pod.status.as_ref();
+    let status = pod.status();
     let allocated = status.and_then(|status| status.allocated_resources.as_ref());
     let actual = status.and_then(|status| status.resources.as_ref());
     max_resources(
@@ -77,18 +78,18 @@ pub fn effective_pod_resources(pod: &Pod, side: Side) -> Cow<'_, Amounts> {
     )
 }
 
-fn status_of<'a>(pod: &'a Pod, container: &str) -> Option<&'a ContainerStatus> {
-    let status = pod.status.as_ref()?;
+fn status_of<'a>(pod: &'a dyn PodParts, container: &str) -> Option<&'a ContainerStatus> {
+    let status = pod.status()?;
     let of = |list: &'a Option<Vec<ContainerStatus>>| list.iter().flatten();
     of(&status.container_statuses)
         .chain(of(&status.init_container_statuses))
         .find(|status| status.name == container)
 }
 
-fn is_infeasible(pod: &Pod) -> bool {
+fn is_infeasible(pod: &dyn PodParts) -> bool {
     let mut conditions = pod
-        .status
-        .iter()
+        .status()
+        .into_iter()
         .flat_map(|status| &status.conditions)
         .flatten();
     conditions.any(|condition| {
@@ -97,7 +98,7 @@ fn is_infeasible(pod: &Pod) -> bool {
 }
 
 fn max_resources<'a>(
-    pod: &Pod,
+    pod: &dyn PodParts,
     desired: Option<&'a Amounts>,
     allocated: Option<&'a Amounts>,
     actual: Option<&'a Amounts>,

@@ -1,7 +1,6 @@
 //! Dynamic Resource Allocation (DRA): ResourceClaim helpers shared by the scheduler and the controllers.
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceTaint, DeviceToleration, ResourceClaim, ResourceClaimConsumerReference,
 };
@@ -13,6 +12,7 @@ use trireme_reconcile::{Action, ObjectKey, Subresource};
 
 use crate::digest::{fnv1a, name_suffix};
 use crate::encoding::object_value;
+use crate::pod::Pod;
 use crate::references::consumers;
 use crate::view::View;
 

@@ -36,6 +36,7 @@ mod toleration;
 pub mod view;
 
 pub use control::{Configuration, Controller, controllers, metric_queries};
+pub use pod::Pod;
 pub use trireme_reconcile::{
     Absent, Action, Change, EventKind, EventRecord, Intent, ObjectKey, Plan, Propagation,
     Regarding, Subresource,

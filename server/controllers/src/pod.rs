@@ -1,7 +1,11 @@
-//! Pod status helpers: conditions, readiness and availability.
+//! Pods, and helpers for their conditions, readiness and availability.
+
+mod compact;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Pod, PodCondition};
+use k8s_openapi::api::core::v1::PodCondition;
+
+pub use compact::Pod;
 
 pub(crate) fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
     pod.status
@@ -82,11 +86,7 @@ pub(crate) fn availability(
 
 /// Returns the name of the node that a pod is bound to.
 pub(crate) fn node_of(pod: &Pod) -> Option<&str> {
-    pod.spec
-        .as_ref()?
-        .node_name
-        .as_deref()
-        .filter(|name| !name.is_empty())
+    pod.node_name.as_deref().filter(|name| !name.is_empty())
 }
 
 pub(crate) fn phase_of(pod: &Pod) -> &str {

@@ -1,10 +1,9 @@
 //! PodGroup membership, shared by gang scheduling and the PodGroup controller.
 
-use k8s_openapi::api::core::v1::Pod;
 use trireme_model::kinds::Kind;
 use trireme_reconcile::ObjectKey;
 
-use crate::pod::{is_terminating, node_of, phase_of};
+use crate::pod::{Pod, is_terminating, node_of, phase_of};
 use crate::view::View;
 
 /// Returns true if the pod counts towards its group's minimum. A succeeded pod counts, but a failed one must be

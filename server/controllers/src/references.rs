@@ -1,12 +1,14 @@
 //! References between pods, PVCs, PVs, VolumeAttachments and ResourceClaims. The controllers' cache indexes objects by
 //! these references.
 
-use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReference};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use trireme_model::dra;
 use trireme_model::volumes::claim_of;
 use trireme_reconcile::ObjectKey;
+
+use crate::pod::Pod;
 
 /// Returns the PVCs that a pod mounts, each with a flag that is true if the PVC belongs to an ephemeral volume.
 pub(crate) fn claims_of(pod: &Pod) -> impl Iterator<Item = (ObjectKey, bool)> + '_ {

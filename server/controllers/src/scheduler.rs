@@ -40,14 +40,14 @@ mod what_if;
 use std::sync::Arc;
 
 use jiff::SignedDuration;
-use k8s_openapi::api::core::v1::{Pod, PodCondition};
+use k8s_openapi::api::core::v1::PodCondition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::scheduler;
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 
 use crate::encoding::{object_value, truncate_to_seconds};
-use crate::pod::condition;
+use crate::pod::{Pod, condition};
 use crate::view::View;
 
 pub use explain::{Explanation, NodeExplanation, PluginScore, Reason, explain};
@@ -125,7 +125,7 @@ pub fn is_scheduler_config(kind: &Kind, key: &ObjectKey) -> bool {
 
 /// Returns the pod's `spec.schedulerName`, which is empty for the default scheduler.
 fn scheduler_name_of(pod: &Pod) -> &str {
-    let spec = pod.spec.as_ref();
+    let spec = pod.spec.as_deref();
     let name = spec.and_then(|spec| spec.scheduler_name.as_deref());
     name.unwrap_or_default()
 }
@@ -133,14 +133,14 @@ fn scheduler_name_of(pod: &Pod) -> &str {
 fn is_gated(pod: &Pod) -> bool {
     let gates = pod
         .spec
-        .as_ref()
+        .as_deref()
         .and_then(|spec| spec.scheduling_gates.as_ref());
     gates.is_some_and(|gates| !gates.is_empty())
 }
 
 fn priority(pod: &Pod) -> i32 {
     pod.spec
-        .as_ref()
+        .as_deref()
         .and_then(|spec| spec.priority)
         .unwrap_or(0)
 }

@@ -20,11 +20,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::Pod;
 use trireme_model::kinds::{self, Kind, Kinds};
 use trireme_reconcile::ObjectKey;
 
-use crate::pod::node_of;
+use crate::pod::{Pod, node_of};
 
 pub use certificate::CsrSummary;
 pub use crd::CrdSummary;
@@ -194,11 +193,14 @@ impl View {
     /// Adds or replaces an already decoded object in the cache, and returns it as it was before and after.
     /// [`View::update`] does the same for an object in JSON form.
     pub fn upsert(&mut self, object: Object) -> Transition {
+        let key = ObjectKey::of(object.metadata());
         let object = match object {
-            Object::Pod(pod) => Object::Pod(self.with_assumption(pod)),
+            Object::Pod(mut pod) => {
+                self.share_spec(&key, &mut pod);
+                Object::Pod(self.with_assumption(&key, pod))
+            }
             object => object,
         };
-        let key = ObjectKey::of(object.metadata());
         let before = self.get(object.kind(), &key);
         self.index.update(&key, before.as_ref(), Some(&object));
         if let Some(before) = &before {
@@ -213,6 +215,21 @@ impl View {
             key,
             before,
             after: Some(object),
+        }
+    }
+
+    /// Replaces the spec of a newly decoded pod with an equal one of its previous version or of an adjacent pod. A
+    /// workload's pods have adjacent keys.
+    fn share_spec(&self, key: &ObjectKey, pod: &mut Arc<Pod>) {
+        let Some(pod) = Arc::get_mut(pod) else {
+            return;
+        };
+        let pods = &self.objects.pods;
+        let has_equal_spec = |(_, other): &(_, &Arc<Pod>)| other.spec == pod.spec;
+        let following = pods.range(key..).next().filter(has_equal_spec);
+        let preceding = || pods.range(..key).next_back().filter(has_equal_spec);
+        if let Some((_, other)) = following.or_else(preceding) {
+            pod.spec = other.spec.clone();
         }
     }
 
@@ -268,9 +285,7 @@ impl View {
             .insert(pod.clone(), (count.saturating_add(1), until));
         if let Some(existing) = self.objects.pods.get(pod).cloned() {
             let mut existing = Arc::unwrap_or_clone(existing);
-            if let Some(spec) = existing.spec.as_mut() {
-                spec.node_name = None;
-            }
+            existing.node_name = None;
             self.upsert(Object::Pod(Arc::new(existing)));
         }
     }
@@ -317,24 +332,17 @@ impl View {
     /// Sets `spec.nodeName` on an updated pod if the scheduler has bound the pod but the watch has not delivered the
     /// binding yet. Before it delivers the binding, the watch may deliver an earlier update in which the pod is still
     /// unbound.
-    fn with_assumption(&mut self, pod: Arc<Pod>) -> Arc<Pod> {
-        let key = ObjectKey::of(&pod.metadata);
-        let Some((uid, node)) = self.assumed.get(&key) else {
+    fn with_assumption(&mut self, key: &ObjectKey, pod: Arc<Pod>) -> Arc<Pod> {
+        let Some((uid, node)) = self.assumed.get(key) else {
             return pod;
         };
-        let bound = pod
-            .spec
-            .as_ref()
-            .is_some_and(|spec| spec.node_name.as_deref().is_some_and(|n| !n.is_empty()));
-        if bound || pod.metadata.uid.as_deref() != Some(uid) {
-            self.assumed.remove(&key);
-            self.failed_bindings.remove(&key);
+        if node_of(&pod).is_some() || pod.metadata.uid.as_deref() != Some(uid) {
+            self.assumed.remove(key);
+            self.failed_bindings.remove(key);
             return pod;
         }
         let mut pod = Arc::unwrap_or_clone(pod);
-        if let Some(spec) = pod.spec.as_mut() {
-            spec.node_name = Some(node.clone());
-        }
+        pod.node_name = Some(node.clone());
         Arc::new(pod)
     }
 
@@ -352,6 +360,33 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn replicas_share_a_spec_until_one_differs() {
+        use trireme_model::typed::Written;
+
+        let mut view = View::new(Timestamp::UNIX_EPOCH);
+        let mut upsert = |name: &str, image: &str| {
+            let pod = json!({
+                "apiVersion": "v1",
+                "kind": "Pod",
+                "metadata": {"namespace": "default", "name": name, "uid": name},
+                "spec": {"nodeName": name, "containers": [{"name": "app", "image": image}]},
+            });
+            let transition = view
+                .update(kinds::POD, Change::Upsert(pod.clone()))
+                .unwrap();
+            let cached = transition.after.unwrap().pod().unwrap().clone();
+            assert_eq!(cached.write().unwrap(), pod);
+            cached.spec.clone().unwrap()
+        };
+
+        let shared = upsert("web-b", "web:1");
+        assert!(Arc::ptr_eq(&shared, &upsert("web-a", "web:1")));
+        assert!(Arc::ptr_eq(&shared, &upsert("web-c", "web:1")));
+        assert!(!Arc::ptr_eq(&shared, &upsert("web-b", "web:2")));
+        assert!(Arc::ptr_eq(&shared, &upsert("web-a", "web:1")));
+    }
 
     #[test]
     fn a_failure_is_kept_only_while_its_workload_exists() {

@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::{Amounts, DEVICE_CLASS_SUFFIX, Subject, add, add_device_usage, usage};
 use crate::dra::{CLASS_RESOURCE_PREFIX, EXTENDED_ANNOTATION};
 use crate::kinds::{self, Kind};
+use crate::pod_parts::PodParts;
 use crate::quantity::Quantity;
 use crate::typed::Typed;
 
@@ -37,10 +38,10 @@ impl ExtendedUsage {
         self.resource_by_class.extend(name.zip(resource));
     }
 
-    pub fn add_pod(&mut self, pod: &Pod, now: Timestamp) {
+    pub fn add_pod(&mut self, pod: &dyn PodParts, now: Timestamp) {
         let mut credit = usage(kinds::POD, Subject::Pod(pod), now);
         credit.retain(|name, _| is_extended_request(name));
-        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let uid = pod.metadata().uid.clone().unwrap_or_default();
         self.credit_by_pod.insert(uid, credit);
     }
 

@@ -1,11 +1,12 @@
 //! ResourceQuota scopes, which select the pods or claims that a quota applies to.
 
 use k8s_openapi::api::core::v1::{
-    Container, PersistentVolumeClaim, Pod, PodAffinityTerm, PodSpec, ResourceQuotaSpec,
+    Container, PersistentVolumeClaim, PodAffinityTerm, PodSpec, ResourceQuotaSpec,
     ScopedResourceSelectorRequirement as Requirement,
 };
 
 use super::read;
+use crate::pod_parts::PodParts;
 
 /// The supported ResourceQuota scopes. Only `PriorityClass` and `VolumeAttributesClass` take values. The others are
 /// boolean conditions on the pod.
@@ -26,8 +27,8 @@ pub(super) fn has_any(spec: &ResourceQuotaSpec) -> bool {
         || selector_requirements(spec).next().is_some()
 }
 
-pub(super) fn matches_pod(spec: &ResourceQuotaSpec, pod: &Pod) -> bool {
-    let Some(pod_spec) = &pod.spec else {
+pub(super) fn matches_pod(spec: &ResourceQuotaSpec, pod: &dyn PodParts) -> bool {
+    let Some(pod_spec) = pod.spec() else {
         return false;
     };
     all_requirements(spec, &|scope, operator, values| {

@@ -4,14 +4,14 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, Service, ServicePort};
+use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::validate::name::qualified;
 use trireme_reconcile::ObjectKey;
 
 use crate::labels::{Labels, map_selects};
-use crate::pod::{is_finished, is_ready, is_terminating, node_of};
+use crate::pod::{Pod, is_finished, is_ready, is_terminating, node_of};
 use crate::view::{Object, View};
 
 /// Label on the Endpoints and EndpointSlices of a headless Service.
@@ -102,7 +102,7 @@ pub(super) fn valid_app_protocol(app_protocol: Option<&String>) -> Option<String
 
 /// Returns the pod's `spec.hostname` if its `spec.subdomain` is the name of the Service.
 pub(super) fn hostname(pod: &Pod, service: &Service) -> Option<String> {
-    let spec = pod.spec.as_ref()?;
+    let spec = pod.spec.as_deref()?;
     let subdomain_matches = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
     spec.hostname
         .clone()
@@ -145,7 +145,7 @@ fn resolve_target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
         Some(IntOrString::String(name)) => name,
     };
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
-    let spec = pod.spec.as_ref()?;
+    let spec = pod.spec.as_deref()?;
     let sidecars = spec.init_containers.iter().flatten();
     let sidecars =
         sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, DaemonSetStatus};
-use k8s_openapi::api::core::v1::Pod;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
@@ -19,7 +18,7 @@ use super::pod_control::{NameGenerator, Parent, slow_start_wave};
 use super::replicas::{BURST_REPLICAS, workloads_for_pod};
 use super::{Controller, is_namespace_terminating};
 use crate::encoding::{nonzero, object_value};
-use crate::pod::{availability, is_finished, is_ready, is_terminating, phase_of};
+use crate::pod::{Pod, availability, is_finished, is_ready, is_terminating, phase_of};
 use crate::view::{Object, View};
 
 use placement::NodePlacement;

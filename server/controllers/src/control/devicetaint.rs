@@ -1,7 +1,6 @@
 //! Device taint eviction controller for Dynamic Resource Allocation (DRA). It evicts a pod that uses a device with a
 //! `NoExecute` taint, if the pod's ResourceClaim does not tolerate the taint or the toleration has expired.
 
-use k8s_openapi::api::core::v1::Pod;
 use trireme_model::dra::is_reserved_for;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagation};
@@ -9,7 +8,7 @@ use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagatio
 use super::{Controller, disruption_condition};
 use crate::dra::eviction;
 use crate::encoding::object_value;
-use crate::pod::{is_active, node_of};
+use crate::pod::{Pod, is_active, node_of};
 use crate::references::used_by;
 use crate::view::{Object, View};
 

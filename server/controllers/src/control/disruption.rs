@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::SignedDuration;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{
     PodDisruptionBudget, PodDisruptionBudgetSpec, PodDisruptionBudgetStatus,
 };
@@ -20,7 +19,7 @@ use super::Controller;
 use crate::encoding::{object_value, truncate_to_seconds};
 use crate::labels::{Labels, selects};
 use crate::planted::{self, Bug};
-use crate::pod::{is_ready, is_terminating};
+use crate::pod::{Pod, is_ready, is_terminating};
 use crate::view::{Object, View, controller_of};
 
 const NAME: &str = "disruption-controller";

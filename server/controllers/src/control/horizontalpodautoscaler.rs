@@ -14,7 +14,6 @@ use k8s_openapi::api::autoscaling::v2::{
     HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition, HorizontalPodAutoscalerStatus,
     MetricSpec, MetricStatus,
 };
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};
@@ -23,6 +22,7 @@ use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Subresourc
 use super::Controller;
 use crate::encoding::{object_value, truncate_to_seconds};
 use crate::labels::selects;
+use crate::pod::Pod;
 use crate::view::{Object, View};
 
 pub use custom_metrics::metric_queries;

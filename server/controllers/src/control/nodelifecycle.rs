@@ -11,7 +11,7 @@ mod disruption;
 use std::sync::Arc;
 
 use jiff::SignedDuration;
-use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};
@@ -19,7 +19,7 @@ use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Subresourc
 
 use super::Controller;
 use crate::encoding::{object_value, truncate_to_seconds};
-use crate::pod::{is_finished, is_ready};
+use crate::pod::{Pod, is_finished, is_ready};
 use crate::view::{NODE_LEASE_NAMESPACE, Object, View};
 
 use disruption::Disruption;

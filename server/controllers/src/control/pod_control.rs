@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::{self as core, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagation};
@@ -11,6 +11,7 @@ use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagatio
 use super::ownership::{self, Claim, claim};
 use crate::digest::{fnv1a, mix, name_suffix};
 use crate::encoding::object_value;
+use crate::pod::Pod;
 use crate::view::View;
 
 /// Maximum length of the prefix of a generated name: 63 (the limit for label values and hostnames) minus the 5
@@ -75,7 +76,7 @@ impl<'a> Parent<'a> {
     pub fn pod(&self, template: Option<&PodTemplateSpec>) -> Pod {
         let template = template.cloned().unwrap_or_default();
         let metadata = template.metadata.unwrap_or_default();
-        Pod {
+        Pod::from(core::Pod {
             metadata: ObjectMeta {
                 namespace: Some(self.namespace().to_owned()),
                 labels: metadata.labels,
@@ -89,7 +90,7 @@ impl<'a> Parent<'a> {
             },
             spec: template.spec,
             status: None,
-        }
+        })
     }
 
     pub fn create(&self, reason: String, pod: &Pod) -> Intent {

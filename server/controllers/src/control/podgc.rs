@@ -8,13 +8,13 @@
 use std::sync::Arc;
 
 use jiff::SignedDuration;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Absent, Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::{Controller, disruption_condition};
 use crate::encoding::object_value;
-use crate::pod::{is_finished, is_terminating, node_of};
+use crate::pod::{Pod, is_finished, is_terminating, node_of};
 use crate::view::{Object, View};
 
 const NAME: &str = "pod-garbage-collector";

@@ -5,14 +5,13 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
 use super::Controller;
 use crate::encoding::truncate_to_seconds;
-use crate::pod::{condition, node_of, phase_of};
+use crate::pod::{Pod, condition, node_of, phase_of};
 use crate::pod_group::placed_in_group;
 use crate::view::{Object, PodGroup, View, group_of};
 

@@ -5,7 +5,7 @@ mod ranking;
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use trireme_model::kinds::Kind;
 use trireme_reconcile::{Intent, ObjectKey, Plan};
@@ -13,7 +13,7 @@ use trireme_reconcile::{Intent, ObjectKey, Plan};
 use super::is_namespace_terminating;
 use super::pod_control::{NameGenerator, Parent, slow_start_wave};
 use crate::encoding::nonzero;
-use crate::pod::{availability, is_active, is_finished, is_ready, is_terminating};
+use crate::pod::{Pod, availability, is_active, is_finished, is_ready, is_terminating};
 use crate::view::{Object, View, controller_of};
 
 pub(super) use ranking::pods_to_delete;

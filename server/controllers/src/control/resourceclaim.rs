@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, PodResourceClaimStatus};
+use k8s_openapi::api::core::v1::PodResourceClaimStatus;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trireme_model::dra::{
@@ -16,7 +16,7 @@ use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 use super::{Controller, is_namespace_terminating};
 use crate::dra::{self, allocation_of};
 use crate::encoding::object_value;
-use crate::pod::{is_active, node_of};
+use crate::pod::{Pod, is_active, node_of};
 use crate::references::{consumers, key_in_pod_namespace};
 use crate::view::{Object, View, controller_of, in_namespace};
 
@@ -56,7 +56,7 @@ impl Controller for ResourceClaimController {
                 let pods =
                     in_namespace(&view.objects.pods, namespace.as_deref().unwrap_or_default());
                 pods.filter(|(_, pod)| {
-                    claims_of(pod)
+                    claims_of(*pod)
                         .any(|(pod_claim, _)| pod_claim.resource_claim_template_name == *name)
                 })
                 .map(|(key, _)| key.clone())

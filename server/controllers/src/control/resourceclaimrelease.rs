@@ -3,7 +3,6 @@
 //! reservation is removed. It then deletes the claim if the claim was generated for a single pod, and removes the
 //! claim's finalizer.
 
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use trireme_model::dra::EXTENDED_ANNOTATION;
 use trireme_model::kinds::{self, Kind};
@@ -11,7 +10,7 @@ use trireme_reconcile::{Absent, Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::Controller;
 use crate::dra::{self, allocation_of, is_protected};
-use crate::pod::{is_finished, is_terminating, node_of};
+use crate::pod::{Pod, is_finished, is_terminating, node_of};
 use crate::references::{consumers, used_by};
 use crate::view::{Object, View, controller_of};
 

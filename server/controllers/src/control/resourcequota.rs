@@ -2,7 +2,7 @@
 //! same transaction that creates the object. This controller counts objects that predate the quota, and releases the
 //! usage of deleted or finished objects.
 
-use k8s_openapi::api::core::v1::{Pod, ResourceQuota, ResourceQuotaStatus};
+use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaStatus};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::quota::{
     Amounts, ExtendedUsage, Subject, Tally, charges, is_extended_request, read, usage_ends_at,
@@ -12,6 +12,7 @@ use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
 use super::Controller;
 use crate::encoding::object_value;
+use crate::pod::Pod;
 use crate::view::{Object, View, in_namespace};
 
 const NAME: &str = "resourcequota-controller";
@@ -116,7 +117,7 @@ impl Controller for ResourceQuotaController {
 
 /// Returns the mutable properties of a pod that affect how it is charged to a quota.
 fn quota_relevant_state(pod: &Pod) -> (Option<jiff::Timestamp>, Option<i64>) {
-    let spec = pod.spec.as_ref();
+    let spec = pod.spec.as_deref();
     (
         usage_ends_at(pod),
         spec.and_then(|spec| spec.active_deadline_seconds),

@@ -92,7 +92,7 @@ fn target_errors(view: &View, namespace: &str, service: &Service) -> Vec<Problem
     let pods = view.pods_labelled(namespace, selector).into_iter();
     let pods = pods.filter(|pod| !is_finished(pod)).filter_map(|pod| {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
-        let spec = pod.spec.as_ref()?;
+        let spec = pod.spec.as_deref()?;
         Some(Source::new(
             format!("pod {name}"),
             Some(&pod.metadata),

@@ -10,7 +10,6 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetStatus};
-use k8s_openapi::api::core::v1::Pod;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
@@ -23,7 +22,7 @@ use super::replicas::workloads_for_pod;
 use super::{Controller, is_namespace_terminating};
 use crate::encoding::{nonzero, object_value};
 use crate::planted::{self, Bug};
-use crate::pod::{availability, is_finished, is_ready, is_terminating, node_of, phase_of};
+use crate::pod::{Pod, availability, is_finished, is_ready, is_terminating, node_of, phase_of};
 use crate::view::{Object, View};
 
 use identity::{new_pod, ordinal_of};

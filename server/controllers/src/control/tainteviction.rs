@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagation};
 
 use super::{Controller, disruption_condition};
 use crate::encoding::object_value;
-use crate::pod::{condition, is_active, node_of};
+use crate::pod::{Pod, condition, is_active, node_of};
 use crate::toleration::tolerates;
 use crate::view::{Object, View};
 

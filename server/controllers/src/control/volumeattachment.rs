@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::SignedDuration;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind};
@@ -18,7 +18,7 @@ use trireme_reconcile::{
 };
 
 use super::Controller;
-use crate::pod::{is_finished, node_of};
+use crate::pod::{Pod, is_finished, node_of};
 use crate::references::{attached_volume, claim_of_volume, claims_of};
 use crate::storage::{bound_volume, csi_source};
 use crate::view::{Object, View};

@@ -7,14 +7,13 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::volumes::{ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION};
 use trireme_reconcile::{ObjectKey, Plan};
 
 use super::Controller;
 use super::ownership::protect;
-use crate::pod::node_of;
+use crate::pod::{Pod, node_of};
 use crate::references::claims_of;
 use crate::view::{Object, View};
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm};
+use k8s_openapi::api::core::v1::PodAffinityTerm;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelectorRequirement;
 
 use super::tally::Scope;
 use crate::labels::{match_nothing, selects};
+use crate::pod::Pod;
 use crate::view::View;
 
 pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
@@ -60,7 +61,7 @@ pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
 
 pub(super) fn required_anti_affinity_terms(pod: &Pod) -> &[PodAffinityTerm] {
     pod.spec
-        .as_ref()
+        .as_deref()
         .and_then(|spec| spec.affinity.as_ref())
         .and_then(|affinity| affinity.pod_anti_affinity.as_ref())
         .and_then(|anti| {
@@ -73,7 +74,7 @@ pub(super) fn required_anti_affinity_terms(pod: &Pod) -> &[PodAffinityTerm] {
 /// Returns the pod's required affinity terms.
 pub(super) fn required_affinity_terms(pod: &Pod) -> &[PodAffinityTerm] {
     pod.spec
-        .as_ref()
+        .as_deref()
         .and_then(|spec| spec.affinity.as_ref())
         .and_then(|affinity| affinity.pod_affinity.as_ref())
         .and_then(|pod_affinity| {
@@ -87,7 +88,7 @@ pub(super) fn required_affinity_terms(pod: &Pod) -> &[PodAffinityTerm] {
 /// Returns the pod's preferred terms with their weights, which are negative for anti-affinity.
 pub(super) fn preferred_terms(pod: &Pod) -> Vec<(i64, &PodAffinityTerm)> {
     let mut terms = Vec::new();
-    let Some(affinity) = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref()) else {
+    let Some(affinity) = pod.spec.as_deref().and_then(|spec| spec.affinity.as_ref()) else {
         return terms;
     };
     if let Some(pod_affinity) = affinity.pod_affinity.as_ref() {

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, Taint};
+use k8s_openapi::api::core::v1::Taint;
 use trireme_model::scheduler::Schedulers;
 use trireme_reconcile::ObjectKey;
 
@@ -18,7 +18,7 @@ use super::score_cache::ResourceScoreCache;
 use super::tally::Tallies;
 use super::volume_limits::VolumeLimits;
 use crate::digest::fnv1a;
-use crate::pod::node_of;
+use crate::pod::{Pod, node_of};
 use crate::references::claims_of;
 use crate::view::{NodeUsage, PodDemand, View};
 

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, PodSpec, Taint, Toleration};
+use k8s_openapi::api::core::v1::{PodSpec, Taint, Toleration};
 use trireme_model::scheduler::Scheduler;
 use trireme_reconcile::ObjectKey;
 
@@ -15,6 +15,7 @@ use super::interpod::PodAffinityState;
 use super::scheduler_name_of;
 use super::spread::{self, HardSpread, SoftSpread};
 use super::volume_binding::PodVolumes;
+use crate::pod::Pod;
 use crate::view::PodDemand;
 use crate::{node_affinity, toleration};
 
@@ -45,7 +46,7 @@ pub(super) struct CycleState<'a> {
 impl<'a> CycleState<'a> {
     /// Builds the state for a pod. Returns `None` for a pod without a spec, which the API server does not accept.
     pub fn of(cluster: &mut Cluster<'_>, pod: &'a Arc<Pod>) -> Option<CycleState<'a>> {
-        let spec = pod.spec.as_ref()?;
+        let spec = pod.spec.as_deref()?;
         let demand = match cluster.demands.get(&ObjectKey::of(&pod.metadata)) {
             Some(demand) => demand.clone(),
             None => PodDemand::of(pod),

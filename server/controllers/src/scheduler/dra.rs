@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use trireme_model::dra::{MAX_CONSUMERS, claims_of, is_controlled_by, is_reserved_for};
 use trireme_reconcile::ObjectKey;
@@ -26,6 +25,7 @@ use super::cluster::Cluster;
 use super::node_state::NodeState;
 use super::scheduler_name_of;
 use crate::dra::{allocation_of, eviction};
+use crate::pod::Pod;
 use crate::references::{consumers, key_in_pod_namespace};
 use crate::view::View;
 use crate::{node_affinity, toleration};
@@ -187,7 +187,7 @@ impl Claims {
     /// Returns the first CEL runtime error on a node that the pod may run on. As in kube-scheduler, such an error stops
     /// the pod's scheduling, because using another node would hide the faulty selector.
     fn find_selector_error(&self, nodes: &[NodeState<'_>], pod: &Pod) -> Option<AllocationFailure> {
-        let spec = pod.spec.as_ref()?;
+        let spec = pod.spec.as_deref()?;
         let tolerations = spec.tolerations.as_deref().unwrap_or_default();
         let eligible = nodes.iter().filter(|state| {
             !state.unschedulable

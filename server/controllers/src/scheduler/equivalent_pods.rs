@@ -7,13 +7,12 @@
 use std::collections::BinaryHeap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
-
 use super::cluster::Cluster;
 use super::cycle_state::CycleState;
 use super::round::are_equivalent;
 use super::{filter, score};
 use crate::digest::mix;
+use crate::pod::Pod;
 
 /// After this many consecutive pods with the same scheduling requirements, the scheduler ranks all nodes once and
 /// reuses the ranking for further such pods. Ranking all nodes costs about as much as placing ten pods in the normal
@@ -46,7 +45,7 @@ struct Ranked {
 }
 
 fn images(pod: &Pod) -> Vec<Option<&str>> {
-    let spec = pod.spec.as_ref();
+    let spec = pod.spec.as_deref();
     let init = spec.and_then(|spec| spec.init_containers.as_deref());
     let containers = spec.map(|spec| spec.containers.as_slice());
     let all = [init, containers].into_iter().flatten().flatten();

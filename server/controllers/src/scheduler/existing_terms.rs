@@ -4,15 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
-
 use super::affinity_terms::{
     has_affinity_terms, preferred_terms, required_affinity_terms, required_anti_affinity_terms,
     scope,
 };
 use super::node_state::{NodeState, position};
 use crate::labels::Labels;
-use crate::pod::node_of;
+use crate::pod::{Pod, node_of};
 use crate::view::View;
 
 /// Sums of affinity term weights. The outer key is the terms' topology key, and the inner key is the index of the node

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 use trireme_model::scheduler::{CONFIG_MAP, CONFIG_NAMESPACE};
 use trireme_reconcile::{ObjectKey, Plan};
@@ -17,7 +16,7 @@ use super::round::{Decision, Round};
 use super::score::{self, PLUGINS};
 use super::{GATED_MESSAGE, filter, is_gated, queue, scheduler_name_of, suggestions};
 use crate::node_affinity;
-use crate::pod::{is_finished, is_terminating, node_of};
+use crate::pod::{Pod, is_finished, is_terminating, node_of};
 use crate::view::{Object, View};
 
 /// Fixed seed, so that an explanation always breaks ties the same way.
@@ -82,9 +81,7 @@ pub fn explain(view: &View, key: &ObjectKey) -> Option<Explanation> {
         return explain_pending(view, pod);
     };
     let mut unbound = Pod::clone(pod);
-    if let Some(spec) = unbound.spec.as_mut() {
-        spec.node_name = None;
-    }
+    unbound.node_name = None;
     let mut without = view.clone();
     without.upsert(Object::Pod(Arc::new(unbound)));
     let pod = without.pod(key)?;
@@ -188,7 +185,7 @@ fn skip_reason(view: &View, pod: &Pod) -> Option<(String, Vec<String>)> {
             format!("the pod requests scheduler {name}, which is not a built-in scheduler profile");
         return Some((message, vec![help]));
     }
-    let gates = pod.spec.as_ref()?.scheduling_gates.iter().flatten();
+    let gates = pod.spec.as_deref()?.scheduling_gates.iter().flatten();
     let help = gates.map(|gate| {
         format!(
             "remove the scheduling gate {}, or wait for its controller to remove it",

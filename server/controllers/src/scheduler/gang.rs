@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
 use trireme_model::kinds::Kind;
 use trireme_reconcile::{Intent, ObjectKey};
 
@@ -20,6 +19,7 @@ use super::round::{Decision, FailureCache, Round};
 use super::select_node::select_node;
 use super::shortage::{self, Shortage};
 use super::{preemption, priority};
+use crate::pod::Pod;
 use crate::pod_group::{is_placed, placed_in_group};
 use crate::view::{PodGroup, Resources, View, group_of};
 

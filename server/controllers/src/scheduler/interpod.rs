@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::PodSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelectorRequirement;
 use trireme_model::scheduler::Scheduler;
 
@@ -13,6 +13,7 @@ use super::cluster::Cluster;
 use super::node_state::Domains;
 use super::rejection::Rejection;
 use super::tally::{Scope, TallyId};
+use crate::pod::Pod;
 
 /// The number of pods that match an affinity term, per topology domain.
 pub(super) struct Term {

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 use trireme_model::kinds;
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Propagation, Subresource};
@@ -18,7 +17,7 @@ use super::diagnosis::Preemption;
 use super::node_state::NodeState;
 use super::{SCHEDULER_NAME, filter, priority, scheduler_name_of};
 use crate::control::{budget_covers, disruption_condition};
-use crate::pod::{is_finished, is_terminating};
+use crate::pod::{Pod, is_finished, is_terminating};
 
 /// Maximum number of candidate nodes to compare. kube-scheduler examines the same number in a cluster of 1,000 nodes.
 const MAX_CANDIDATES: usize = 100;
@@ -66,7 +65,7 @@ fn started(pod: &Pod) -> Option<Timestamp> {
 
 /// Returns whether the pod is allowed to preempt others.
 pub(super) fn policy(cluster: &Cluster<'_>, pod: &Pod) -> Preemption {
-    let spec = pod.spec.as_ref();
+    let spec = pod.spec.as_deref();
     let declined = spec.and_then(|spec| spec.preemption_policy.as_deref()) == Some("Never");
     match cluster.schedulers.get(scheduler_name_of(pod)) {
         Some(scheduler) if !scheduler.preempts() => Preemption::Disabled,

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::PodSpec;
 use trireme_reconcile::{Intent, ObjectKey};
 
 use super::cluster::Cluster;
@@ -14,6 +14,7 @@ use super::equivalent_pods::EquivalentPods;
 use super::preemption::{self, PreemptedPods};
 use super::select_node::select_node;
 use super::{dra, volume_binding};
+use crate::pod::Pod;
 use crate::references::claims_of;
 use crate::view::{View, controller_of};
 

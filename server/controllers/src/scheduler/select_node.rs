@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
-
 use super::cluster::Cluster;
 use super::cycle_state::CycleState;
 use super::diagnosis::Diagnosis;
 use super::node_state::position;
 use super::{filter, preemption, score};
 use crate::digest::{fnv1a, mix};
+use crate::pod::Pod;
 
 /// The scheduler looks for at least this many feasible nodes before it stops searching, as in kube-scheduler. In a
 /// cluster of up to this size, every node is therefore examined.

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, PodSpec, TopologySpreadConstraint};
+use k8s_openapi::api::core::v1::{PodSpec, TopologySpreadConstraint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use trireme_model::kinds;
 use trireme_model::scheduler::Scheduler;
@@ -15,6 +15,7 @@ use super::cluster::Cluster;
 use super::node_state::Domains;
 use super::tally::{Scope, TallyId};
 use crate::labels::{map_selects, match_nothing, selects};
+use crate::pod::Pod;
 use crate::view::{controller_of, in_namespace};
 use crate::{node_affinity, toleration};
 

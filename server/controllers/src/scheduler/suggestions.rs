@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use trireme_reconcile::ObjectKey;
 
 use super::cluster::Cluster;
 use super::preemption::{self, PreemptedPods};
 use super::priority;
+use crate::pod::Pod;
 use crate::references::claims_of;
 use crate::storage::{
     NO_PROVISIONER, bound_volume, candidates, class_name, class_of, default_class, requested,
@@ -78,7 +79,7 @@ fn preemption_suggestion<'a>(
     preempted: &PreemptedPods<'a>,
 ) -> Option<String> {
     let mut first = Pod::clone(pod);
-    let spec = first.spec.as_mut()?;
+    let spec = first.spec_mut()?;
     spec.priority = Some(i32::MAX);
     spec.preemption_policy = None;
     let candidate = preemption::find(cluster, &Arc::new(first), preempted)?;

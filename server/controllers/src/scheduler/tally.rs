@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::node_state::{NodeState, position};
 use crate::labels::{Labels, selects};
-use crate::pod::{is_finished, is_terminating, node_of};
+use crate::pod::{Pod, is_finished, is_terminating, node_of};
 use crate::view::View;
 
 /// A label selector and the sorted namespaces to which it applies.

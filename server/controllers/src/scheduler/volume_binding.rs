@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIStorageCapacity, StorageClass};
 use serde_json::json;
 use trireme_model::kinds;
@@ -15,7 +15,7 @@ use super::cluster::Cluster;
 use super::rejection::{Conflicts, Rejection};
 use super::{SCHEDULER_NAME, volume_zone};
 use crate::labels::selects;
-use crate::pod::{is_finished, node_of};
+use crate::pod::{Pod, is_finished, node_of};
 use crate::references::claims_of;
 use crate::storage::{
     bound_volume, can_provision, candidates, class_of, first_accessible, has_mode,

@@ -2,9 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::Pod;
-
-use crate::pod::{is_finished, node_of};
+use crate::pod::{Pod, is_finished, node_of};
 use crate::references::claims_of;
 use crate::storage::{bound_volume, class_of, csi_source};
 use crate::view::View;

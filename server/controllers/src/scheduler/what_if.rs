@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodCondition};
+use k8s_openapi::api::core::v1::PodCondition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde::Serialize;
 use serde_json::Value;
@@ -25,7 +25,7 @@ use super::queue;
 use super::round::{Decision, Round};
 use crate::control::{Configuration, Controller, controllers};
 use crate::encoding::object_value;
-use crate::pod::{is_active, node_of};
+use crate::pod::{Pod, is_active, node_of};
 use crate::references::used_by;
 use crate::view::{Object, Transition, View, ViewError, controller_of};
 
@@ -404,7 +404,7 @@ impl Simulation<'_> {
             return;
         };
         let mut pod = Pod::clone(pod);
-        pod.spec.get_or_insert_default().node_name = Some(node);
+        pod.node_name = Some(node);
         let status = pod.status.get_or_insert_default();
         status.phase = Some("Running".to_owned());
         status.conditions = Some(vec![PodCondition {

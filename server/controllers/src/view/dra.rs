@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use trireme_model::dra::results_of;
 use trireme_reconcile::ObjectKey;
@@ -11,6 +10,7 @@ use trireme_reconcile::ObjectKey;
 use super::resource_slice::{Pool, Slice};
 use super::store::{Store, insert_entry, remove_entry};
 use super::{Object, View};
+use crate::pod::Pod;
 use crate::references::{consumers, used_by};
 
 type Index<K> = BTreeMap<K, BTreeSet<ObjectKey>>;

@@ -8,7 +8,7 @@ use k8s_openapi::api::apps::v1::{
 };
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{
-    Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, ReplicationController, Service,
+    Namespace, Node, PersistentVolume, PersistentVolumeClaim, ReplicationController, Service,
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAttachment};
@@ -18,6 +18,7 @@ use trireme_reconcile::ObjectKey;
 
 use super::store::in_namespace;
 use super::{NodeUsage, Object, SecretSummary, View};
+use crate::pod::Pod;
 
 impl View {
     pub fn get(&self, kind: &Kind, key: &ObjectKey) -> Option<Object> {

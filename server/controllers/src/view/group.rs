@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
@@ -12,6 +11,7 @@ use trireme_model::typed::Typed;
 use trireme_reconcile::ObjectKey;
 
 use super::{Resources, View};
+use crate::pod::Pod;
 
 /// A PodGroup for gang scheduling. It holds the fields that the Kubernetes PodGroup and the scheduler-plugins PodGroup
 /// have in common.
@@ -51,7 +51,7 @@ impl Typed for PodGroup {
 /// Returns the kind and key of the PodGroup that a pod belongs to. `spec.schedulingGroup` names a Kubernetes PodGroup.
 /// If it is unset, the pod group label of scheduler-plugins is used.
 pub(crate) fn group_of(pod: &Pod) -> Option<(&'static Kind, ObjectKey)> {
-    let spec = pod.spec.as_ref();
+    let spec = pod.spec.as_deref();
     let group = spec.and_then(|spec| spec.scheduling_group.as_ref());
     let by_field = group.and_then(|group| group.pod_group_name.as_ref());
     let by_label = || pod.metadata.labels.as_ref()?.get(POD_GROUP_LABEL);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use trireme_model::kinds::Kind;
 use trireme_reconcile::ObjectKey;
@@ -14,7 +14,7 @@ use super::Object;
 use super::dra::DeviceIndexes;
 use super::group::group_of;
 use super::store::{insert_entry, remove_entry};
-use crate::pod::{is_finished, node_of};
+use crate::pod::{Pod, is_finished, node_of};
 use crate::references;
 
 /// Label with the name of the Service to which an EndpointSlice belongs.
@@ -342,7 +342,7 @@ impl Indexes {
                 if is_finished(pod) {
                     return;
                 }
-                let affinity = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref());
+                let affinity = pod.spec.as_deref().and_then(|spec| spec.affinity.as_ref());
                 let has_pod_affinity = affinity.is_some_and(|affinity| {
                     affinity.pod_affinity.is_some() || affinity.pod_anti_affinity.is_some()
                 });

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Container, Node, Pod};
+use k8s_openapi::api::core::v1::{Container, Node};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as RawQuantity;
 use trireme_model::resize::{self, Side};
 use trireme_reconcile::ObjectKey;
@@ -12,7 +12,7 @@ use trireme_reconcile::ObjectKey;
 use super::Object;
 use super::resources::Resources;
 use crate::image;
-use crate::pod::{is_finished, node_of};
+use crate::pod::{Pod, is_finished, node_of};
 
 /// The CPU request assumed for scoring when a container specifies no request, as in kube-scheduler. Without this
 /// default, pods without requests could all be placed on one node.
@@ -55,7 +55,7 @@ impl PodDemand {
     /// container runs together with the sidecars started before it. During an in-place resize, each container counts
     /// with the larger of its desired and allocated requests.
     pub fn of(pod: &Pod) -> PodDemand {
-        let Some(spec) = pod.spec.as_ref() else {
+        let Some(spec) = pod.spec.as_deref() else {
             return PodDemand::default();
         };
         let sum = |scored: bool| {

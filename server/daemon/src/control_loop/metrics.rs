@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trireme_controllers::{Action, Object, ObjectKey, Plan, Transition};
+use trireme_controllers::{Action, Object, ObjectKey, Plan, Pod, Transition};
 use trireme_metrics::{Encoder, Histogram, Labels, Metric};
 
 pub(super) static QUEUE_ADDS: Metric = Metric::counter(
@@ -59,22 +59,25 @@ pub(super) fn record_scheduling_round(plan: &Plan, elapsed: Duration) {
 #[derive(Default)]
 pub(super) struct PendingPods(BTreeMap<ObjectKey, Instant>);
 
+fn is_gated(pod: &Pod) -> bool {
+    let gates = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.scheduling_gates.as_ref());
+    gates.is_some_and(|gates| !gates.is_empty())
+}
+
 impl PendingPods {
     /// Records a change to a pod.
     pub fn observe(&mut self, change: &Transition) {
-        match change
-            .after
-            .as_ref()
-            .and_then(Object::pod)
-            .and_then(|pod| pod.spec.as_ref())
-        {
+        match change.after.as_ref().and_then(Object::pod) {
             None => _ = self.0.remove(&change.key),
-            Some(spec) if spec.node_name.is_some() => {
+            Some(pod) if pod.node_name.is_some() => {
                 if let Some(since) = self.0.remove(&change.key) {
                     POD_DURATION.observe(&Labels::new(), since.elapsed().as_secs_f64());
                 }
             }
-            Some(spec) if spec.scheduling_gates.as_ref().is_none_or(Vec::is_empty) => {
+            Some(pod) if !is_gated(pod) => {
                 self.0
                     .entry(change.key.clone())
                     .or_insert_with(Instant::now);

@@ -3,9 +3,8 @@
 use serde_json::json;
 use trireme_model::kinds::{NODE, POD};
 use trireme_model::quantity::Quantity;
-use trireme_model::quota::{self, Amounts};
+use trireme_model::quota::{self, Amounts, Subject};
 use trireme_model::status::Status;
-use trireme_model::typed::Typed;
 use trireme_model::{Value, meta};
 
 use crate::admission::BuiltinPlugin;
@@ -60,8 +59,11 @@ impl BuiltinPlugin for PodResizeValidator {
 fn desired_requests(pod: &Value) -> Result<Amounts, Status> {
     let mut desired = pod.clone();
     meta::map_mut(&mut desired).remove("status");
-    Typed::read(desired)
-        .map(|desired| quota::requests(&desired))
+    let requests = |subject: Subject<'_>| match subject {
+        Subject::Pod(pod) => quota::requests(pod),
+        _ => Amounts::new(),
+    };
+    Subject::read(POD, &desired, requests)
         .map_err(|error| Status::internal(format!("failed to parse the resized pod: {error}")))
 }
 

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
-    Affinity, Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod,
-    PodSpec, PodTemplateSpec, Toleration,
+    Affinity, Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec,
+    PodTemplateSpec, Toleration,
 };
 
 use crate::node_affinity;
-use crate::pod::node_of;
+use crate::pod::{Pod, node_of};
 use crate::toleration::tolerates;
 
 /// A node and the DaemonSet's pods on it.
@@ -96,7 +96,7 @@ pub(super) fn should_run_on_node(pod_spec: &PodSpec, node: &Node) -> (bool, bool
 /// Pins the pod to `node` by replacing its required node affinity. The node is already known to satisfy the template's
 /// affinity.
 pub(super) fn pin_to_node(pod: &mut Pod, node: &str) {
-    let Some(spec) = pod.spec.as_mut() else {
+    let Some(spec) = pod.spec_mut() else {
         return;
     };
     add_tolerations(spec);
@@ -120,7 +120,7 @@ pub(super) fn target_node_name(pod: &Pod) -> Option<&str> {
     node_of(pod).or_else(|| {
         let affinity = pod
             .spec
-            .as_ref()?
+            .as_deref()?
             .affinity
             .as_ref()?
             .node_affinity

@@ -5,13 +5,12 @@ use std::sync::Arc;
 
 use jiff::SignedDuration;
 use k8s_openapi::api::apps::v1::DaemonSetSpec;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trireme_reconcile::Plan;
 
 use super::placement::NodePlacement;
 use crate::control::deployment::resolve_int_or_percent;
-use crate::pod::{availability, finished_at, is_terminating, phase_of};
+use crate::pod::{Pod, availability, finished_at, is_terminating, phase_of};
 use crate::view::View;
 
 /// Delay before a failed pod is replaced, so that a pod that fails immediately does not cause a hot loop.

@@ -9,7 +9,7 @@ use k8s_openapi::api::autoscaling::v2::{
     ContainerResourceMetricStatus, HPAScalingRules, HorizontalPodAutoscalerBehavior, MetricSpec,
     MetricStatus, MetricTarget, MetricValueStatus, ResourceMetricStatus,
 };
-use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
+use k8s_openapi::api::core::v1::{Container, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as RawQuantity;
 use trireme_model::quantity::Quantity;
 use trireme_model::quota;
@@ -17,7 +17,7 @@ use trireme_reconcile::ObjectKey;
 
 use super::custom_metrics;
 use super::error::MetricError;
-use crate::pod::{condition, is_terminating, phase_of};
+use crate::pod::{Pod, condition, is_terminating, phase_of};
 use crate::view::PodUsage;
 
 /// During this period after a pod starts, the HPA uses a CPU sample only if the pod was ready for the whole sample

@@ -8,7 +8,6 @@ use k8s_openapi::api::autoscaling::v2::{
     ExternalMetricStatus, MetricIdentifier, MetricSpec, MetricStatus, MetricTarget,
     MetricValueStatus, ObjectMetricStatus, PodsMetricStatus,
 };
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as RawQuantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use trireme_model::kinds::{self, Kinds};
@@ -21,7 +20,7 @@ use super::calculation::{
 };
 use super::error::{AdapterError, MetricError};
 use super::target::Target;
-use crate::pod::{condition, is_terminating, phase_of};
+use crate::pod::{Pod, condition, is_terminating, phase_of};
 use crate::view::{MetricQuery, View};
 
 const CUSTOM: &str = "custom.metrics.k8s.io";

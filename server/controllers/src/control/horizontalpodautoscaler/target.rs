@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::autoscaling::v2::CrossVersionObjectReference;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
     LabelSelector, LabelSelectorRequirement, ObjectMeta,
 };
@@ -13,6 +12,7 @@ use trireme_reconcile::ObjectKey;
 
 use super::error::{InvalidSelector, TargetError};
 use crate::labels::{Labels, selects};
+use crate::pod::Pod;
 use crate::view::{Object, View};
 
 /// The workload that an HPA scales.

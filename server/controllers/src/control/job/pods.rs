@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::JobSpec;
-use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
+use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector};
 use trireme_reconcile::Plan;
 
 use super::tally::{COMPLETION_INDEX, Tally, index_of, is_indexed, replaces_failed_only};
 use super::{NAME, TRACKING_FINALIZER, backoff, is_tracked, policy};
 use crate::control::pod_control::{NameGenerator, Parent, slow_start_wave, without_finalizer};
 use crate::control::replicas::{BURST_REPLICAS, pods_to_delete};
-use crate::pod::finished_at;
+use crate::pod::{Pod, finished_at};
 use crate::view::View;
 
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
@@ -205,7 +205,7 @@ fn set_completion_index(
         }
     }
 
-    let Some(pod_spec) = pod.spec.as_mut() else {
+    let Some(pod_spec) = pod.spec_mut() else {
         return;
     };
     pod_spec.hostname = Some(format!("{job}-{index}"));

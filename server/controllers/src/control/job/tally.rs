@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus, UncountedTerminatedPods};
-use k8s_openapi::api::core::v1::Pod;
 use trireme_model::indexes::Indexes;
 
 use super::policy::{self, Action};
 use super::{backoff, is_condition_true, is_tracked};
 use crate::encoding;
-use crate::pod::{is_active, is_finished, is_ready, is_terminating, phase_of};
+use crate::pod::{Pod, is_active, is_finished, is_ready, is_terminating, phase_of};
 
 /// Maximum number of pod UIDs in a Job's `status.uncountedTerminatedPods`, which is about 20 KB. Further terminated
 /// pods are added to the list after the listed pods have been counted.

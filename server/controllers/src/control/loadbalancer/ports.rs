@@ -92,7 +92,7 @@ pub(super) fn is_used_by_pod(view: &View, service: &Service, node: &str) -> bool
 pub(super) fn host_ports_changed(before: Option<&Object>, after: Option<&Object>) -> bool {
     let occupation = |object: Option<&Object>| {
         let pod = object?.pod()?;
-        let spec = pod.spec.as_ref()?;
+        let spec = pod.spec.as_deref()?;
         let containers = spec
             .containers
             .iter()

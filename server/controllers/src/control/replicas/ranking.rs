@@ -7,10 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::pod::{is_active, is_ready, node_of, phase_of, ready_since};
+use crate::pod::{Pod, is_active, is_ready, node_of, phase_of, ready_since};
 use crate::view::{View, controller_of};
 
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";

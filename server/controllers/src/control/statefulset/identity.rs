@@ -1,11 +1,12 @@
 //! The stable identity of a StatefulSet pod: its ordinal, name, hostname, labels and volumes.
 
 use k8s_openapi::api::apps::v1::StatefulSetSpec;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Pod, Volume};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Volume};
 
 use super::super::history::{HASH_LABEL, Revision};
 use super::super::pod_control::Parent;
 use super::storage::{claim_name, templates};
+use crate::pod::Pod;
 
 const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
 const INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
@@ -32,7 +33,7 @@ pub(super) fn new_pod(
     labels.insert(POD_NAME_LABEL.to_owned(), name.clone());
     labels.insert(INDEX_LABEL.to_owned(), index.to_string());
     labels.insert(HASH_LABEL.to_owned(), revision.name.clone());
-    if let Some(pod_spec) = pod.spec.as_mut() {
+    if let Some(pod_spec) = pod.spec_mut() {
         pod_spec.hostname = Some(name.clone());
         pod_spec.subdomain = spec.service_name.clone().filter(|name| !name.is_empty());
         let volumes = pod_spec.volumes.get_or_insert_default();

@@ -2,7 +2,7 @@
 //! are deleted according to the retention policy.
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec};
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use trireme_model::kinds;
 use trireme_reconcile::{Action, Intent, ObjectKey};
@@ -11,6 +11,7 @@ use super::NAME;
 use crate::control::ownership::{controller_reference, set_owners};
 use crate::control::pod_control::Parent;
 use crate::encoding::object_value;
+use crate::pod::Pod;
 use crate::view::{Object, View};
 
 pub(super) fn templates(spec: &StatefulSetSpec) -> impl Iterator<Item = &str> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod};
+use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult,
     DeviceRequestAllocationResult, ResourceClaim,
@@ -22,6 +22,7 @@ use super::{Claims, binding, extended};
 use crate::digest::{fnv1a, mix};
 use crate::dra::{self, allocation_of, is_protected};
 use crate::encoding::{object_value, truncate_to_seconds};
+use crate::pod::Pod;
 use crate::scheduler::SCHEDULER_NAME;
 use crate::scheduler::cluster::Cluster;
 use crate::view::View;

@@ -2,11 +2,11 @@
 //! them to the node, before the pod is bound.
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 use trireme_model::dra::results_of;
 
 use crate::dra::allocation_of;
+use crate::pod::Pod;
 use crate::view::View;
 
 /// How long a driver has to meet the binding conditions, as in kube-scheduler.

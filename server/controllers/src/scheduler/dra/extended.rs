@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{
-    Container, ContainerExtendedResourceRequest, Pod, PodExtendedResourceClaimStatus, PodSpec,
+    Container, ContainerExtendedResourceRequest, PodExtendedResourceClaimStatus, PodSpec,
 };
 use k8s_openapi::api::resource::v1::{DeviceRequest, ExactDeviceRequest, ResourceClaim};
 use trireme_model::dra::{CLASS_RESOURCE_PREFIX, EXTENDED_ANNOTATION, MAX_ALLOCATION_RESULTS};
@@ -13,6 +13,7 @@ use trireme_reconcile::ObjectKey;
 
 use super::AllocationFailure;
 use crate::dra::metadata_for;
+use crate::pod::Pod;
 use crate::scheduler::node_state::NodeState;
 use crate::view::{Resources, View};
 
@@ -171,7 +172,7 @@ pub(super) fn claim(
     classes: &Classes,
     resources: &[String],
 ) -> Result<Option<(ResourceClaim, PodExtendedResourceClaimStatus)>, AllocationFailure> {
-    let Some(spec) = pod.spec.as_ref().filter(|_| !resources.is_empty()) else {
+    let Some(spec) = pod.spec.as_deref().filter(|_| !resources.is_empty()) else {
         return Ok(None);
     };
     let mut builder = ClaimBuilder::default();
