@@ -354,6 +354,20 @@ impl Store {
         Ok((reply.kvs, reply.revision))
     }
 
+    /// Returns true if the local replica has an object under `prefix`, which must end with a slash.
+    pub fn has_prefix(&self, prefix: &str) -> Result<bool, Status> {
+        let (start, end) = prefix_range(prefix);
+        let request = RangeRequest {
+            start,
+            end,
+            limit: 1,
+            skip_count: true,
+            ..RangeRequest::default()
+        };
+        let reply = self.range(&request).map_err(range_error)?;
+        Ok(!reply.kvs.is_empty())
+    }
+
     /// Calls `visit` for each object in a key range, and returns the revision at which all of them were read. Unlike
     /// [`Store::read_prefix`], this method holds only one chunk of the objects in memory at a time.
     ///

@@ -1,14 +1,13 @@
 //! Translates one action of a controller into API requests.
 
-use futures_util::StreamExt;
 use serde_json::{Value, json};
 use trireme_api::{LocalVerb, LocalWrite};
-use trireme_client::{Client, Error, ListOptions, PatchType};
+use trireme_client::{Error, PatchType};
 use trireme_controllers::Action;
 use trireme_model::kinds::{self, Kind, Kinds};
 use trireme_model::meta;
 
-use super::{Executor, MAX_CONCURRENT_WRITES, WrittenRevision};
+use super::{Executor, WrittenRevision};
 
 /// The lifetime of a service account token that is stored in a Secret. The token must stay valid as long as the Secret
 /// exists, so this is the maximum lifetime that can be requested.
@@ -124,10 +123,12 @@ pub(super) async fn perform(
         Action::FinalizeNamespace { name, object } => {
             // The controllers' cache may not include the newest objects yet, so ask the API server whether the
             // namespace is really empty before finalizing it.
-            let watched = served.watchable().into_iter();
-            let remaining =
-                first_nonempty_kind(client, watched.filter(Kind::is_namespaced), Some(&name));
-            if let Some(remaining) = remaining.await? {
+            let mut watched = served.watchable();
+            watched.retain(Kind::is_namespaced);
+            let remaining = executor
+                .local
+                .first_nonempty_resource(&watched, Some(&name));
+            if let Some(remaining) = remaining.await.map_err(Error::Status)? {
                 return Err(Error::Request(format!(
                     "namespace {name} still contains {remaining}"
                 )));
@@ -150,8 +151,10 @@ pub(super) async fn perform(
         } => {
             // The controllers' cache may not include the newest custom resources yet, so ask the API server whether any
             // remain before finalizing the CRD.
-            let objects = objects.into_iter();
-            if let Some(remaining) = first_nonempty_kind(client, objects, None).await? {
+            let remaining = executor
+                .local
+                .first_nonempty_resource(objects.as_slice(), None);
+            if let Some(remaining) = remaining.await.map_err(Error::Status)? {
                 return Err(Error::Request(format!(
                     "custom resources of the CRD still exist: {remaining}"
                 )));
@@ -221,29 +224,4 @@ pub(super) async fn perform(
         }
         Action::Record => Ok(None),
     }
-}
-
-/// Returns the first kind in `kinds` of which at least one object exists. Searches only `namespace` if it is set, and
-/// the whole cluster otherwise.
-async fn first_nonempty_kind(
-    client: &Client,
-    kinds: impl Iterator<Item = Kind>,
-    namespace: Option<&String>,
-) -> Result<Option<String>, Error> {
-    let check = |kind: Kind| async move {
-        let options = ListOptions {
-            namespace: namespace.cloned(),
-            ..ListOptions::default()
-        };
-        let remaining = !client.list(&kind, &options).await?.items.is_empty();
-        Ok::<_, Error>(remaining.then(|| kind.group_resource()))
-    };
-    let checks: Vec<_> = kinds.map(check).collect();
-    let mut checks = futures_util::stream::iter(checks).buffer_unordered(MAX_CONCURRENT_WRITES);
-    while let Some(remaining) = checks.next().await {
-        if let Some(remaining) = remaining? {
-            return Ok(Some(remaining));
-        }
-    }
-    Ok(None)
 }

@@ -21,6 +21,7 @@ use crate::registry::verb::update::{UpdateRequest, update};
 use crate::registry::verb::{Outcome, delete};
 use crate::request::delete_options::DeleteOptions;
 use crate::request::identity::Identity;
+use crate::storage::store::Freshness;
 
 const USER_AGENT: &str = "trireme";
 
@@ -63,6 +64,25 @@ impl LocalClient {
     pub fn write(&self, write: LocalWrite) -> BoxFuture<'_, Result<Option<Revision>, Status>> {
         let running = Box::pin(self.clone().run(write));
         Box::pin(self.handler.registry.store.offloader().run(running))
+    }
+
+    /// Returns the resource name of the first of these stored kinds that has an object in `namespace`, or anywhere if
+    /// that is `None`. The read is linearizable. A list request for each kind would delay other clients while many
+    /// namespaces are deleted.
+    pub async fn first_nonempty_resource(
+        &self,
+        kinds: &[Kind],
+        namespace: Option<&str>,
+    ) -> Result<Option<String>, Status> {
+        let store = &self.handler.registry.store;
+        store.ensure_fresh(Freshness::Linearizable).await?;
+        for kind in kinds {
+            if store.has_prefix(&kind.prefix(namespace))? {
+                return Ok(Some(kind.group_resource()));
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok(None)
     }
 
     async fn run(self, write: LocalWrite) -> Result<Option<Revision>, Status> {
