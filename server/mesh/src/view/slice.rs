@@ -55,6 +55,8 @@ impl Slice {
                 hostname: endpoint.hostname.clone().unwrap_or_default(),
             })
         });
+        let mut endpoints: Vec<_> = endpoints.collect();
+        endpoints.shrink_to_fit();
         Some(Slice {
             service: ObjectKey::new(namespace.clone(), service.clone()),
             family: IpFamily::from_name(&slice.address_type),
@@ -64,7 +66,7 @@ impl Slice {
                     Some((port.name.clone().unwrap_or_default(), number))
                 })
                 .collect(),
-            endpoints: endpoints.collect(),
+            endpoints,
         })
     }
 

@@ -41,7 +41,7 @@ struct AuditId(HeaderValue);
 pub(crate) fn assign_id<B>(request: &mut Request<B>) -> HeaderValue {
     let client_value = text(request.headers(), ID_HEADER);
     let client_value = HeaderValue::from_str(&client_value[..client_value.len().min(MAX_ID_BYTES)]);
-    let audit_id = client_value
+    let mut audit_id = client_value
         .ok()
         .filter(|client_value| !client_value.is_empty())
         .unwrap_or_else(|| {
@@ -49,6 +49,8 @@ pub(crate) fn assign_id<B>(request: &mut Request<B>) -> HeaderValue {
             HeaderValue::from_str(&crate::request::uid::generate())
                 .unwrap_or(HeaderValue::from_static("-"))
         });
+    // HPACK does not index a sensitive value. An ID never repeats, and would only fill each connection's header table.
+    audit_id.set_sensitive(true);
     request.extensions_mut().insert(AuditId(audit_id.clone()));
     audit_id
 }
