@@ -17,7 +17,7 @@
 //! Revisions are big-endian. In `h` records, a zero byte in the key is escaped as `00 FF` and the key ends with `00
 //! 01`. These records therefore sort by key and then by revision.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 
 use crate::cluster_version::{ClusterVersion, FIRST_CLUSTER_VERSION};
@@ -232,8 +232,10 @@ pub fn live_key(key: &[u8]) -> Bytes {
 }
 
 /// The inverse of [`live_key`]: removes the one-byte prefix from a store key to get the client's key.
-pub fn key_of_live(store_key: &Bytes) -> Bytes {
-    store_key.slice(1..)
+pub fn key_of_live(mut store_key: Bytes) -> Bytes {
+    // Unlike `slice`, this allocates no reference count.
+    store_key.advance(1);
+    store_key
 }
 
 /// Returns the store key under which the superseded version of `key` that was written at `revision` is kept. With

@@ -121,7 +121,7 @@ pub(crate) fn newest<'a>(view: &'a dyn View, request: &RangeRequest) -> KeyValue
     let pairs = view.scan(&live_key(&request.start), &live_key(&request.end));
     Box::new(pairs.map(|pair| {
         let (store_key, value) = pair?;
-        Ok(Record::decode(&store_key, &value)?.into_key_value(key_of_live(&store_key)))
+        Ok(Record::decode(&store_key, &value)?.into_key_value(key_of_live(store_key)))
     }))
 }
 

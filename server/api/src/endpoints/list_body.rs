@@ -5,16 +5,16 @@ pub(super) mod protobuf;
 pub(super) mod text;
 
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt as _};
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use trireme_model::status::Status;
 use trireme_rules::protobuf::MEDIA_TYPE;
 
-use super::streaming::{Parts, Streaming};
+use super::streaming::{FRAME_BYTES, Parts, Streaming};
 use super::{Handler, transform};
 use crate::filters::flowcontrol::Permit;
 use crate::registry::verb::list::{Cursor, Listed, Listing};
-use crate::request::respond::{self, Accepted, Body, Encoding, StreamedList};
+use crate::request::respond::{self, Accepted, Body, BodyError, Encoding, StreamedList};
 use crate::request::{clock, offload, pretty};
 use text::{JsonEncoder, Rendering, YamlEncoder};
 
@@ -23,6 +23,19 @@ pub(super) trait ChunkEncoder: Clone + Send + 'static {
     /// Encodes the next chunk. The first chunk has at least one object. Only the last chunk has the list's final
     /// metadata.
     fn encode(&mut self, chunk: &Listing, is_last: bool) -> Result<Vec<u8>, Status>;
+
+    /// Encodes the next chunk in pieces of about one frame, which stay in the CPU cache and need no further copy.
+    fn encode_frames(&mut self, chunk: Listing, is_last: bool) -> Result<Vec<Bytes>, Status> {
+        let mut pieces = chunk.split(FRAME_BYTES).into_iter().peekable();
+        let mut frames = Vec::new();
+        while let Some(piece) = pieces.next() {
+            frames.push(
+                self.encode(&piece, is_last && pieces.peek().is_none())?
+                    .into(),
+            );
+        }
+        Ok(frames)
+    }
 }
 
 /// Builds the REST response for a list. `include` is the `includeObject` parameter.
@@ -74,8 +87,8 @@ fn encode(cursor: Cursor, encoder: impl ChunkEncoder) -> Parts {
             return Ok(None);
         }
         let chunk = cursor.next_chunk().await?;
-        let encoded = encoder.encode(&chunk, cursor.is_done())?;
-        Ok(Some((Bytes::from(encoded), (cursor, encoder))))
+        let frames = encoder.encode_frames(chunk, cursor.is_done())?;
+        Ok::<_, BodyError>(Some((stream::iter(frames).map(Ok), (cursor, encoder))))
     });
-    parts.boxed()
+    parts.try_flatten().boxed()
 }

@@ -20,9 +20,9 @@ use crate::filters::flowcontrol::Permit;
 use crate::request::offload::Offloader;
 use crate::request::respond::{Body, BodyError};
 
-/// Size of the frames in which a body is passed to hyper. Frames are copies, so that the few frames that a stalled
-/// connection holds do not keep a larger buffer alive.
-const FRAME_BYTES: usize = 64 << 10;
+/// Size of the frames in which a body is passed to hyper. The frames of a larger part are copies, so that the few
+/// frames that a stalled connection holds do not keep its buffer alive.
+pub(super) const FRAME_BYTES: usize = 64 << 10;
 /// A response is aborted if its client accepts no frame for the request timeout divided by this number.
 const STALL_TIMEOUT_DIVISOR: u32 = 2;
 /// Maximum time for sending a list. It bounds how long a slow client holds flow control seats, and equals the default
@@ -86,7 +86,10 @@ impl Streaming {
         while let Some(part) = parts.next().await {
             let part = part?;
             for frame in part.chunks(FRAME_BYTES) {
-                let sent = sender.send(Bytes::copy_from_slice(frame));
+                let sent = sender.send(match frame.len() == part.len() {
+                    true => part.clone(),
+                    false => Bytes::copy_from_slice(frame),
+                });
                 match timeout(self.stall_timeout, sent).await {
                     Ok(Ok(())) => {}
                     // The client has disconnected.

@@ -70,12 +70,14 @@ impl Measured {
         let mut bytes = 0;
         loop {
             let chunk = cursor.next_chunk().await?;
-            bytes += encoder.encode(&chunk, cursor.is_done())?.len();
+            let metadata = chunk.without_items();
+            let frames = encoder.encode_frames(chunk, cursor.is_done())?;
+            bytes += frames.iter().map(Bytes::len).sum::<usize>();
             if cursor.is_done() {
                 return Ok(Measured {
                     parts,
                     bytes,
-                    metadata: chunk.without_items(),
+                    metadata,
                 });
             }
         }

@@ -1,6 +1,7 @@
 //! The list verb: a consistent snapshot of a collection, with pagination.
 
 mod cursor;
+mod item_writer;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -13,11 +14,11 @@ use trireme_state::Revision;
 
 use super::{Caller, Selection, parse_version};
 use crate::registry::{component_status, resource_metrics};
-use crate::request::respond::field_order;
 use crate::request::route::Target;
 use crate::storage::document::Document;
 use crate::storage::store::Freshness;
 pub(crate) use cursor::Cursor;
+use item_writer::ItemWriter;
 
 /// A list is streamed if its objects total at least this size and more objects may follow. Smaller lists are encoded at
 /// once. The limit is low because a decoded object can take twenty times the memory of its JSON.
@@ -102,6 +103,23 @@ impl Listing {
         }
     }
 
+    /// Splits the items into consecutive listings of at most `max_bytes` of JSON, or of one item. Returns at least one.
+    pub fn split(mut self, max_bytes: usize) -> Vec<Listing> {
+        let mut pieces = Vec::new();
+        let mut piece = self.without_items();
+        let mut bytes = 0;
+        for item in std::mem::take(&mut self.items) {
+            if bytes > 0 && bytes + item.json_bytes() > max_bytes {
+                pieces.push(std::mem::replace(&mut piece, self.without_items()));
+                bytes = 0;
+            }
+            bytes += item.json_bytes();
+            piece.items.push(item);
+        }
+        pieces.push(piece);
+        pieces
+    }
+
     pub fn metadata(&self) -> Value {
         let mut metadata = json!({ "resourceVersion": self.revision.to_string() });
         if !self.continue_token.is_empty() {
@@ -121,19 +139,14 @@ impl Listing {
             self.metadata()
         );
         let mut out = head.into_bytes();
-        // As in Kubernetes, only custom resources repeat their type in a list.
-        let is_typed_by_list = !self.kind.is_custom();
+        let writer = ItemWriter::new(&self.kind);
         // Reserve the space up front to avoid repeated reallocation.
         out.reserve(self.items.iter().map(|item| item.json_bytes() + 1).sum());
         for (index, item) in self.items.iter().enumerate() {
             if index > 0 {
                 out.push(b',');
             }
-            let start = out.len();
-            item.write_json(&mut out);
-            if is_typed_by_list {
-                field_order::remove_type(&mut out, start);
-            }
+            writer.write(item, &mut out);
         }
         out.extend_from_slice(b"]}");
         out
