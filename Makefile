@@ -14,7 +14,7 @@ TRIREME = $(CARGO_TARGET_DIR)/$(patsubst dev,debug,$(UP_PROFILE))/trireme
 BUILT_TRIREME = $(firstword $(wildcard $(TRIREME) $(CARGO_TARGET_DIR)/release/trireme) $(TRIREME))
 SUDO = $(if $(filter 0,$(shell id -u)),,sudo)
 
-.PHONY: help setup build simulator package up down status test test-long bench fmt
+.PHONY: help setup build simulator package release up down status test test-long bench fmt
 
 help:
 	@echo 'make up         build and start a local cluster with $(SERVERS) servers, $(NODES) nodes and a sample app'
@@ -22,12 +22,13 @@ help:
 	@echo 'make status     show the status of the local cluster'
 	@echo 'make build      build the optimized binaries; make up PROFILE=release starts the cluster with them'
 	@echo 'make simulator  also build the binary behind trireme simulate and trireme chaos run'
-	@echo 'make package    build a Debian package with the binaries, systemd units, completions and man pages'
+	@echo 'make package    build a Debian package that uses the libraries of this distribution'
+	@echo 'make release    build the tarballs, .deb and .rpm packages for x86-64 and arm64; ARCH=amd64 selects one'
 	@echo 'make test       run all CI checks'
 	@echo 'make test-long  also run the slow tests: fuzzing, more simulation seeds and benchmarks'
 	@echo 'make bench      run all benchmarks, including comparisons with etcd, Envoy, crun and an earlier release'
 	@echo 'make bench NAME run the named benchmarks: scale, agents, api, node, store, proxy, mesh, scheduler, simulator or release'
-	@echo 'make setup      install missing dependencies (Debian, Ubuntu)'
+	@echo 'make setup      install missing dependencies (Debian)'
 
 setup:
 	@scripts/setup.sh build run
@@ -70,6 +71,12 @@ ifneq ($(BENCHMARKS),)
 .PHONY: $(BENCHMARKS)
 $(BENCHMARKS): bench
 	@:
+endif
+
+ifeq ($(filter release,$(BENCHMARKS)),)
+release:
+	@scripts/setup.sh build release
+	@scripts/release.sh $(ARCH)
 endif
 
 fmt:

@@ -14,11 +14,13 @@ esac
 scripts/checkout.sh
 libraries="/usr/lib/$(gcc -dumpmachine)"
 manifest="$PWD/Cargo.toml" workdir=.
+features=()
 if [ -e "$libraries/librocksdb.so" ]; then
-  export ROCKSDB_LIB_DIR="$libraries" ROCKSDB_INCLUDE_DIR=/usr/include
+  export ROCKSDB_LIB_DIR="$libraries"
 else
   echo 'build: system librocksdb.so not found; building the bundled RocksDB (about 40 minutes of CPU, once)'
-  unset ROCKSDB_LIB_DIR ROCKSDB_INCLUDE_DIR
+  unset ROCKSDB_LIB_DIR
+  features=(-p trireme-raft --features rocksdb/snappy)
   # Build from / so that cargo does not read .cargo/config.toml, which points to the system libraries.
   workdir=/
 fi
@@ -32,7 +34,7 @@ case "${1:-product}" in
   *) echo "build: unknown selection $1; expected one of: product simulator tests programs bench" >&2; exit 1 ;;
 esac
 echo "build: cargo build --profile $profile ${selection[*]} (target directory $CARGO_TARGET_DIR)"
-(cd "$workdir" && cargo build --profile "$profile" --locked --manifest-path "$manifest" "${selection[@]}")
+(cd "$workdir" && cargo build --profile "$profile" --locked --manifest-path "$manifest" "${selection[@]}" "${features[@]}")
 scripts/checkout.sh built
 if [ "$profile" = dev ]; then
   echo "build: built the dev profile in $CARGO_TARGET_DIR/debug. It is mostly unoptimized: do not benchmark or deploy it."

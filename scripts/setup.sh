@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs missing dependencies with apt on Debian and Ubuntu, and prints the purpose of each.
-# Usage: scripts/setup.sh [build] [run] [package] [test] [long] [bench]
+# Installs missing dependencies with apt on Debian, and prints the purpose of each.
+# Usage: scripts/setup.sh [build] [run] [package] [release] [test] [long] [bench]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -17,6 +17,18 @@ run_packages='nftables|Service routing
 iproute2|inspects network namespaces
 conntrack|deletes UDP flows to removed endpoints'
 package_packages='dpkg-dev|computes the package dependencies'
+release_packages='g++|compiles RocksDB
+g++-aarch64-linux-gnu|cross-compiles for arm64
+patch|patches RocksDB
+llvm-22|merges the profiles for profile-guided optimization
+curl|downloads RocksDB and the arm64 toolchain
+ca-certificates|verifies the download servers
+python3|unpacks conda packages
+zstd|unpacks conda packages
+git|lists the files of the source archive
+dpkg-dev|downloads the source of libseccomp
+rpm|builds the RPM packages
+jq|writes the SBOM'
 test_packages='docker-registry|a real registry for the end-to-end tests
 umoci|builds test images
 skopeo|copies images into the registry
@@ -50,6 +62,9 @@ xfsprogs|formats a volume in the test VM
 gcc-aarch64-linux-gnu|cross-compiles for arm64
 libc6-dev-arm64-cross|C library for arm64
 libglib2.0-0|library of qemu-user, which runs the unit tests for arm64
+qemu-system-arm|runs a pod on an arm64 kernel
+debootstrap|creates the Debian roots for the installation tests
+libclang-dev|builds release 0.1.0-alpha
 postgresql|the database that Patroni manages
 default-jdk-headless|compiles and runs the tests of fabric8 and Spark'
 bench_packages='wrk|HTTP/1.1 load generator for the proxy benchmark
@@ -72,10 +87,11 @@ packages_for() {
     build) printf '%s\n' "$build_packages" ;;
     run) printf '%s\n' "$run_packages" ;;
     package) printf '%s\n' "$package_packages" ;;
+    release) printf '%s\n' "$release_packages" ;;
     test) printf '%s\n' "$test_packages" ;;
     long) printf '%s\n' "$long_packages" ;;
     bench) printf '%s\n' "$bench_packages" ;;
-    *) fail "unknown group $1; expected one of: build run package test long bench" ;;
+    *) fail "unknown group $1; expected one of: build run package release test long bench" ;;
   esac
 }
 

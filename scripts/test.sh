@@ -48,17 +48,19 @@ wait_for() {
 }
 
 also=()
-[ "$mode" != long ] || also=(long)
+[ "$mode" != long ] || also=(long release)
 step 'setup' scripts/setup.sh build run test "${also[@]}"
 scripts/checkout.sh
 start_background peers scripts/peers.sh "$mode"
 step 'format' cargo fmt --all --check
 step 'clippy' cargo clippy --locked --workspace --all-targets -- -D warnings
+step 'rustdoc' env RUSTDOCFLAGS=-Dwarnings cargo doc --locked --workspace --no-deps --keep-going
 step 'tidy' cargo run --locked --quiet --package xtask -- tidy
 step 'licences' cargo run --locked --quiet --package xtask -- licences
 step 'build (dev)' scripts/build.sh tests dev
 step 'build budget' scripts/build-budget.sh
 step 'download test clients' wait_for peers
+step 'workflows' scripts/workflows.sh
 step 'Python package' scripts/python.sh
 step 'unit and property tests' scripts/programs.sh 3 '' --exclude e2e --exclude envoy-parity --exclude simulation --tests --
 step 'end-to-end tests (dev)' scripts/programs.sh 2 '' --test e2e_quick_start --test e2e_nesting -- --test-threads=1 --nocapture
@@ -71,6 +73,7 @@ step 'optimized tests' scripts/programs.sh 3 regression_seeds --release --test r
 start_background simulation scripts/simulate.sh "$mode"
 step 'Envoy parity' cargo test --locked --workspace --test envoy_parity --no-fail-fast -- --nocapture
 step 'simulation' wait_for simulation
+[ "$mode" != long ] || step 'earlier releases' scripts/old-release.sh --all
 step 'end-to-end tests' scripts/programs.sh 3 'e2e_resource_budgets|e2e_upgrade' --test 'e2e_*' -- --test-threads=1 --nocapture
 if [ "$mode" = long ]; then
   step 'end-to-end tests (long)' cargo test --locked --workspace --test 'e2e_*' --no-fail-fast -- --test-threads=1 --nocapture --ignored
@@ -81,6 +84,11 @@ if [ "$mode" = long ]; then
   step 'Jepsen tests' cargo run --locked --release --quiet --package jepsen -- all --output "$CARGO_TARGET_DIR/jepsen-results"
   step 'advisories' scripts/advisories.sh
   step 'cargo install' scripts/installed.sh
+  step 'release' scripts/release.sh
+  step 'upgrades to the release' env TRIREME_BINARY="$CARGO_TARGET_DIR/shipped/amd64/trireme" \
+    cargo test --locked --workspace --test e2e_upgrade -- --test-threads=1 --nocapture --include-ignored
+  step 'installation' scripts/release/test-install.sh
+  step 'arm64 pod' scripts/release/arm64-pod.sh
   step 'package upgrades' scripts/package-upgrades.sh
   step 'arm64' scripts/arm64.sh
   step 'fuzzing' scripts/fuzz.sh 45

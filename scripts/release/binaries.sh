@@ -1,0 +1,32 @@
+#!/usr/bin/env bash
+# Builds the binaries of a release, which link no shared library but glibc, into $CARGO_TARGET_DIR/shipped/ARCH.
+# Usage: scripts/release/binaries.sh ARCH
+# RESUME=1 continues an interrupted build of the same checkout, with the PGO profile that it has recorded.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+source scripts/release/common.sh
+source scripts/release/toolchain.sh
+architecture=${1:?usage: binaries.sh ARCH}
+check_architecture "$architecture"
+[ "$HOST_ARCHITECTURE" = amd64 ] || fail 'releases are built on x86-64'
+output="$CARGO_TARGET_DIR/shipped/$architecture"
+build="$CARGO_TARGET_DIR/dist-$architecture"
+
+scripts/release/libraries.sh "$architecture"
+use_toolchain "$architecture"
+# A profile applies only to the architecture that recorded it.
+if [ "$architecture" = "$HOST_ARCHITECTURE" ]; then
+  profile="$CARGO_TARGET_DIR/trireme.profdata"
+  [[ ${RESUME:-} = 1 && -e $profile ]] || scripts/release/train.sh "$profile"
+  RUSTFLAGS+=" $PGO_FLAGS -Cprofile-use=$profile"
+fi
+build_workspace "$build" --bin trireme --bin trireme-shim --bin trireme-proxy --bin simulation
+
+rm -rf "$output"
+mkdir -p "$output"
+for program in "${PROGRAMS[@]}"; do
+  "${MACHINE_TYPES[$architecture]}-linux-gnu-strip" -o "$output/$program" \
+    "$build/$target/dist/${program/trireme-simulate/simulation}"
+done
+cp -r "$libraries"/{licenses,native-libraries.tsv} "$output"
+rustc --version | cut -d' ' -f2 > "$output/rust-version"
