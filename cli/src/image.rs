@@ -31,6 +31,10 @@ pub struct Options {
 }
 
 #[derive(Subcommand, Debug)]
+#[allow(
+    rustdoc::broken_intra_doc_links,
+    reason = "the comments are help texts"
+)]
 enum Command {
     /// Build an image from a Dockerfile
     Build(build::Options),

@@ -3,7 +3,7 @@
 //! A [`Kind`] is a cheap handle to a kind's metadata: its names, scope, verbs, subresources and selectable fields.
 //! `trireme-rules` adds its defaulting, validation, table columns and default RBAC permissions.
 //!
-//! Each built-in kind has a [`Row`] in the file of its API group, a [`RuleSet`] and one line in [`built_in!`]. Custom
+//! Each built-in kind has a [`Row`] in the file of its API group, a [`RuleSet`] and one line in `built_in!`. Custom
 //! kinds come from CRDs ([`custom`]). Kinds are never looked up by name alone, because two groups can use the same
 //! name.
 //!

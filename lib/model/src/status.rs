@@ -17,7 +17,7 @@ pub const MAX_CAUSES: usize = 256;
 /// Maximum length of one field path in an error message that can quote many paths. Longer paths are truncated.
 const MAX_QUOTED_BYTES: usize = 1024;
 
-/// Returns the text, cut at [`MAX_QUOTED_BYTES`] and marked with `...` if it is longer.
+/// Returns the text, cut at `MAX_QUOTED_BYTES` and marked with `...` if it is longer.
 pub fn abbreviated(text: &str) -> Cow<'_, str> {
     if text.len() <= MAX_QUOTED_BYTES {
         return Cow::Borrowed(text);

@@ -12,7 +12,7 @@ use regex::{Regex, RegexBuilder};
 
 pub use cost::Cost;
 
-/// Maximum length of a pattern. A longer pattern rarely compiles within [`MAX_COMPILED_BYTES`], and rejecting it by
+/// Maximum length of a pattern. A longer pattern rarely compiles within `MAX_COMPILED_BYTES`, and rejecting it by
 /// length avoids the cost of parsing it.
 pub const MAX_PATTERN_BYTES: usize = 64 * 1024;
 

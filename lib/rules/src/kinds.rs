@@ -1,7 +1,7 @@
 //! The kind-specific behaviour: defaulting, validation, create and update handling, table columns and default RBAC
 //! permissions.
 //!
-//! Each built-in kind has one file below this module, and one line in [`built_in`]. [`KindRules::rules`] returns the
+//! Each built-in kind has one file below this module, and one line in `built_in`. [`KindRules::rules`] returns the
 //! [`Rules`] of any kind.
 
 mod admissionregistration;

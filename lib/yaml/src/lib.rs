@@ -34,7 +34,7 @@ pub const MAX_DEPTH: usize = 127;
 pub const MAX_ALIAS_BYTES: usize = 2 * 1024 * 1024;
 
 /// Limit on the sum of the nesting depths of all nodes, because libyaml's cost for a token grows with its depth. A CRD
-/// of 1.5 MiB reaches a sum of about 2 million. For inputs of more than 1 MB, the limit is [`MAX_TOTAL_DEPTH_PER_BYTE`]
+/// of 1.5 MiB reaches a sum of about 2 million. For inputs of more than 1 MB, the limit is `MAX_TOTAL_DEPTH_PER_BYTE`
 /// times the input length.
 pub const MAX_TOTAL_DEPTH: usize = 8_000_000;
 const MAX_TOTAL_DEPTH_PER_BYTE: usize = 8;

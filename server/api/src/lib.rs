@@ -9,13 +9,13 @@
 //! method become a typed request. A verb executes that request, and the result is encoded in the format that the client
 //! accepts. gRPC calls map to the same typed requests.
 //!
-//! The modules are layers. Each imports only the modules listed before it, which `cargo xtask tidy` checks: [`config`],
-//! [`metrics`], [`request`], [`storage`], [`egress`], [`auth`], [`filters`], [`conversion`], [`aggregation`],
-//! [`admission`], [`registry`], [`controllers`], [`endpoints`], [`server`].
+//! The modules are layers. Each imports only the modules listed before it, which `cargo xtask tidy` checks: `config`,
+//! `metrics`, `request`, `storage`, `egress`, `auth`, `filters`, `conversion`, `aggregation`,
+//! `admission`, `registry`, `controllers`, `endpoints`, `server`.
 //!
 //! Invariants:
 //! - The served custom resources are determined by the CRDs on the local replica.
-//! - Every write passes authorization and [`admission`], and is committed as one Raft command. The command's
+//! - Every write passes authorization and `admission`, and is committed as one Raft command. The command's
 //!   precondition is the revision that the write read, so a write based on a stale read causes a conflict and is
 //!   retried.
 //! - While a write waits for an external call, such as a webhook, it holds no resource other than its own object. The

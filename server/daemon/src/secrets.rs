@@ -14,7 +14,7 @@
 //! Secrets (`reencrypt`) is therefore enough to move them to the new key. An old key is deleted when no readable
 //! revision needs it.
 //!
-//! Releases before cluster version [`ENCRYPTION_CLUSTER_VERSION`] cannot read encrypted Secrets. Until the upgrade to
+//! Releases before cluster version `ENCRYPTION_CLUSTER_VERSION` cannot read encrypted Secrets. Until the upgrade to
 //! that version is finalized, there is no key and Secrets are stored in plaintext.
 
 mod keyring;

@@ -13,7 +13,7 @@
 //! - Values that an [`Encryption`] encrypts on write are stored encrypted on every replica, and decrypted on read.
 //!
 //! Storage is an [`Engine`](engine::Engine): either [`RocksEngine`](rocks::RocksEngine) or the simulator's engine.
-//! Outgoing connections come from a [`Dial`](dial::Dial). Incoming connections come from the listener that the
+//! Outgoing connections come from a [`Dial`]. Incoming connections come from the listener that the
 //! [`service`](Replica::service) is mounted on. No task blocks on the disk, and only the engine starts threads.
 //!
 //! Out of scope: the meaning of keys, TLS identities, deciding when to change the membership, and the history's

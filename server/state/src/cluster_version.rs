@@ -14,7 +14,7 @@
 //!
 //! A new command, field or apply behaviour belongs to [`MAX_CLUSTER_VERSION`] if that version is still unreleased, and
 //! to the next version otherwise. Add a row to the table above and a match arm in [`Command::required_version`]. If the
-//! apply behaviour changes, also check the version in [`apply`](mod@crate::apply).
+//! apply behaviour changes, also check the version in `apply.rs`.
 //!
 //! [`Command::Compact`]: crate::Command::Compact
 //! [`Command::Etcd`]: crate::Command::Etcd

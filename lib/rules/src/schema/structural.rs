@@ -259,7 +259,7 @@ impl Structural {
     }
 
     /// Applies defaults to missing fields and to nulls in non-nullable fields. Stops once it has added
-    /// [`MAX_DEFAULTED_BYTES`], because the object is then too large to be stored anyway.
+    /// `MAX_DEFAULTED_BYTES`, because the object is then too large to be stored anyway.
     pub fn apply_defaults(&self, value: &mut Value) {
         self.apply_defaults_bounded(value, &mut 0);
     }

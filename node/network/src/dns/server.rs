@@ -196,7 +196,7 @@ impl Server {
         self.address
     }
 
-    /// Stops taking new queries, and answers those that it has taken, for at most [`DRAIN_TIMEOUT`].
+    /// Stops taking new queries, and answers those that it has taken, for at most `DRAIN_TIMEOUT`.
     pub async fn shutdown(mut self) {
         self.stop.cancel();
         let _ = timeout(

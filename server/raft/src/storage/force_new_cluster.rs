@@ -2,7 +2,7 @@
 //! the last surviving server.
 //!
 //! These functions work on the store directly, so no server may be running on the store. Clients may have seen
-//! revisions that are newer than the recovered state. The [revision is bumped](trireme_state::revision_bump) to force
+//! revisions that are newer than the recovered state. The [revision is bumped](trireme_state::bump_revision) to force
 //! those clients to relist.
 
 use std::collections::{BTreeMap, BTreeSet};
