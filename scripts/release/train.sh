@@ -15,6 +15,8 @@ RUSTFLAGS+=" $PGO_FLAGS -Cprofile-generate -Cllvm-args=-runtime-counter-relocati
 # Skip the expensive optimizations that follow the instrumentation. Another Cargo profile would change the symbol names.
 RUSTFLAGS+=' -Clto=off -Clinker-plugin-lto=no -Cllvm-args=-inline-threshold=0 -Cllvm-args=-inlinehint-threshold=0'
 RUSTFLAGS+=' -Cllvm-args=-fast-isel'
+# rustc keeps unused code in an instrumented binary, but unused wrappers refer to functions that RocksDB has removed.
+RUSTFLAGS+=' -Clink-arg=-Wl,--gc-sections'
 build_workspace "$build" --bin trireme --bin bench
 
 work=$(mktemp -d -p "$build")
