@@ -6,7 +6,7 @@
 //! - **The sync counter.** Every group commit increments a counter in the database. After the WAL is synced, and before
 //!   the writes are acknowledged, the new value is written to the marker. If a recovered database has a lower counter
 //!   than the marker, it has lost data.
-//! - **The sizes of the WAL files and the manifest.** The sizes reveal the loss of an older file, which the counter
+//! - **The sizes of the closed WAL files and the manifest.** They reveal the loss of an older file, which the counter
 //!   would not detect.
 //!
 //! The marker never records more than is durable, so it never rejects a store that only lost unsynced writes. Syncing
@@ -183,17 +183,17 @@ impl Flusher {
     }
 
     fn record_sizes(&mut self) -> io::Result<()> {
-        let sizes = FileSizes::measure(&self.database)?;
-        // Ignore the size of the active WAL. The sync counter already detects data loss in that file, so the sizes need
-        // not be rewritten each time it grows.
-        let mut current = sizes.files.clone();
-        let wals = current
+        let mut sizes = FileSizes::measure(&self.database)?;
+        // Ignore the size of the active WAL. The sync counter already detects data loss in that file, and its size is
+        // no lower bound: when RocksDB closes the file, it removes what a failed write has left on a full disk.
+        let wals = sizes
+            .files
             .iter_mut()
             .filter(|(name, _)| name.ends_with(".log"));
         if let Some((_, size)) = wals.max_by_key(|(name, _)| name.len()) {
             *size = 0;
         }
-        if current == self.recorded {
+        if sizes.files == self.recorded {
             return Ok(());
         }
         // Sync each file first. A recorded size is a valid lower bound only once that many bytes are durable.
@@ -202,7 +202,37 @@ impl Flusher {
         }
         File::open(&self.database)?.sync_all()?;
         write_record(&self.file, SIZES_OFFSET, &sizes)?;
-        self.recorded = current;
+        self.recorded = sizes.files;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::verify::verify_files;
+    use super::*;
+
+    #[test]
+    fn only_the_active_wal_may_shrink() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        let write = |name: &str, content: &str| std::fs::write(path.join(name), content).unwrap();
+        write("CURRENT", "MANIFEST-000005\n");
+        write("MANIFEST-000005", "");
+        write("000004.log", "synced");
+        write("000010.log", "part of a failed write");
+        drop(SyncMarker::start(path, path, 1).unwrap());
+        let bytes = std::fs::read(path.join(NAME)).unwrap();
+        let marker = MarkerContent {
+            counter: Some(1),
+            sizes: read_record(&bytes, SIZES_OFFSET),
+        };
+
+        write("000010.log", "");
+        verify_files(path, &marker).unwrap();
+
+        write("000004.log", "");
+        let error = verify_files(path, &marker).unwrap_err().to_string();
+        assert!(error.contains("000004.log has 0 bytes"), "{error}");
     }
 }
