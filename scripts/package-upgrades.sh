@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 source scripts/release/common.sh
 source scripts/release/machines.sh
 artifacts=${artifacts:-$CARGO_TARGET_DIR/artifacts}
-declare -A COMMITS=([0.1.0]=5c8f601f [0.2.0]=ff9cbddf)
+EARLIER_VERSIONS=(0.1.0 0.2.0)
 EDITED_OPTIONS='OPTIONS="--bootstrap --address 192.0.2.11"'
 earlier_packages="$PEERS/earlier-packages"
 
@@ -17,7 +17,7 @@ build_earlier_package() (
   binaries=$(scripts/old-release.sh "$1")
   work=$(mktemp -d)
   trap 'rm -rf "$work"' EXIT
-  git archive "${COMMITS[$1]}" | tar --extract --directory "$work"
+  git archive "$(scripts/old-release.sh --commit "$1")" | tar --extract --directory "$work"
   mkdir -p "$work/target/release" "$earlier_packages"
   zstd --decompress --quiet --output-dir-flat "$work/target/release" "$binaries"/trireme*.zst
   # The script of 0.2.0 requires the simulator, which is not archived and plays no part in an upgrade.
@@ -44,9 +44,10 @@ download_libraries() (
 
 if [ -z "${MACHINES_DIR:-}" ]; then
   check_prerequisites "$artifacts"
-  git show --quiet "${COMMITS[@]}" > /dev/null 2>&1 || skip 'the earlier releases are not in the Git history'
+  git cat-file -e "$(scripts/old-release.sh --commit "${EARLIER_VERSIONS[0]}")" 2> /dev/null \
+    || skip 'the earlier releases are not in the Git history'
   root=$(scripts/release/debian-root.sh 12)
-  for version in "${!COMMITS[@]}"; do
+  for version in "${EARLIER_VERSIONS[@]}"; do
     [ -e "$earlier_packages/trireme_$version.deb" ] || build_earlier_package "$version"
   done
   [ -d "$earlier_packages/libraries" ] || download_libraries "$root"
@@ -89,7 +90,7 @@ create_network
 cp -r "$earlier_packages"/* "$MACHINES_DIR/shared"
 cp "$artifacts/trireme_${VERSION}_$HOST_ARCHITECTURE.deb" "$MACHINES_DIR/shared/trireme_$VERSION.deb"
 
-for earlier in "${!COMMITS[@]}"; do
+for earlier in "${EARLIER_VERSIONS[@]}"; do
   machine="from-${earlier//./-}"
   boot "$machine" 12 192.0.2.11
   on "$machine" 'dpkg --install /mnt/libraries/*.deb'
