@@ -186,7 +186,9 @@ fn the_first_server_never_replaces_the_cluster_after_losing_its_disk() -> Result
     others.iter().try_for_each(|other| servers.start(other))?;
     servers.wait_for_log(&first, "this server is fenced")?;
 
-    succeed(&mut first.command(&["store", "set-aside"])?)?;
+    eventually("the fenced server releases its store", TIMEOUT, || {
+        succeed(&mut first.command(&["store", "set-aside"])?)
+    })?;
     copy(&disk, &first.data)?;
     servers.start(&first)?;
     servers.wait_until_healthy(3)?;
@@ -349,7 +351,9 @@ fn a_forced_recovery_needs_a_lost_quorum_and_fences_the_old_servers() -> Result<
     for server in &old {
         servers.start(server)?;
         servers.wait_for_log(server, "this server is fenced")?;
-        let report = succeed(&mut server.command(&["store", "inspect"])?)?;
+        let (report, _) = eventually("the fenced server releases its store", TIMEOUT, || {
+            succeed(&mut server.command(&["store", "inspect"])?)
+        })?;
         ensure!(report.contains(", complete"), "{report}");
     }
     servers.wait_until_healthy(1)?;
