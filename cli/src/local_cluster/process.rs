@@ -11,6 +11,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
+/// How long the kernel may take to tear down a killed process, whose threads finish their disk I/O first.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Identifies a process by PID and start time, so that a later process that reuses the PID is never mistaken for the
 /// original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,8 +54,14 @@ impl ProcessId {
         self.signal(Signal::SIGTERM);
         if !self.wait_for_exit(grace) {
             self.signal(Signal::SIGKILL);
-            // After SIGKILL, wait up to five seconds for the kernel to tear the process down.
-            self.wait_for_exit(Duration::from_secs(5));
+            self.wait_for_exit(KILL_TIMEOUT);
+        }
+    }
+
+    /// Waits for the process to exit if it has been sent SIGKILL. Until then, it cannot be restarted.
+    pub fn wait_if_killed(self) {
+        if is_signal_pending(self.pid, Signal::SIGKILL) {
+            self.wait_for_exit(KILL_TIMEOUT);
         }
     }
 
@@ -168,6 +177,13 @@ pub fn tail(log: &Path, lines: usize) -> String {
     all[all.len().saturating_sub(lines)..].join("\n")
 }
 
+fn is_signal_pending(pid: i32, signal: Signal) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
+    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
+        .is_some_and(|mask| mask & (1 << (signal as u32 - 1)) != 0)
+}
+
 /// Returns the part of `/proc/PID/stat` after the command name, which may itself contain spaces and parentheses.
 fn stat_text(pid: i32) -> Option<String> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
@@ -193,6 +209,21 @@ mod tests {
             ..own
         };
         assert!(!other.is_alive());
+    }
+
+    #[test]
+    fn only_a_killed_process_is_waited_for() {
+        let mut child = Command::new("sleep").arg("20").spawn().expect("sleep");
+        let process = ProcessId::of(i32::try_from(child.id()).expect("fits")).expect("alive");
+        process.wait_if_killed();
+        assert!(process.is_alive());
+
+        process.signal(Signal::SIGKILL);
+        assert!(is_signal_pending(process.pid, Signal::SIGKILL));
+        process.wait_if_killed();
+        assert!(!process.is_alive());
+        // The child may have been reaped already.
+        let _ = child.wait();
     }
 
     #[test]

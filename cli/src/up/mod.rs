@@ -94,6 +94,10 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     let mut state = match existing {
         Some(state) => {
             check_size(&options, &data, &state)?;
+            let machines = state.machines.iter().filter_map(|machine| machine.process);
+            for process in machines.chain(state.balancer) {
+                process.wait_if_killed();
+            }
             network::reclaim(&state, &data)?;
             state
         }
