@@ -109,7 +109,7 @@ failures() {
     !shown                 { next }
     /^(=== |test )/         { test = ""; left = 0 }
     /^---- .* stdout ----$/ { test = $2 ": " }
-    /^(thread .* panicked at |Error: )|  DIFFERENT$/ { left = 3 }
+    /^(thread .* panicked at |Error: |Caused by:)|  DIFFERENT$/ { left = 3 }
     /^stack backtrace:/     { left = 0 }
     left > 0 && /[^ \t]/   { print step ": " test $0; left-- }
     /^error(\[|:)/         { left = 0; if (!/test failed, to rerun|target(s)? failed/) print step ": " $0 }

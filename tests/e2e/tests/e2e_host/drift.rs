@@ -209,7 +209,20 @@ impl<'a> Node<'a> {
                 "{resource}: {count} changes, restored after {median:.2?} (median), {longest:.2?} (maximum)"
             );
         }
+        self.repeat_unreported(&notified, &expected)?;
         self.reported(times.into_keys().collect())
+    }
+
+    /// A change that coincides with a regular sync is undone by that sync, which reports no repair.
+    fn repeat_unreported(&self, drifts: &[Drift], expected: &Inventory) -> Result<()> {
+        let repairs = self.repairs()?;
+        for drift in drifts {
+            if !repairs.contains(drift.resource) {
+                shell(&self.namespace, &drift.command)?;
+                self.wait_for(expected, &drift.command, NOTIFIED_TIMEOUT)?;
+            }
+        }
+        Ok(())
     }
 
     /// Waits until the node is as expected and serves, and returns how long the former took.
