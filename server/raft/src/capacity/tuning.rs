@@ -7,10 +7,9 @@ use crate::storage::engine::Tuning;
 pub const CONSERVE_BYTES: u64 = 4 * RESERVE_BYTES;
 /// The sizes from which a store counts as large and as very large, until it has shrunk by half.
 const LARGE_STORE_BYTES: u64 = 24 << 20;
-const VERY_LARGE_STORE_BYTES: u64 = 48 << 20;
-/// The flushes and compactions of a very large store exceed the disk's reserve, so they need this much room on the disk
-/// and below the quota.
-const VERY_LARGE_HEADROOM_BYTES: u64 = 2 << 30;
+const VERY_LARGE_STORE_BYTES: u64 = 128 << 20;
+/// Infrequent compactions exceed the disk's reserve, so they need this much room on the disk and below the quota.
+const HEADROOM_BYTES: u64 = 2 << 30;
 
 pub struct Space {
     pub store_bytes: u64,
@@ -37,12 +36,12 @@ impl Tuning {
         } else if space.is_short || !reaches(LARGE_STORE_BYTES, Tuning::LargeStore) {
             // Write buffers count against the quota.
             Tuning::Normal
-        } else if headroom >= VERY_LARGE_HEADROOM_BYTES
-            && reaches(VERY_LARGE_STORE_BYTES, Tuning::VeryLargeStore)
-        {
+        } else if headroom < HEADROOM_BYTES {
+            Tuning::LargeStore
+        } else if reaches(VERY_LARGE_STORE_BYTES, Tuning::VeryLargeStore) {
             Tuning::VeryLargeStore
         } else {
-            Tuning::LargeStore
+            Tuning::LargeStoreWithHeadroom
         }
     }
 }
@@ -56,10 +55,10 @@ mod tests {
         let mut tuning = Tuning::Normal;
         for (store_mib, free_mib, quota_mib, expected) in [
             (20, 9000, 8192, Tuning::Normal),
-            (30, 9000, 8192, Tuning::LargeStore),
-            (50, 9000, 8192, Tuning::VeryLargeStore),
-            (30, 9000, 0, Tuning::VeryLargeStore),
-            (20, 9000, 8192, Tuning::LargeStore),
+            (30, 9000, 8192, Tuning::LargeStoreWithHeadroom),
+            (130, 9000, 8192, Tuning::VeryLargeStore),
+            (70, 9000, 0, Tuning::VeryLargeStore),
+            (20, 9000, 8192, Tuning::LargeStoreWithHeadroom),
             (7000, 9000, 8192, Tuning::LargeStore),
             (500, 1000, 8192, Tuning::LargeStore),
             (500, 200, 8192, Tuning::ConserveSpace),

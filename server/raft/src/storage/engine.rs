@@ -166,7 +166,9 @@ pub enum Tuning {
     Normal,
     /// Fewer disk writes, at the cost of more memory.
     LargeStore,
-    /// Even fewer disk writes, at the cost of more memory and temporary disk space.
+    /// Also fewer compactions, at the cost of more temporary disk space.
+    LargeStoreWithHeadroom,
+    /// Even fewer disk writes, at the cost of even more memory.
     VeryLargeStore,
 }
 

@@ -17,13 +17,13 @@ const MAX_WRITE_BUFFER_BYTES: usize = 5 << 20;
 /// In a large store, a compaction rewrites much more than was flushed. Its state therefore gets write buffers this many
 /// times as large. They still fit in `CRITICAL_BYTES`.
 const LARGE_STORE_BUFFER_FACTOR: u64 = 3;
-/// A very large store has even larger write buffers, collects more flushes for each compaction, and has fewer levels.
 const VERY_LARGE_BUFFER_FACTOR: u64 = 8;
-const VERY_LARGE_COMPACTION_TRIGGER: u64 = 16;
-const VERY_LARGE_BASE_LEVEL_BYTES: u64 = 256 << 20;
+/// With headroom on the disk, a large store collects more flushes for each compaction, and has fewer levels.
+const HEADROOM_COMPACTION_TRIGGER: u64 = 16;
+const HEADROOM_BASE_LEVEL_BYTES: u64 = 256 << 20;
 /// Under sustained writes, each flush of the log holds the newest entries and a purge of the oldest, so each compaction
 /// rewrites the whole log. With this many flushes for each compaction, an entry is rewritten about once.
-const VERY_LARGE_LOG_COMPACTION_TRIGGER: u64 = 24;
+const HEADROOM_LOG_COMPACTION_TRIGGER: u64 = 24;
 /// Numbers of uncompacted flushes at which RocksDB slows down and stops writes. They leave time to finish a compaction
 /// that starts at the largest trigger.
 const SLOWDOWN_TRIGGER: i32 = 40;
@@ -150,23 +150,25 @@ pub(super) fn compaction_options(
     write_buffer_bytes: usize,
 ) -> [(&'static str, u64); 5] {
     let buffer_factor = match (tuning, column) {
-        (Tuning::LargeStore, Column::State) => LARGE_STORE_BUFFER_FACTOR,
+        (Tuning::LargeStore | Tuning::LargeStoreWithHeadroom, Column::State) => {
+            LARGE_STORE_BUFFER_FACTOR
+        }
         (Tuning::VeryLargeStore, Column::State) => VERY_LARGE_BUFFER_FACTOR,
         _ => 1,
     };
     let (file_bytes, base_level_bytes, input_bytes, flushes) = match (tuning, column) {
         (Tuning::ConserveSpace, _) => (4 << 20, 8 << 20, 12 << 20, 2),
-        (Tuning::VeryLargeStore, Column::State) => (
+        (Tuning::LargeStoreWithHeadroom | Tuning::VeryLargeStore, Column::State) => (
             FILE_BYTES,
-            VERY_LARGE_BASE_LEVEL_BYTES,
+            HEADROOM_BASE_LEVEL_BYTES,
             25 * FILE_BYTES,
-            VERY_LARGE_COMPACTION_TRIGGER,
+            HEADROOM_COMPACTION_TRIGGER,
         ),
-        (Tuning::VeryLargeStore, Column::Log) => (
+        (Tuning::LargeStoreWithHeadroom | Tuning::VeryLargeStore, Column::Log) => (
             FILE_BYTES,
-            VERY_LARGE_BASE_LEVEL_BYTES,
+            HEADROOM_BASE_LEVEL_BYTES,
             25 * FILE_BYTES,
-            VERY_LARGE_LOG_COMPACTION_TRIGGER,
+            HEADROOM_LOG_COMPACTION_TRIGGER,
         ),
         (_, Column::State) => (
             FILE_BYTES,
