@@ -147,7 +147,7 @@ impl Replica {
         let Some(value) = found.map_err(|error| RangeError::Storage(error.to_string()))? else {
             return Ok(None);
         };
-        let mut kv = Record::decode(&live, &value)?.into_key_value(Bytes::copy_from_slice(key));
+        let mut kv = Record::decode(&live, value)?.into_key_value(Bytes::copy_from_slice(key));
         if let Some(encryption) = self.encryption() {
             decrypt_all(encryption, std::iter::once(&mut kv));
         }

@@ -235,7 +235,7 @@ impl<'v> Transition<'v> {
         let store_key = live_key(key);
         match self.store.get(&store_key)? {
             None => Ok(None),
-            Some(value) => Record::decode(&store_key, &value).map(Some),
+            Some(value) => Record::decode(&store_key, value).map(Some),
         }
     }
 

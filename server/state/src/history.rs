@@ -130,7 +130,7 @@ fn version(
 ) -> Result<Option<KeyValue>, StateError> {
     for store_key in [live_key(key), history_key(key, revision)] {
         if let Some(value) = view.get(&store_key)? {
-            let record = Record::decode(&store_key, &value)?;
+            let record = Record::decode(&store_key, value)?;
             if record.mod_revision == revision {
                 return Ok(Some(record.into_key_value(key.clone())));
             }

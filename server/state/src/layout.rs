@@ -141,19 +141,18 @@ impl Record {
         out.freeze()
     }
 
-    pub fn decode(key: &Bytes, value: &Bytes) -> Result<Record, StateError> {
-        let corrupt = || StateError::Corrupt {
-            what: "record",
-            key: key.clone(),
-        };
+    pub fn decode(key: &Bytes, mut value: Bytes) -> Result<Record, StateError> {
         if value.len() < RECORD_HEADER {
-            return Err(corrupt());
+            return Err(StateError::Corrupt {
+                what: "record",
+                key: key.clone(),
+            });
         }
         Ok(Record {
-            create_revision: u64_at(value, 0).ok_or_else(corrupt)?,
-            mod_revision: u64_at(value, 8).ok_or_else(corrupt)?,
-            version: u64_at(value, 16).ok_or_else(corrupt)?,
-            value: value.slice(RECORD_HEADER..),
+            create_revision: value.get_u64(),
+            mod_revision: value.get_u64(),
+            version: value.get_u64(),
+            value,
         })
     }
 

@@ -87,7 +87,7 @@ pub fn range(view: &dyn View, request: &RangeRequest) -> Result<RangeReply, Rang
 /// Returns the current version of a key.
 pub(crate) fn get(view: &dyn View, key: &Bytes) -> Result<Option<KeyValue>, StateError> {
     let live = live_key(key);
-    let record = view.get(&live)?.map(|value| Record::decode(&live, &value));
+    let record = view.get(&live)?.map(|value| Record::decode(&live, value));
     Ok(record
         .transpose()?
         .map(|record| record.into_key_value(key.clone())))
@@ -111,7 +111,7 @@ pub(crate) fn get_at(
     match last {
         None => Ok(None),
         Some((store_key, value)) => {
-            let record = Record::decode(&store_key, &value)?;
+            let record = Record::decode(&store_key, value)?;
             Ok((!record.is_deletion()).then(|| record.into_key_value(key.clone())))
         }
     }
@@ -121,7 +121,7 @@ pub(crate) fn newest<'a>(view: &'a dyn View, request: &RangeRequest) -> KeyValue
     let pairs = view.scan(&live_key(&request.start), &live_key(&request.end));
     Box::new(pairs.map(|pair| {
         let (store_key, value) = pair?;
-        Ok(Record::decode(&store_key, &value)?.into_key_value(key_of_live(store_key)))
+        Ok(Record::decode(&store_key, value)?.into_key_value(key_of_live(store_key)))
     }))
 }
 
@@ -174,7 +174,7 @@ fn past<'a>(
         .map(|pair| {
             let (store_key, value) = pair?;
             let (key, at) = parse_history_key(&store_key)?;
-            Ok((key, at, Record::decode(&store_key, &value)?))
+            Ok((key, at, Record::decode(&store_key, value)?))
         })
         .filter(move |version: &Result<_, StateError>| {
             version.as_ref().map_or(true, |(_, at, _)| *at <= revision)

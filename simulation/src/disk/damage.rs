@@ -161,7 +161,8 @@ impl Disk {
         let inner = &mut *self.inner();
         let key = live_key(key);
         let stored = inner.durable.state.get(&key);
-        let Some(mut record) = stored.and_then(|stored| Record::decode(&key, stored).ok()) else {
+        let Some(mut record) = stored.and_then(|stored| Record::decode(&key, stored.clone()).ok())
+        else {
             return false;
         };
         record.value = Bytes::from_static(b"diverged");

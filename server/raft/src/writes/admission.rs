@@ -183,7 +183,7 @@ impl Admission {
         let current_bytes = |key: &[u8]| {
             let key = live_key(key);
             let record = self.engine.get(Column::State, &key).ok()??;
-            Some(Record::decode(&key, &record).ok()?.value.len())
+            Some(Record::decode(&key, record).ok()?.value.len())
         };
         let success = replaced_bytes(&txn.success, current_bytes)?;
         Some(success.max(replaced_bytes(&txn.failure, current_bytes)?))

@@ -158,7 +158,7 @@ async fn diverge(fleet: &mut Fleet, id: u64, value: &'static str) {
     let stored = engine.get(Column::State, &key).unwrap().unwrap();
     let record = Record {
         value: value.into(),
-        ..Record::decode(&key, &stored).unwrap()
+        ..Record::decode(&key, stored).unwrap()
     };
     persist(&engine, Column::State, key, record.encode());
     drop(engine);

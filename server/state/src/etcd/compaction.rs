@@ -32,7 +32,7 @@ impl Store<'_> {
                 if change.replaced > 0
                     && let Some(record) = space.get(&replaced)?
                 {
-                    self.free(&change.key, &Record::decode(&replaced, &record)?.value);
+                    self.free(&change.key, &Record::decode(&replaced, record)?.value);
                     self.pairs.delete(replaced);
                 }
                 if change.kind == EventKind::Delete {

@@ -3,7 +3,6 @@
 //! Each chunk is rendered as a list of its own, by the same code as a small list. The encoders join the elements of
 //! these lists and add the enclosing object once.
 
-use bytes::Bytes;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -63,16 +62,20 @@ impl Rendering {
         Ok(list)
     }
 
-    /// Returns the chunk's elements as JSON, separated by commas.
-    fn elements(&self, chunk: &Listing) -> Result<Bytes, Status> {
+    /// Appends the chunk's elements as JSON, separated by commas.
+    fn write_elements(&self, chunk: &Listing, out: &mut Vec<u8>) -> Result<(), Status> {
         if self.beta {
             let mut array = Vec::new();
             write(&mut array, &self.value(chunk)?[self.elements_field()]);
-            return Ok(Bytes::copy_from_slice(&array[1..array.len() - 1]));
+            out.extend_from_slice(&array[1..array.len() - 1]);
+        } else if self.shape == Shape::Full {
+            chunk.write_items(out);
+        } else {
+            let head_bytes = self.json(&chunk.without_items())?.len() - LIST_END.len();
+            let json = self.json(chunk)?;
+            out.extend_from_slice(&json[head_bytes..json.len() - LIST_END.len()]);
         }
-        let head_bytes = self.json(&chunk.without_items())?.len() - LIST_END.len();
-        let json = Bytes::from(self.json(chunk)?);
-        Ok(json.slice(head_bytes..json.len() - LIST_END.len()))
+        Ok(())
     }
 }
 
@@ -114,7 +117,7 @@ impl JsonEncoder {
 
 impl ChunkEncoder for JsonEncoder {
     fn encode(&mut self, chunk: &Listing, is_last: bool) -> Result<Vec<u8>, Status> {
-        let separator = match std::mem::replace(&mut self.started, true) {
+        let mut json = match std::mem::replace(&mut self.started, true) {
             false => self.head(chunk)?,
             true if chunk.items.is_empty() => Vec::new(),
             true => b",".to_vec(),
@@ -124,7 +127,8 @@ impl ChunkEncoder for JsonEncoder {
             true if self.metadata_last => format!("],\"metadata\":{}}}", chunk.metadata()).into(),
             true => LIST_END.to_vec(),
         };
-        let json = [&separator[..], &self.rendering.elements(chunk)?, &tail].concat();
+        self.rendering.write_elements(chunk, &mut json)?;
+        json.extend(tail);
         Ok(match &mut self.indenter {
             Some(indenter) => indenter.indent(&json),
             None => json,

@@ -139,6 +139,13 @@ impl Listing {
             self.metadata()
         );
         let mut out = head.into_bytes();
+        self.write_items(&mut out);
+        out.extend_from_slice(b"]}");
+        out
+    }
+
+    /// Appends the items as JSON, separated by commas.
+    pub fn write_items(&self, out: &mut Vec<u8>) {
         let writer = ItemWriter::new(&self.kind);
         // Reserve the space up front to avoid repeated reallocation.
         out.reserve(self.items.iter().map(|item| item.json_bytes() + 1).sum());
@@ -146,10 +153,8 @@ impl Listing {
             if index > 0 {
                 out.push(b',');
             }
-            writer.write(item, &mut out);
+            writer.write(item, out);
         }
-        out.extend_from_slice(b"]}");
-        out
     }
 }
 
