@@ -1,6 +1,7 @@
 //! Executes the writes that the controllers plan. The writes pass the API's admission, like those of any other client.
 
 mod action;
+mod pacer;
 mod time_slice;
 
 use futures_util::StreamExt;
@@ -12,6 +13,7 @@ use trireme_model::meta;
 use trireme_state::Revision;
 
 use crate::event;
+pub(crate) use pacer::Pacer;
 pub(crate) use time_slice::TimeSlice;
 
 /// Maximum number of concurrent writes from one reconciliation. This is enough to fill a batch of Raft log entries, but
@@ -65,6 +67,7 @@ pub struct Executor {
     /// A gRPC client for this server, for reads and for actions that take several requests.
     pub client: Client,
     pub recorder: EventRecorder,
+    pub deletion_pacer: Pacer,
 }
 
 impl Executor {
@@ -132,6 +135,9 @@ impl Executor {
             absent,
             ..
         } = intent;
+        if matches!(action, Action::Delete { .. }) {
+            self.deletion_pacer.wait().await;
+        }
         for object in &absent {
             if let Some(failure) = check_absent(&self.client, object, &action).await {
                 return Err(failure);
@@ -140,6 +146,7 @@ impl Executor {
 
         let started_at = jiff::Timestamp::now();
         let unbound = binding_of(&action);
+        let is_update = matches!(action, Action::Update { .. } | Action::UpdateStatus { .. });
         match action::perform(self, kinds, controller, action).await {
             Ok(written) => {
                 tracing::debug!(controller, reason, "executed a controller action");
@@ -149,7 +156,8 @@ impl Executor {
                 Ok(written)
             }
             Err(error) => {
-                let conflict = error.is_conflict() || error.is_already_exists();
+                let was_deleted = is_update && error.is_not_found();
+                let conflict = error.is_conflict() || error.is_already_exists() || was_deleted;
                 if !conflict {
                     tracing::warn!(controller, reason, %error, "failed to execute a controller action");
                     if let Some(mut event) = failure_event {

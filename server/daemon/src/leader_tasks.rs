@@ -16,7 +16,7 @@ use trireme_server_xds::MeshSource;
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::control_loop::{ControlLoop, Standby};
 use crate::directory::{Directory, Identity, TOKEN_PUBLISHED, port_of};
-use crate::execute::Executor;
+use crate::execute::{Executor, Pacer};
 use crate::heartbeats::HeartbeatService;
 use crate::node_options::NodeOptions;
 use crate::threads::resume_panic;
@@ -184,6 +184,7 @@ async fn run_leader_tasks(
         local: api.local_client(user),
         client: client.clone(),
         recorder,
+        deletion_pacer: Pacer::new(tokio::runtime::Handle::current()),
     });
     let control_loop = ControlLoop::new(
         executor.clone(),
