@@ -17,4 +17,4 @@ pub use change::Change;
 pub use intent::{
     Absent, Action, EventKind, EventRecord, Intent, Plan, Propagation, Regarding, Subresource,
 };
-pub use key::ObjectKey;
+pub use key::{NamespacedName, ObjectKey};

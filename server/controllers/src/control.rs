@@ -213,7 +213,7 @@ fn enqueue_namespace(
     if kind == kinds::NAMESPACE {
         vec![key]
     } else if kind == managed_kind && key.name == name {
-        vec![ObjectKey::cluster(key.namespace)]
+        vec![ObjectKey::cluster(key.namespace.clone())]
     } else {
         Vec::new()
     }

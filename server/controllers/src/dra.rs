@@ -89,11 +89,11 @@ pub(crate) fn set_finalizer(claim: &ResourceClaim, present: bool) -> Action {
         .map(String::as_str)
         .filter(|finalizer| *finalizer != FINALIZER);
     let all: Vec<&str> = others.chain(present.then_some(FINALIZER)).collect();
-    let ObjectKey { namespace, name } = ObjectKey::of(metadata);
+    let key = ObjectKey::of(metadata);
     Action::Patch {
         kind: kinds::RESOURCE_CLAIM.clone(),
-        namespace,
-        name,
+        namespace: key.namespace.clone(),
+        name: key.name.clone(),
         subresource: Subresource::Main,
         patch: json!({"metadata": {
             "uid": metadata.uid,

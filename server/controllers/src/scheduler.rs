@@ -308,8 +308,8 @@ fn bind(pod: &Pod, node: &str) -> Intent {
         SCHEDULER_NAME,
         format!("node {node} has the highest score for the pod"),
         Action::Bind {
-            namespace: key.namespace,
-            name: key.name,
+            namespace: key.namespace.clone(),
+            name: key.name.clone(),
             uid: pod.metadata.uid.clone().unwrap_or_default(),
             node,
         },

@@ -5,6 +5,7 @@
 mod certificate;
 mod crd;
 mod dra;
+mod endpoints;
 mod get;
 mod group;
 mod index;
@@ -27,6 +28,7 @@ use crate::pod::{Pod, node_of};
 
 pub use certificate::CsrSummary;
 pub use crd::CrdSummary;
+pub use endpoints::CompactEndpoints;
 pub use group::PodGroup;
 pub(crate) use group::group_of;
 pub(crate) use index::{SERVICE_NAME_LABEL, cluster_ips, controller_of};
@@ -193,9 +195,13 @@ impl View {
     /// Adds or replaces an already decoded object in the cache, and returns it as it was before and after.
     /// [`View::update`] does the same for an object in JSON form.
     pub fn upsert(&mut self, object: Object) -> Transition {
-        let key = ObjectKey::of(object.metadata());
+        let mut key = ObjectKey::of(object.metadata());
         let object = match object {
             Object::Pod(mut pod) => {
+                // New index entries share the key with the existing ones.
+                if let Some((existing, _)) = self.objects.pods.get_key_value(&key) {
+                    key = existing.clone();
+                }
                 self.share_spec(&key, &mut pod);
                 Object::Pod(self.with_assumption(&key, pod))
             }

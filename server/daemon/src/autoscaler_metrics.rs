@@ -52,8 +52,10 @@ impl MetricsPoller {
             return;
         }
         let autoscalers = view.keys(kinds::HORIZONTAL_POD_AUTOSCALER, None);
-        let namespaces: BTreeSet<String> =
-            autoscalers.into_iter().map(|key| key.namespace).collect();
+        let namespaces: BTreeSet<String> = autoscalers
+            .into_iter()
+            .map(|key| key.namespace.clone())
+            .collect();
         self.next = (!namespaces.is_empty()).then(|| Instant::now() + POLL_INTERVAL);
         if !namespaces.is_empty() {
             let client = client.clone();

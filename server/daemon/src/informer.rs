@@ -318,11 +318,11 @@ mod tests {
         }
         let all = read(&mut informer).await;
         let (deleted, changed) = diff(&view, CONFIG_MAP, &all);
-        let deleted = deleted.into_iter().map(|key| key.name);
+        let deleted = deleted.into_iter().map(|key| key.name.clone());
         assert_eq!(Vec::from_iter(deleted), ["deleted", "replaced"]);
         let changed = changed
             .iter()
-            .map(|kv| stored::key(CONFIG_MAP, kv).unwrap().name);
+            .map(|kv| stored::key(CONFIG_MAP, kv).unwrap().name.clone());
         assert_eq!(Vec::from_iter(changed), ["changed", "new", "replaced"]);
         replica.shutdown().await;
     }

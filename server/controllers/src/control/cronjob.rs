@@ -48,7 +48,7 @@ impl Controller for CronJobController {
         };
         let owner = controller_of(job.metadata())
             .filter(|owner| kinds::CRON_JOB.is_named_by(&owner.api_version, &owner.kind));
-        let key = |name: &str| ObjectKey::new(job.key().namespace, name);
+        let key = |name: &str| ObjectKey::new(job.key().namespace.clone(), name);
         owner.map(|owner| key(&owner.name)).into_iter().collect()
     }
 
@@ -190,8 +190,8 @@ fn delete(cron: &CronJob, job: &Job, reason: &str) -> Intent {
     );
     let action = Action::Delete {
         kind: kinds::JOB.clone(),
-        namespace: key.namespace,
-        name: key.name,
+        namespace: key.namespace.clone(),
+        name: key.name.clone(),
         uid: job.metadata.uid.clone().unwrap_or_default(),
         resource_version: None,
         grace_seconds: None,

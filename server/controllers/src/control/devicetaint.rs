@@ -76,11 +76,11 @@ fn evict(view: &View, pod: &Pod, reason: &str, plan: &mut Plan) {
         plan.push(Intent::new(NAME, reason, action));
     }
 
-    let ObjectKey { namespace, name } = ObjectKey::of(&pod.metadata);
+    let key = ObjectKey::of(&pod.metadata);
     let action = Action::Delete {
         kind: kinds::POD.clone(),
-        namespace,
-        name,
+        namespace: key.namespace.clone(),
+        name: key.name.clone(),
         uid: pod.metadata.uid.clone().unwrap_or_default(),
         resource_version: None,
         grace_seconds: None,

@@ -161,6 +161,9 @@ fn desired_slices(view: &View, key: &ObjectKey) -> Vec<EndpointSlice> {
         return Vec::new();
     }
 
+    let Some(list) = &list.decode() else {
+        return Vec::new();
+    };
     let mut slices = Vec::new();
     for (index, subset) in list.subsets.iter().flatten().enumerate() {
         for (family, is_ipv4) in [("IPv4", true), ("IPv6", false)] {

@@ -108,25 +108,22 @@ impl Controller for EndpointsController {
             return plan;
         };
 
-        let old = existing
-            .subsets
-            .clone()
-            .filter(|subsets| !subsets.is_empty());
-        let annotations = annotations(existing.metadata.annotations.as_ref(), truncated);
-        let same = old == subsets
-            && existing.metadata.labels.as_ref() == Some(&labels)
-            && existing.metadata.annotations == annotations;
-        if !same {
-            let mut updated = Endpoints::clone(existing);
-            updated.subsets = subsets;
-            updated.metadata.labels = Some(labels);
-            updated.metadata.annotations = annotations;
+        let updated = Endpoints {
+            metadata: ObjectMeta {
+                labels: Some(labels),
+                annotations: annotations(existing.metadata.annotations.as_ref(), truncated),
+                ..existing.metadata.clone()
+            },
+            subsets,
+        };
+        let object = object_value(&updated);
+        if updated.metadata != existing.metadata || !existing.has_subsets_of(&object) {
             plan.push(Intent::new(
                 NAME,
                 "the Service's backend pods changed",
                 Action::Update {
                     kind: kinds::ENDPOINTS.clone(),
-                    object: object_value(&updated),
+                    object,
                 },
             ));
         }

@@ -185,7 +185,7 @@ pub(super) fn history(
             "the template has no ControllerRevision yet",
             Action::Create {
                 kind: kinds::CONTROLLER_REVISION.clone(),
-                namespace: key.namespace,
+                namespace: key.namespace.clone(),
                 object: object_value(&object),
             },
         ));
@@ -228,8 +228,8 @@ impl History {
                 "the revision exceeds the history limit",
                 Action::Delete {
                     kind: kinds::CONTROLLER_REVISION.clone(),
-                    namespace: key.namespace,
-                    name: key.name,
+                    namespace: key.namespace.clone(),
+                    name: key.name.clone(),
                     uid: stored.metadata.uid.clone().unwrap_or_default(),
                     resource_version: stored.metadata.resource_version.clone(),
                     grace_seconds: None,

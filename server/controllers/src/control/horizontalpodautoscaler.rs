@@ -59,11 +59,11 @@ impl Controller for HpaController {
         if kind.subresource("scale").is_none() {
             return Vec::new();
         }
-        let ObjectKey { namespace, name } = target.key();
+        let target = target.key();
         view.objects
             .horizontal_pod_autoscalers
-            .in_namespace(&namespace)
-            .filter(|(_, autoscaler)| autoscaler.spec.scale_target_ref.name == name)
+            .in_namespace(&target.namespace)
+            .filter(|(_, autoscaler)| autoscaler.spec.scale_target_ref.name == target.name)
             .map(|(key, _)| key.clone())
             .collect()
     }

@@ -269,7 +269,7 @@ impl Controller for LoadBalancerController {
             let Some(namespace) = after.filter(|_| labels(before) != labels(after)) else {
                 return Vec::new();
             };
-            let name = namespace.key().name;
+            let name = namespace.key().name.clone();
             let services = in_namespace(&view.objects.services, &name);
             return services
                 .filter(|(_, service)| is_load_balancer(service))
@@ -284,7 +284,7 @@ impl Controller for LoadBalancerController {
                 .filter_map(|object| {
                     let labels = object.metadata().labels.as_ref()?;
                     let name = labels.get(crate::view::SERVICE_NAME_LABEL)?;
-                    let key = ObjectKey::new(object.key().namespace, name.clone());
+                    let key = ObjectKey::new(object.key().namespace.clone(), name.clone());
                     view.service(&key)
                         .is_some_and(|service| is_load_balancer(service) && is_local(service))
                         .then_some(key)

@@ -168,8 +168,8 @@ fn delete_content(view: &View, namespace: &str, plan: &mut Plan) -> RemainingCon
                 format!("namespace {namespace} is being deleted"),
                 Action::Delete {
                     kind: kind.clone(),
-                    namespace: key.namespace,
-                    name: key.name,
+                    namespace: key.namespace.clone(),
+                    name: key.name.clone(),
                     uid: metadata.uid.clone().unwrap_or_default(),
                     resource_version: None,
                     grace_seconds: None,

@@ -92,7 +92,7 @@ impl Controller for NodeLifecycleController {
         let Some(after) = after else {
             return Vec::new();
         };
-        let name = after.key().name;
+        let name = after.key().name.clone();
         if kind == kinds::NODE {
             return vec![ObjectKey::cluster(name)];
         }

@@ -110,8 +110,8 @@ impl<'a> Parent<'a> {
         let event = self.normal("SuccessfulDelete", format!("Deleted pod: {}", key.name));
         let action = Action::Delete {
             kind: kinds::POD.clone(),
-            namespace: key.namespace,
-            name: key.name,
+            namespace: key.namespace.clone(),
+            name: key.name.clone(),
             uid: pod.metadata.uid.clone().unwrap_or_default(),
             resource_version: None,
             grace_seconds: None,

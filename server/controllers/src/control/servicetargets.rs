@@ -10,7 +10,7 @@ use trireme_model::service_targets::{self, Problem, Source};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 
 use super::servicecondition::{DesiredCondition, conditions};
-use super::{Controller, backend};
+use super::{Controller, backend, is_namespace_terminating};
 use crate::encoding::object_value;
 use crate::labels::map_selects;
 use crate::pod::is_finished;
@@ -144,7 +144,7 @@ impl Controller for ServiceTargetController {
         let Some(object) = before.or(after).filter(|_| old != new) else {
             return Vec::new();
         };
-        let namespace = object.key().namespace;
+        let namespace = object.key().namespace.clone();
         let labelled = [old, new].into_iter().flatten();
         let labelled: Vec<_> = labelled
             .filter_map(|template| template.metadata.as_ref())
@@ -165,7 +165,8 @@ impl Controller for ServiceTargetController {
             return plan;
         };
         let metadata = &service.metadata;
-        if metadata.deletion_timestamp.is_some() {
+        // The deletion of a namespace removes the pods before their Services.
+        if metadata.deletion_timestamp.is_some() || is_namespace_terminating(view, &key.namespace) {
             return plan;
         }
 

@@ -165,8 +165,8 @@ fn evict(view: &View, pod: &Arc<Pod>, node: &str, plan: &mut Plan) {
     );
     let action = Action::Delete {
         kind: kinds::POD.clone(),
-        namespace: key.namespace,
-        name: key.name,
+        namespace: key.namespace.clone(),
+        name: key.name.clone(),
         uid: pod.metadata.uid.clone().unwrap_or_default(),
         resource_version: None,
         grace_seconds: None,

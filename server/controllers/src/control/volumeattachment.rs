@@ -62,7 +62,7 @@ impl Controller for AttachDetachController {
             return sides.map(Object::key).collect();
         }
         if kind == kinds::CSI_DRIVER {
-            let names: Vec<String> = sides.map(|driver| driver.key().name).collect();
+            let names: Vec<String> = sides.map(|driver| driver.key().name.clone()).collect();
             let volumes = view.objects.persistent_volumes.iter();
             let uses_driver = |volume: &PersistentVolume| {
                 csi_source(volume).is_some_and(|disk| names.contains(&disk.driver))

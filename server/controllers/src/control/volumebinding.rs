@@ -88,14 +88,14 @@ impl Controller for PersistentVolumeController {
         }
 
         if kind == kinds::STORAGE_CLASS && after.is_some() {
-            let name = changed.key().name;
+            let name = changed.key().name.clone();
             return unbound(view, |claim| {
                 class_name(claim).is_none_or(|class| class == name)
             });
         }
 
         if kind == kinds::NODE && after.is_none() {
-            let name = changed.key().name;
+            let name = changed.key().name.clone();
             let volumes = view.objects.persistent_volumes.iter();
             let mut keys: Vec<ObjectKey> = volumes
                 .filter(|(_, volume)| host_node(volume) == Some(&name))

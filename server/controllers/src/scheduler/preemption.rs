@@ -250,8 +250,8 @@ pub(super) fn evict(victim: &Pod, preemptor: &Pod, node: &str, now: Timestamp) -
 
     let action = Action::Delete {
         kind: kinds::POD.clone(),
-        namespace: key.namespace,
-        name: key.name,
+        namespace: key.namespace.clone(),
+        name: key.name.clone(),
         uid: uid(victim).to_owned(),
         resource_version: None,
         grace_seconds: None,

@@ -16,7 +16,7 @@ use super::node_state::Domains;
 use super::tally::{Scope, TallyId};
 use crate::labels::{map_selects, match_nothing, selects};
 use crate::pod::Pod;
-use crate::view::{controller_of, in_namespace};
+use crate::view::controller_of;
 use crate::{node_affinity, toleration};
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -335,7 +335,8 @@ pub(super) fn soft(
 fn default_selector(cluster: &Cluster<'_>, pod: &Pod) -> Option<LabelSelector> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut labels: BTreeMap<String, String> = BTreeMap::new();
-    for (_, service) in in_namespace(&cluster.view.objects.services, namespace) {
+    let candidates = cluster.view.index.services_selecting(&pod.metadata);
+    for service in candidates.filter_map(|key| cluster.view.service(key)) {
         let selector = service
             .spec
             .as_ref()

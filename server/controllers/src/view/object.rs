@@ -13,7 +13,7 @@ use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Endpoints, Event, Namespace, Node, PersistentVolume, PersistentVolumeClaim,
+    ConfigMap, Event, Namespace, Node, PersistentVolume, PersistentVolumeClaim,
     ReplicationController, ResourceQuota, Service,
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -39,6 +39,7 @@ use trireme_reconcile::ObjectKey;
 use super::ViewError;
 use super::certificate::CsrSummary;
 use super::crd::CrdSummary;
+use super::endpoints::CompactEndpoints;
 use super::group::PodGroup;
 use super::resource_slice::Slice;
 use super::store::{DirectStore, ListKeys, Store};
@@ -161,7 +162,7 @@ typed! {
     Node(Node): NODE, in nodes: DirectStore;
     Pod(Pod): POD, in pods: DirectStore;
     Service(Service): SERVICE, in services: DirectStore;
-    Endpoints(Endpoints): ENDPOINTS, in endpoints: Store;
+    Endpoints(CompactEndpoints): ENDPOINTS, in endpoints: Store;
     EndpointSlice(EndpointSlice): ENDPOINT_SLICE, in endpoint_slices: Store;
     /// A ConfigMap named [`ROOT_CA_CONFIG_MAP`], which holds the cluster's CA certificate. Only a few ConfigMap names
     /// have their own variant. All other ConfigMaps are stored as [`Object::Other`].

@@ -137,7 +137,7 @@ mod tests {
             queue.push((controller, ObjectKey::new(namespace, name)), Stage::New);
         }
         assert_eq!(queue.pop(|_| false), None);
-        let names = std::iter::from_fn(|| queue.pop(|_| true)).map(|(_, key)| key.name);
+        let names = std::iter::from_fn(|| queue.pop(|_| true)).map(|(_, key)| key.name.clone());
         assert_eq!(names.collect::<String>(), "zsqyx");
     }
 

@@ -181,8 +181,8 @@ impl<S: Default> Writer<'_, S> {
         let reason = format!("update the status of {} {key}", kind.kind());
         let action = Action::Patch {
             kind: kind.clone(),
-            namespace: key.namespace,
-            name: key.name,
+            namespace: key.namespace.clone(),
+            name: key.name.clone(),
             subresource: Subresource::Status,
             patch: json!({"metadata": {"uid": metadata.uid, "resourceVersion": metadata.resource_version}, "status": status}),
         };

@@ -77,9 +77,15 @@ impl Ingress<'_> {
     }
 
     pub fn reference(&self) -> String {
-        let ObjectKey { namespace, name } = self.key;
+        let key = self.key;
         let group = "networking.k8s.io";
-        trireme_proxy_xds::metadata::object_reference(group, "v1", "Ingress", namespace, name)
+        trireme_proxy_xds::metadata::object_reference(
+            group,
+            "v1",
+            "Ingress",
+            &key.namespace,
+            &key.name,
+        )
     }
 
     pub fn rules(&self) -> impl Iterator<Item = &networking::IngressRule> {

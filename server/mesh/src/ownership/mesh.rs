@@ -194,7 +194,7 @@ pub fn check_service_host(
     Some(match view.service_owners.get(&key) {
         Some((_, shares)) if includes(shares, namespace) => Ok(()),
         Some((source, _)) => Err(DenialReason::OwnedBy(source.clone())),
-        None => Err(DenialReason::Namespace(key.namespace)),
+        None => Err(DenialReason::Namespace(key.namespace.clone())),
     })
 }
 

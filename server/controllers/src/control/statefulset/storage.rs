@@ -125,7 +125,7 @@ pub(super) fn create_missing_claims(
         let message = format!("create Claim {name} Pod {set}-{index} in StatefulSet {set} success");
         let action = Action::Create {
             kind: kinds::PERSISTENT_VOLUME_CLAIM.clone(),
-            namespace: key.namespace,
+            namespace: key.namespace.clone(),
             object: object_value(&claim),
         };
         let failure = format!(

@@ -30,8 +30,8 @@ pub(super) fn reconcile(view: &View, volume: &Arc<PersistentVolume>, plan: &mut 
         // irreversible, so do it only on the precondition that the PVC does not exist in the API server.
         let absent = Absent {
             kind: kinds::PERSISTENT_VOLUME_CLAIM.clone(),
-            namespace: key.namespace,
-            name: key.name,
+            namespace: key.namespace.clone(),
+            name: key.name.clone(),
             uid: uid.to_owned(),
         };
         release(view, volume, Some(absent), plan);
