@@ -20,6 +20,7 @@ package_packages='dpkg-dev|computes the package dependencies'
 release_packages='g++|compiles RocksDB
 g++-aarch64-linux-gnu|cross-compiles for arm64
 patch|patches RocksDB
+llvm-22|merges the profiles for profile-guided optimization
 curl|downloads RocksDB and the arm64 toolchain
 ca-certificates|verifies the download servers
 python3|unpacks conda packages
