@@ -4,8 +4,9 @@
 # Needs the packages of `scripts/setup.sh build test long` and the output of `scripts/release/binaries.sh arm64`.
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
+source "$here/downloads.sh"
 binaries="${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}/shipped/arm64"
-downloads="${TRIREME_PEERS:-$HOME/.cache/trireme/peers}/kernel-arm64"
+downloads="$PEERS/kernel-arm64"
 # Ends a guest that hangs. The guest has shorter timeouts of its own, after which it prints its logs.
 timeout_seconds=2400
 
@@ -14,18 +15,15 @@ skip() {
   exit 75
 }
 
-# Unpacks the kernel and the guest's root filesystem into the current directory. No package script runs, and apt gets
-# its own state, so the machine's package database does not change.
+# Unpacks the kernel and the guest's root filesystem into the current directory. No package script runs.
 fetch_guest() {
-  mkdir -p apt/lists/partial apt/archives/partial root/usr/{bin,sbin,lib}
-  touch apt/status
-  local options=(-o APT::Architecture=arm64 -o APT::Architectures=arm64 -o APT::Sandbox::User=root
-    -o "Dir::State=$PWD/apt" -o "Dir::State::status=$PWD/apt/status" -o "Dir::Cache=$PWD/apt")
-  apt-get -qq "${options[@]}" update
+  echo 'arm64-pod: downloading Linux and the tools of the guest from Debian'
+  mkdir -p root/usr/{bin,sbin,lib}
+  private_apt arm64 apt-get -qq update
   local image package
-  image=$(apt-cache "${options[@]}" depends linux-image-cloud-arm64 | awk '$1 == "Depends:" && /linux-image-/ { print $2 }')
-  apt-get -qq "${options[@]}" download "$image"
-  apt-get -qq "${options[@]}" install --download-only --no-install-recommends busybox-static curl nftables
+  image=$(private_apt arm64 apt-cache depends linux-image-cloud-arm64 | awk '$1 == "Depends:" && /linux-image-/ { print $2 }')
+  private_apt arm64 apt-get -qq download "$image"
+  private_apt arm64 apt-get -qq install --download-only --no-install-recommends busybox-static curl nftables
 
   ln -s usr/{bin,sbin,lib} root/
   for package in ./*.deb apt/archives/*.deb; do
@@ -74,12 +72,7 @@ for program in qemu-system-aarch64 apt-get busybox mke2fs; do
 done
 [ -x "$binaries/trireme" ] || skip "$binaries/trireme does not exist; run scripts/release/binaries.sh arm64"
 
-if [ ! -d "$downloads" ]; then
-  echo 'arm64-pod: downloading Linux and the tools of the guest from Debian'
-  rm -rf "$downloads.partial" && mkdir -p "$downloads.partial"
-  (cd "$downloads.partial"; fetch_guest)
-  mv "$downloads.partial" "$downloads"
-fi
+create_once "$downloads" fetch_guest
 
 scratch=$(mktemp -d /var/tmp/trireme-arm64-pod-XXXXXX)
 trap 'rm -rf "$scratch"' EXIT

@@ -24,16 +24,20 @@ unpack_conda_packages() {
   done
 }
 
-# Usage: unpack_debian_packages ARCH DIRECTORY PACKAGE...
-# apt gets its own state, so the machine's package database does not change.
-unpack_debian_packages() {
-  mkdir -p apt/lists/partial
+# Usage: private_apt ARCH PROGRAM ARGUMENT...
+# Runs apt-get or apt-cache with its state in ./apt, so that the machine's package database does not change.
+private_apt() {
+  mkdir -p apt/{lists,archives}/partial
   touch apt/status
+  "$2" -o "APT::Architecture=$1" -o "APT::Architectures=$1" -o "APT::Sandbox::User=$(id -un)" \
+    -o "Dir::State=$PWD/apt" -o "Dir::State::status=$PWD/apt/status" -o "Dir::Cache=$PWD/apt" "${@:3}"
+}
+
+# Usage: unpack_debian_packages ARCH DIRECTORY PACKAGE...
+unpack_debian_packages() {
   local package
-  local apt=(apt-get -qq -o "APT::Architecture=$1" -o "APT::Architectures=$1" -o "APT::Sandbox::User=$(id -un)"
-    -o "Dir::State=$PWD/apt" -o "Dir::State::status=$PWD/apt/status" -o "Dir::Cache=$PWD/apt")
-  "${apt[@]}" update
-  "${apt[@]}" download "${@:3}"
+  private_apt "$1" apt-get -qq update
+  private_apt "$1" apt-get -qq download "${@:3}"
   for package in ./*.deb; do dpkg -x "$package" "$2"; done
   rm -r apt ./*.deb
 }
