@@ -427,6 +427,7 @@ async fn join(
     token: &JoinToken,
     shutdown: &CancellationToken,
 ) -> Result<NodeRecord> {
+    tracing::info!(servers = servers.join(","), "joining the cluster");
     let (key_pem, request_pem) = certificate_request()?;
     let mut backoff = INITIAL_BACKOFF;
     let reply = loop {
@@ -438,7 +439,11 @@ async fn join(
             certificate_request_pem: request_pem.clone(),
             peer_certificate_request_pem: String::new(),
         };
-        match trireme_client::join(servers.to_vec(), token, request, tcp_dialer()).await {
+        let attempt = trireme_client::join(servers.to_vec(), token, request, tcp_dialer());
+        let Some(result) = shutdown.run_until_cancelled(attempt).await else {
+            bail!("the node was stopped before joining the cluster");
+        };
+        match result {
             Ok(reply) => break reply,
             Err(error) => {
                 let error = trireme_daemon::JoinError::from(error);

@@ -304,7 +304,9 @@ async fn join_cluster(
     let joining = async {
         let mut backoff = INITIAL_BACKOFF;
         loop {
-            match join(&directory, identity.clone(), &options.start.servers, token).await {
+            let attempt = join(&directory, identity.clone(), &options.start.servers, token);
+            let result = shutdown.run_until_cancelled(attempt).await;
+            match result.context("the server was stopped before joining the cluster")? {
                 Ok(identity) => return Ok(identity),
                 Err(error) if error.is_transient() => {
                     tracing::warn!(%error, "failed to join the cluster; retrying");
