@@ -3,11 +3,20 @@
 //! Marking a pod for deletion is cheap, but makes the API server notify the pod's node and serve its response. Without
 //! pacing, a mass deletion queues thousands of those requests ahead of every other client's.
 
+use std::time::Duration;
+
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep};
 
 /// The number of writes that may start for each pass through the API server's run queue.
 const WRITES_PER_PASS: usize = 8;
+/// A slow pass is followed by a pause of this many times its duration, in which the queue drains.
+const PAUSE_FACTOR: u32 = 3;
+/// The resolution of timers. Shorter pauses are skipped.
+const MIN_PAUSE: Duration = Duration::from_millis(1);
+/// Keeps deletions going while other clients saturate the API server.
+const MAX_PAUSE: Duration = Duration::from_millis(20);
 
 pub struct Pacer {
     api_runtime: Handle,
@@ -26,9 +35,14 @@ impl Pacer {
     pub async fn wait(&self) {
         let mut remaining_writes = self.remaining_writes.lock().await;
         if *remaining_writes == 0 {
+            let start = Instant::now();
             // A task from another thread can overtake the run queue, and yielding moves it to the end. The task fails
             // only during shutdown.
             let _ = self.api_runtime.spawn(tokio::task::yield_now()).await;
+            let pause = start.elapsed() * PAUSE_FACTOR;
+            if pause >= MIN_PAUSE {
+                sleep(pause.min(MAX_PAUSE)).await;
+            }
             *remaining_writes = WRITES_PER_PASS;
         }
         *remaining_writes -= 1;
