@@ -5,15 +5,14 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::ffi::{c_char, c_int};
 use std::io::BufReader;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-/// Interval at which a node agent releases memory that was only needed at startup or during a burst of activity.
+/// Interval at which a process releases memory that was only needed at startup or during a burst of activity.
 /// Releasing the memory takes about a millisecond.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval at which a server returns unused memory to the kernel, after the first time. Doing so also drops the
-/// process's code pages. A server immediately faults most of those pages back in, which stalls its datastore, so the
-/// interval is long.
-const SERVER_RELEASE_INTERVAL: Duration = Duration::from_secs(600);
+/// Interval at which a server drops its code pages, after the first time. A server immediately faults most of those
+/// pages back in, which stalls its datastore, so the interval is long.
+const SERVER_CODE_RELEASE_INTERVAL: Duration = Duration::from_secs(600);
 const PREFETCH_CHUNK_BYTES: usize = 256 << 10;
 
 /// Reads the binary into the page cache. Otherwise the first use of each feature, such as the first rollout after a
@@ -33,13 +32,15 @@ pub async fn manage() {
     {
         tracing::debug!(%error, "failed to read the binary into the page cache");
     }
-    let mut pause = RELEASE_INTERVAL;
+    let mut keep_code_until = Instant::now();
     loop {
-        tokio::time::sleep(pause).await;
-        if IS_SERVER.load(Ordering::Relaxed) {
-            pause = SERVER_RELEASE_INTERVAL;
+        tokio::time::sleep(RELEASE_INTERVAL).await;
+        if Instant::now() >= keep_code_until {
+            trireme_container::release_code_pages();
+            if IS_SERVER.load(Ordering::Relaxed) {
+                keep_code_until = Instant::now() + SERVER_CODE_RELEASE_INTERVAL;
+            }
         }
-        trireme_container::release_code_pages();
         // SAFETY: `malloc_trim` has no preconditions.
         unsafe { libc::malloc_trim(0) };
     }

@@ -39,13 +39,14 @@ pub(crate) fn respond(
 ) -> Result<Response<Body>, Status> {
     let starts_large = watcher.starts_large;
 
-    let lines = WatchEncoder {
+    // The stream moves its state for each event.
+    let lines = Box::new(WatchEncoder {
         watcher,
         shape,
         include,
         columns_sent: false,
         ended: false,
-    };
+    });
     let stream = futures_util::stream::unfold(lines, move |mut lines| async move {
         let bytes = lines.next().await?;
         let bytes = match encoding {

@@ -162,7 +162,9 @@ async fn serve_tls(
 ) -> Result<(), BoxError> {
     let _gauge = port.api.handler.metrics.connection();
     let limit = port.api.handler.limits.header_timeout;
-    let stream = tokio::time::timeout(limit, acceptor.accept(io)).await??;
+    // Without the boxes, the future of each connection would have room for several copies of the TLS state.
+    let handshake = Box::pin(tokio::time::timeout(limit, acceptor.accept(io)));
+    let stream = Box::new(handshake.await??);
     let (_, session) = stream.get_ref();
     let mut is_misdated = false;
     let trusted_chain = session.peer_certificates().filter(|chain| {

@@ -175,7 +175,8 @@ pub(crate) async fn convert(egress: &Egress, events: &[Arc<SharedEvent>]) -> Res
             }
         }
     }
-    let values = conversion::values(egress, &first.kind, &stored).await?;
+    // Boxed so that the future of every watch does not have room for a webhook call.
+    let values = Box::pin(conversion::values(egress, &first.kind, &stored)).await?;
     for (slot, value) in slots.into_iter().zip(values) {
         // If another watcher has already cached the converted object for this event, keep that copy.
         slot.get_or_init(|| value);
