@@ -15,6 +15,7 @@ DEFAULT_START_TIMEOUT_SECONDS=300
 APT_LOCK_TIMEOUT_SECONDS=300
 # A download that makes no progress for this long has failed.
 STALL_TIMEOUT_SECONDS=60
+OPTIONS_ASSIGNMENT='^[[:space:]]*OPTIONS[[:space:]]*='
 
 usage() {
   cat << END
@@ -67,6 +68,9 @@ parse_arguments() {
       --from) location=${2:?--from requires a value}; shift ;;
       --format) format=${2:?--format requires a value}; shift ;;
       --timeout) timeout_seconds=${2:?--timeout requires a value}; shift ;;
+      --from=*) location=${1#*=} ;;
+      --format=*) format=${1#*=} ;;
+      --timeout=*) timeout_seconds=${1#*=} ;;
       --reconfigure) reconfigure=true ;;
       --allow-downgrade) allow_downgrade=true ;;
       -h | --help) usage; exit ;;
@@ -76,7 +80,7 @@ parse_arguments() {
     shift
   done
   case $timeout_seconds in
-    *[!0-9]*) fail '--timeout must be a number of seconds' ;;
+    '' | *[!0-9]*) fail '--timeout must be a number of seconds' ;;
   esac
 
   while [ $# -gt 0 ]; do
@@ -189,7 +193,7 @@ fetch_and_verify() {
   fetch SHA256SUMS
   fetch "$artifact"
   checksum_line=$(cd "$work" && sha256sum "$artifact")
-  if ! grep -qxF "$checksum_line" "$work/SHA256SUMS"; then
+  if ! tr -d '\r' < "$work/SHA256SUMS" | grep -qxF "$checksum_line"; then
     fail "the checksum of $artifact does not match SHA256SUMS; nothing was installed"
   fi
 }
@@ -218,7 +222,10 @@ install_tarball() {
   mkdir "$work/tree"
   tar -xzf "$work/$artifact" -C "$work/tree" --strip-components 1
   file_list="$work/tree/share/trireme/files"
-  if [ -n "$installed_version" ]; then
+  # This version makes the next run complete an interrupted installation.
+  mkdir -p "$PREFIX/share/trireme"
+  echo 0 > "$PREFIX/share/trireme/version"
+  if [ -e "$PREFIX/share/trireme/files" ]; then
     grep -vxFf "$file_list" "$PREFIX/share/trireme/files" | (cd "$PREFIX" && xargs rm -f)
   fi
 
@@ -231,7 +238,6 @@ install_tarball() {
   mkdir -p /etc/default /etc/trireme
   install -d -m 700 /etc/trireme/config.yaml.d
   sh "$PREFIX/share/trireme/scripts/postinst" configure "$installed_version"
-  # Written last, so that the next run repeats an interrupted installation.
   echo "$VERSION" > "$PREFIX/share/trireme/version"
 }
 
@@ -241,32 +247,78 @@ write_private_file() {
   mv -f "$1.new" "$1"
 }
 
-configure_service() {
-  options_changed=false
+# Usage: data_directory FLAGS
+data_directory() {
+  directory=$(printf ' %s\n' "$1" | sed -n 's/.* --data[= ] *\([^ ]*\).*/\1/p')
+  realpath -m "${directory:-/var/lib/trireme/$role}"
+}
+
+# Usage: without_token FLAGS
+without_token() {
+  printf ' %s\n' "$1" | sed -E 's/ --token(-file)?[= ] *[^ ]*//g; s/ +/ /g; s/^ | $//g'
+}
+
+# Sets `current_options` and `new_options`. Rejects a change that the user may not have intended.
+plan_options() {
   options_file="/etc/default/trireme-$role"
   # A token on the service's command line would be visible to every user.
   token_file="/etc/trireme/$role-token"
-  if [ -n "$token" ]; then write_private_file "$token_file" "$token"; fi
-  [ -n "$flags$token" ] || return 0
-  if [ -e "$token_file" ]; then flags="${flags:+$flags }--token-file $token_file"; fi
-
-  [ -e "$options_file" ] || write_private_file "$options_file" ''
-  current=$(sed -n 's/^[[:space:]]*OPTIONS[[:space:]]*=//p' "$options_file" | tail -n 1)
-  case $current in
-    "\"$flags\"") return 0 ;;
-    '' | '""') ;;
-    *)
-      if ! $reconfigure; then
-        log "warning: keeping the different OPTIONS in $options_file; to replace them, add --reconfigure"
-        return 0
-      fi
-      ;;
+  current_options=$(sed -n "s/$OPTIONS_ASSIGNMENT//p" "$options_file" 2> /dev/null | tail -n 1 | tr -d '\r')
+  current_options=${current_options#[\"\']}
+  current_options=${current_options%[\"\']}
+  current_flags=$(without_token "$current_options")
+  flags=${flags:-$current_flags}
+  new_options=$current_options
+  if [ "$flags" = "$current_flags" ] && [ -z "$token" ]; then return 0; fi
+  case $current_options in
+    *[\"\'\\]*) fail "OPTIONS in $options_file has quotes or several lines; edit it there, and omit the flags and the token" ;;
   esac
 
-  # The last assignment takes effect, so the user's lines can stay in the file.
-  write_private_file "$options_file" "$(sed '/^OPTIONS=""$/d' "$options_file")
-OPTIONS=\"$flags\""
-  options_changed=true
+  new_options=$flags
+  if [ -n "$token" ] || [ -e "$token_file" ]; then new_options="${flags:+$flags }--token-file $token_file"; fi
+  [ "$flags" != "$current_flags" ] || return 0
+
+  current_data=$(data_directory "$current_flags")
+  if [ "$(data_directory "$flags")" != "$current_data" ] && [ -e "$current_data/$role.json" ]; then
+    fail "the $role would start without its data in $current_data; pass --data $current_data, or move that directory first"
+  fi
+  [ -n "$current_flags" ] || return 0
+  $reconfigure || fail "$options_file has different flags: $current_flags; to replace all of them, add --reconfigure"
+  log "replacing the flags $current_flags"
+}
+
+# Prints the SHA-256 of each certificate in a PEM file.
+certificate_hashes() {
+  for certificate in $(tr -d '\r\n' < "$1" | sed 's/-----[A-Z ]*-----/ /g'); do
+    echo "$certificate" | base64 -d | sha256sum | cut -d' ' -f1
+  done
+}
+
+# A machine that has joined a cluster ignores its token. A repeated command is exempt, because the CA can be rotated.
+check_token_matches_cluster() {
+  data=$(data_directory "$flags")
+  [ -n "$token" ] && [ -e "$data/$role.json" ] && [ -e "$data/tls/ca.pem" ] || return 0
+  if [ "$flags" = "$current_flags" ] && [ "$token" = "$(cat "$token_file" 2> /dev/null)" ]; then return 0; fi
+  ca_hash=$(echo "${token##*.}" | tr -d '[:space:]')
+  if ! certificate_hashes "$data/tls/ca.pem" | grep -qxF -e "$ca_hash"; then
+    fail "the $role in $data belongs to a cluster with another CA than the token's; to join the token's cluster," \
+      "first remove the $role and its data, as the manual's page on uninstalling describes"
+  fi
+}
+
+configure_service() {
+  options_changed=false
+  if [ "$new_options" != "$current_options" ]; then
+    # shellcheck disable=SC2086
+    trireme "$role" $flags --help > /dev/null || fail "the flags are invalid; $options_file is unchanged"
+    options_changed=true
+  fi
+
+  if [ -n "$token" ]; then write_private_file "$token_file" "$token"; fi
+  if $options_changed; then
+    write_private_file "$options_file" "$(sed "/$OPTIONS_ASSIGNMENT/d" "$options_file" 2> /dev/null)
+OPTIONS=\"$new_options\""
+  fi
 }
 
 check_nftables() {
@@ -277,13 +329,20 @@ check_nftables() {
   fi
 }
 
+print_service_warnings() {
+  invocation=$(systemctl show --property InvocationID --value "$service")
+  journalctl --quiet --output cat "_SYSTEMD_INVOCATION_ID=$invocation" | grep -E ' (WARN|ERROR) |^trireme: |^error' | head -n 5 >&2
+}
+
 start_service() {
   service="trireme-$role"
   systemctl enable --quiet "$service"
   if $options_changed || ! systemctl is-active --quiet "$service"; then
     if ! timeout "$timeout_seconds" systemctl restart "$service"; then
+      print_service_warnings
       fail "$service has not started, and keeps retrying; for the cause, run: journalctl -u $service"
     fi
+    print_service_warnings
   fi
   log "$service is running"
 }
@@ -291,12 +350,18 @@ start_service() {
 main() {
   # Tracing would print the token.
   set +x
+  # Flags are split into words, but are not file name patterns.
+  set -f
   umask 022
-  PATH="$PATH:/usr/sbin:/sbin"
+  PATH="$PATH:$PREFIX/bin:/usr/sbin:/sbin"
   parse_arguments "$@"
   check_host
   find_installation
   select_artifact
+  if [ -n "$role" ]; then
+    plan_options
+    check_token_matches_cluster
+  fi
 
   if [ "$installed_version" = "$VERSION" ]; then
     log "Trireme $VERSION is already installed"

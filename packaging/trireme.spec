@@ -31,6 +31,9 @@ service mesh is built in.
 mkdir -p %{buildroot}
 cp -al %{staged_tree}/. %{buildroot}
 
+%pre
+%include packaging/preinst
+
 %post
 if [ "$1" -gt 1 ]; then set -- configure previous-version; else set -- configure; fi
 %include packaging/postinst

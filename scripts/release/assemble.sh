@@ -33,7 +33,7 @@ build_tarball() {
   cp -al "$tree/usr" "$root"
   install -m 755 -t "$root/bin" packaging/trireme-uninstall
   install -D -m 755 -t "$root/share/trireme/scripts" packaging/{postinst,prerm,postrm}
-  sed -i 's|/usr/|/usr/local/|g' "$root"/lib/systemd/system/* "$root"/share/trireme/scripts/*
+  sed -i 's|/usr/|/usr/local/|g' "$root"/lib/systemd/system/* "$root"/share/trireme/scripts/postinst
 
   touch "$root/share/trireme/files"
   find "$root" -type f -printf '%P\n' | sort > "$root/share/trireme/files"

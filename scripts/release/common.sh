@@ -77,7 +77,7 @@ build_deb() {
   install -d "$root/etc/default"
   install -m 644 LICENSE "$root/usr/share/doc/trireme/copyright"
 
-  install -D -m 755 -t "$root/DEBIAN" packaging/{postinst,prerm,postrm}
+  install -D -m 755 -t "$root/DEBIAN" packaging/{preinst,postinst,prerm,postrm}
   render packaging/control "ARCHITECTURE=$2" "DEPENDS=$3" "MAINTAINER=$MAINTAINER" \
     "SIZE=$(du -sk --apparent-size "$root" | cut -f1)" > "$root/DEBIAN/control"
   dpkg-deb --root-owner-group -Zzstd "${@:5}" --build "$root" "$4" > /dev/null

@@ -82,7 +82,7 @@ boot() {
   mount -t overlay overlay -o "lowerdir=$PEERS/debian-$2,upperdir=$home/changes,workdir=$home/work" "$home/root"
 
   ip netns add "$name"
-  ip link add "$name" up master machines type veth peer name eth0 netns "$name"
+  ip link add name "$name" up master machines type veth peer name eth0 netns "$name"
   ip -n "$name" address add "$3/24" dev eth0
   ip -n "$name" link set eth0 up
   ip -n "$name" route add default via "$GATEWAY"
@@ -103,7 +103,7 @@ boot() {
 }
 
 power_off() {
-  ip link delete "$1"
+  ip link delete dev "$1"
   kill -KILL "$(pgrep --parent "${nspawn_pids[$1]}")"
   wait "${nspawn_pids[$1]}" || true
   unset "nspawn_pids[$1]"

@@ -57,6 +57,7 @@ create_cluster() {
   on "$tarball_machine" "$INSTALL_FROM_URL server $JOIN --token-file /mnt/server-token"
   wait_on "$deb_machine" "trireme member list | grep $tarball_machine"
   fails_on "$tarball_machine" "$INSTALL_FROM_URL --format deb" 'installed from the tarball'
+  fails_on "$tarball_machine" 'dpkg --install /mnt/artifacts/*.deb' 'installed from the tarball'
 }
 
 # Usage: check_pod NODE CLIENT_MACHINE
@@ -75,12 +76,20 @@ check_second_run() {
   pid=$(main_pid "$1" "trireme-$2")
   on "$1" "echo NO_PROXY=example.com >> $options; cp $options /root/options"
   on "$1" "$INSTALL_FROM_URL $2 $3"
-  on "$1" "$INSTALL_FROM_URL $2 $3 --max-pods 50 2>&1 | grep 'keeping the different OPTIONS'"
+  fails_on "$1" "$INSTALL_FROM_URL $2 $3 --max-pods 50" 'has different flags'
+  fails_on "$1" "$INSTALL_FROM_URL --reconfigure $2 $3 --adress 192.0.2.9" 'the flags are invalid'
+  fails_on "$1" "$INSTALL_FROM_URL --reconfigure $2 $3 --data /srv/empty" 'would start without its data'
+  fails_on "$1" "$INSTALL_FROM_URL $2 --token ${node_token%.*}.$(printf '%064d' 0)" 'another CA'
   on "$1" "cmp $options /root/options"
   [ "$(main_pid "$1" "trireme-$2")" = "$pid" ] || fail "a second run restarted the $2 on $1"
 }
 
 check_reconfiguration() {
+  local role
+  for role in server node; do
+    on "$tarball_machine" "TRIREME_TOKEN=\$(trireme token create --for $role) $INSTALL_FROM_DIRECTORY $role"
+    on "$tarball_machine" "grep -e '^OPTIONS=\"$JOIN' /etc/default/trireme-$role"
+  done
   on "$tarball_machine" "$INSTALL_FROM_URL --reconfigure node $JOIN --max-pods 50"
   wait_on "$deb_machine" "kubectl get node $tarball_machine -o 'jsonpath={.status.capacity.pods}' | grep -x 50"
 }
