@@ -99,6 +99,9 @@ parse_arguments() {
     esac
     shift
   done
+  if [ -n "$token" ] && ! printf '%s\n' "$token" | grep -Eq '^\s*tr1\.[^.]+\.[0-9a-f]{64}\s*$'; then
+    fail 'the join token does not have the form tr1.SECRET.HASH; check that it was copied whole, and saved without a BOM'
+  fi
 }
 
 read_token() {
@@ -149,6 +152,14 @@ default_format() {
   fi
 }
 
+# Packages up to 0.2.0 made the options conffiles, and dpkg remembers them after an upgrade.
+check_no_conffiles() {
+  if dpkg-query --status trireme 2> /dev/null | grep -q '^ /etc/default/trireme-'; then
+    fail 'purging the removed Debian package would later delete the options; back up /etc/default/trireme-* and' \
+      '/etc/trireme, run "apt-get purge trireme", and restore them'
+  fi
+}
+
 select_artifact() {
   format=${format:-$(default_format)}
   case $format in
@@ -157,7 +168,10 @@ select_artifact() {
     tarball) artifact="trireme-$VERSION-linux-$architecture.tar.gz" ;;
     *) fail '--format must be deb, rpm or tarball' ;;
   esac
-  [ -n "$installed_format" ] || return 0
+  if [ -z "$installed_format" ]; then
+    [ "$format" = deb ] || check_no_conffiles
+    return 0
+  fi
 
   if [ "$format" != "$installed_format" ]; then
     fail "Trireme is installed from the $installed_format; uninstall it before you change the format"
@@ -180,7 +194,7 @@ fetch() {
       fi
       ;;
     *) cp "${location#file://}/$1" "$work/$1" ;;
-  esac || fail "failed to fetch $1; check --from"
+  esac || fail "failed to fetch $1; check --from, and the free space in ${work%/*}"
 }
 
 fetch_and_verify() {
@@ -203,11 +217,11 @@ install_deb() {
   # apt reads the package as an unprivileged user.
   chmod -R a+rX "$work"
   set -- install --yes --allow-downgrades -o "DPkg::Lock::Timeout=$APT_LOCK_TIMEOUT_SECONDS" "$work/$artifact"
-  if ! apt-get "$@"; then
+  if ! apt-get --download-only "$@" > /dev/null; then
     log 'retrying with updated package lists'
     apt-get update
-    apt-get "$@"
   fi
+  apt-get "$@"
 }
 
 install_rpm() {
@@ -247,15 +261,35 @@ write_private_file() {
   mv -f "$1.new" "$1"
 }
 
+# Usage: flag_value NAME FLAGS
+flag_value() {
+  printf ' %s\n' "$2" | sed -n "s/.* --$1[= ] *\([^ ]*\).*/\1/p"
+}
+
+# Usage: redact FLAGS
+redact() {
+  printf '%s\n' "$1" | sed -E 's/(--[a-z0-9-]*(key|token)[= ])[^- ][^ ]*/\1REDACTED/g; s|//[^/ ]*@|//REDACTED@|g'
+}
+
 # Usage: data_directory FLAGS
 data_directory() {
-  directory=$(printf ' %s\n' "$1" | sed -n 's/.* --data[= ] *\([^ ]*\).*/\1/p')
+  directory=$(flag_value data "$1")
   realpath -m "${directory:-/var/lib/trireme/$role}"
 }
 
 # Usage: without_token FLAGS
 without_token() {
   printf ' %s\n' "$1" | sed -E 's/ --token(-file)?[= ] *[^ ]*//g; s/ +/ /g; s/^ | $//g'
+}
+
+# A server would move to a mistyped address, at which its peers cannot reach it.
+check_addresses() {
+  has_command ip || return 0
+  for address in $(flag_value address "$flags" | tr , ' '); do
+    if [ -z "$(ip -o address show to "$address")" ]; then
+      fail "$address is not an address of this machine; behind NAT, set it in /etc/trireme/config.yaml instead"
+    fi
+  done
 }
 
 # Sets `current_options` and `new_options`. Rejects a change that the user may not have intended.
@@ -278,13 +312,14 @@ plan_options() {
   if [ -n "$token" ] || [ -e "$token_file" ]; then new_options="${flags:+$flags }--token-file $token_file"; fi
   [ "$flags" != "$current_flags" ] || return 0
 
+  check_addresses
   current_data=$(data_directory "$current_flags")
   if [ "$(data_directory "$flags")" != "$current_data" ] && [ -e "$current_data/$role.json" ]; then
     fail "the $role would start without its data in $current_data; pass --data $current_data, or move that directory first"
   fi
   [ -n "$current_flags" ] || return 0
-  $reconfigure || fail "$options_file has different flags: $current_flags; to replace all of them, add --reconfigure"
-  log "replacing the flags $current_flags"
+  $reconfigure || fail "$options_file has different flags: $(redact "$current_flags"); to replace all of them, add --reconfigure"
+  log "replacing the flags $(redact "$current_flags")"
 }
 
 # Prints the SHA-256 of each certificate in a PEM file.
@@ -314,6 +349,9 @@ configure_service() {
     options_changed=true
   fi
 
+  if [ -n "$(flag_value token "$new_options")$(flag_value s3-secret-key "$new_options")" ]; then
+    log "warning: every user can read the secret in the OPTIONS of $options_file; move it to a configuration file"
+  fi
   if [ -n "$token" ]; then write_private_file "$token_file" "$token"; fi
   if $options_changed; then
     write_private_file "$options_file" "$(sed "/$OPTIONS_ASSIGNMENT/d" "$options_file" 2> /dev/null)
@@ -347,6 +385,16 @@ start_service() {
   log "$service is running"
 }
 
+# Usage: check_starting_services COMMAND
+# Passes a message to COMMAND for each service that fails to start, so that a rolling upgrade can stop at this machine.
+check_starting_services() {
+  for service in trireme-server trireme-node; do
+    case $(systemctl is-active "$service" 2> /dev/null) in
+      activating | deactivating) "$1" "$service has not started, and keeps retrying; for the cause, run: journalctl -u $service" ;;
+    esac
+  done
+}
+
 main() {
   # Tracing would print the token.
   set +x
@@ -378,6 +426,9 @@ main() {
   if [ -n "$role" ]; then
     configure_service
     start_service
+    check_starting_services log
+  else
+    check_starting_services fail
   fi
 }
 

@@ -52,7 +52,8 @@ create_cluster() {
   node_token=$(try_on "$deb_machine" 'trireme token create 2> /dev/null')
 
   # Repeating a failed command with the right token must repair the installation.
-  fails_on "$tarball_machine" "$INSTALL_FROM_URL --format tarball --timeout 5 node $JOIN --token wrong" 'has not started'
+  fails_on "$tarball_machine" "$INSTALL_FROM_URL --format tarball --timeout 5 node $JOIN --token tr1.AAAA.${node_token##*.}" 'has not started'
+  fails_on "$tarball_machine" "$INSTALL_FROM_URL" 'has not started'
   on "$tarball_machine" "$INSTALL_FROM_URL node $JOIN --token $node_token"
   on "$tarball_machine" "$INSTALL_FROM_URL server $JOIN --token-file /mnt/server-token"
   wait_on "$deb_machine" "trireme member list | grep $tarball_machine"
@@ -79,6 +80,8 @@ check_second_run() {
   fails_on "$1" "$INSTALL_FROM_URL $2 $3 --max-pods 50" 'has different flags'
   fails_on "$1" "$INSTALL_FROM_URL --reconfigure $2 $3 --adress 192.0.2.9" 'the flags are invalid'
   fails_on "$1" "$INSTALL_FROM_URL --reconfigure $2 $3 --data /srv/empty" 'would start without its data'
+  fails_on "$1" "$INSTALL_FROM_URL --reconfigure $2 --address 192.0.2.99" 'not an address of this machine'
+  fails_on "$1" "$INSTALL_FROM_URL $2 --token oops" 'does not have the form'
   fails_on "$1" "$INSTALL_FROM_URL $2 --token ${node_token%.*}.$(printf '%064d' 0)" 'another CA'
   on "$1" "cmp $options /root/options"
   [ "$(main_pid "$1" "trireme-$2")" = "$pid" ] || fail "a second run restarted the $2 on $1"
