@@ -19,6 +19,9 @@ if [ "$architecture" = "$HOST_ARCHITECTURE" ]; then
   profile="$CARGO_TARGET_DIR/trireme.profdata"
   [[ ${RESUME:-} = 1 && -e $profile ]] || scripts/release/train.sh "$profile"
   RUSTFLAGS+=" $PGO_FLAGS -Cprofile-use=$profile"
+else
+  # LTO would double the build time, and an emulator cannot show whether it pays.
+  export CARGO_PROFILE_DIST_LTO=false
 fi
 build_workspace "$build" --bin trireme --bin trireme-shim --bin trireme-proxy --bin simulation
 
