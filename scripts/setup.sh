@@ -8,7 +8,7 @@ log() { printf 'setup: %s\n' "$*"; }
 fail() { printf 'setup: %s\n' "$*" >&2; exit 1; }
 
 # Format: package|purpose
-build_packages='gcc|linker for Rust
+build_packages='g++|linker for Rust, with the C++ library that RocksDB needs
 make|runs the Makefile
 pkg-config|finds the C libraries
 librocksdb-dev|the storage engine (compiling it from source would take 40 minutes of CPU)
@@ -17,8 +17,7 @@ run_packages='nftables|Service routing
 iproute2|inspects network namespaces
 conntrack|deletes UDP flows to removed endpoints'
 package_packages='dpkg-dev|computes the package dependencies'
-release_packages='g++|compiles RocksDB
-g++-aarch64-linux-gnu|cross-compiles for arm64
+release_packages='g++-aarch64-linux-gnu|cross-compiles for arm64
 patch|patches RocksDB
 llvm-22|merges the profiles for profile-guided optimization
 curl|downloads RocksDB and the arm64 toolchain
