@@ -50,6 +50,8 @@ pub async fn manage() {
 /// constantly allocate small objects, so they use the mesh proxy's allocator. That reduces a server's CPU time for
 /// binding a pod to a node by a third. All other commands use the system allocator, which keeps a node agent's heap
 /// smaller.
+///
+/// Its methods are never inlined, because LTO would copy both allocators into every allocation site.
 struct Allocator;
 
 #[global_allocator]
@@ -92,18 +94,22 @@ macro_rules! chosen {
 // SAFETY: the mesh proxy's allocator and the system allocator both implement `GlobalAlloc`, and a process uses only one
 // of them.
 unsafe impl GlobalAlloc for Allocator {
+    #[inline(never)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         chosen!(alloc(layout))
     }
 
+    #[inline(never)]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         chosen!(alloc_zeroed(layout))
     }
 
+    #[inline(never)]
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         chosen!(realloc(pointer, layout, size))
     }
 
+    #[inline(never)]
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         chosen!(dealloc(pointer, layout))
     }
