@@ -4,7 +4,7 @@
 //! and after that one event every five minutes. Events are best-effort: recording never blocks, and events are dropped
 //! if the queue is full. A writer also limits its total rate, so that a mass rollout cannot fill the store with events.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
 
@@ -68,9 +68,9 @@ pub struct EventWriter {
     budgets: BoundedCache<TokenBucket>,
 }
 
+/// An Event object that exists. Its name follows from the event and `created_at`.
 struct WrittenEvent {
-    namespace: String,
-    name: String,
+    created_at: Timestamp,
     count: u64,
 }
 
@@ -82,7 +82,9 @@ struct TokenBucket {
 /// A map of bounded size that evicts its oldest entries. It stores 64-bit hashes of its keys, because the keys of a
 /// full cache would take several megabytes. A collision would only count one event as a repetition of another.
 struct BoundedCache<T> {
-    entries: BTreeMap<u64, T>,
+    /// A single allocation, with entries that own no memory. Thousands of small, long-lived allocations would each keep
+    /// a page of a node agent's heap resident.
+    entries: HashMap<u64, T>,
     order: VecDeque<u64>,
 }
 
@@ -145,32 +147,33 @@ impl EventWriter {
                 self.create(std::mem::take(&mut new)).await;
             }
             let uid = event.regarding["uid"].as_str().unwrap_or_default();
-            if !self.increment_count(&identity, &time).await && self.allow(uid, at) {
-                new.insert(identity, self.object(&event, &time));
+            if !self.increment_count(&event, &identity, &time).await && self.allow(uid, at) {
+                let created_at = Timestamp::now();
+                let object = self.object(&event, created_at, &time);
+                new.insert(identity, (created_at, object));
             }
         }
         self.create(new).await;
     }
 
-    /// Creates Events concurrently. `new` maps the identity of each to its namespace and object.
-    async fn create(&mut self, new: BTreeMap<String, (String, Value)>) {
+    /// Creates Events concurrently. `new` maps the identity of each to the time in its name and to its object.
+    async fn create(&mut self, new: BTreeMap<String, (Timestamp, Value)>) {
         let creations: Vec<_> = new
             .values()
-            .map(|(namespace, object)| self.client.create(kinds::EVENT, namespace, object))
+            .map(|(_, object)| {
+                self.client
+                    .create(kinds::EVENT, meta::namespace(object), object)
+            })
             .collect();
         let results = join_all(creations).await;
-        for ((identity, (namespace, object)), result) in new.into_iter().zip(results) {
+        for ((identity, (created_at, object)), result) in new.into_iter().zip(results) {
             match result {
-                Ok(created) => {
-                    let name = meta::name(&created).to_owned();
-                    self.written.insert(
-                        &identity,
-                        WrittenEvent {
-                            namespace,
-                            name,
-                            count: 1,
-                        },
-                    );
+                Ok(_) => {
+                    let written = WrittenEvent {
+                        created_at,
+                        count: 1,
+                    };
+                    self.written.insert(&identity, written);
                 }
                 // Log at debug level only: creating an event is expected to fail in a terminating namespace.
                 Err(error) => {
@@ -181,14 +184,14 @@ impl EventWriter {
     }
 
     /// Increments the count of an identical earlier event. Returns false if there is none.
-    async fn increment_count(&mut self, identity: &str, time: &str) -> bool {
+    async fn increment_count(&mut self, event: &Event, identity: &str, time: &str) -> bool {
         let Some(existing) = self.written.get_mut(identity) else {
             return false;
         };
         existing.count += 1;
         let patch = json!({"count": existing.count, "lastTimestamp": time});
-        let namespace = &existing.namespace;
-        let name = &existing.name;
+        let namespace = namespace(event);
+        let name = &name(event, existing.created_at);
         let patched = self
             .client
             .patch(kinds::EVENT, namespace, name, "", PatchType::Merge, &patch)
@@ -222,21 +225,11 @@ impl EventWriter {
             .is_some_and(|budget| budget.try_take(now))
     }
 
-    fn object(&self, event: &Event, time: &str) -> (String, Value) {
-        let text = |field: &str| event.regarding[field].as_str().unwrap_or_default();
-        // As in Kubernetes, events about cluster-scoped objects are in `default`.
-        let namespace = match text("namespace") {
-            "" => "default",
-            namespace => namespace,
-        };
-        // As in Kubernetes, an Event's name is the name of the object that it is about, followed by a timestamp. The
-        // object's events are therefore listed in chronological order.
-        let nanoseconds = Timestamp::now().as_nanosecond();
-        let object_name: String = text("name").chars().take(MAX_NAME_LENGTH).collect();
-        let object = json!({
+    fn object(&self, event: &Event, created_at: Timestamp, time: &str) -> Value {
+        json!({
             "apiVersion": "v1",
             "kind": "Event",
-            "metadata": {"name": format!("{object_name}.{nanoseconds:x}"), "namespace": namespace},
+            "metadata": {"name": name(event, created_at), "namespace": namespace(event)},
             "involvedObject": event.regarding,
             "type": if event.warning { "Warning" } else { "Normal" },
             "reason": event.reason,
@@ -247,9 +240,24 @@ impl EventWriter {
             "source": {"component": event.component, "host": self.host},
             "reportingComponent": event.component,
             "reportingInstance": self.host,
-        });
-        (namespace.to_owned(), object)
+        })
     }
+}
+
+/// As in Kubernetes, events about cluster-scoped objects are in `default`.
+fn namespace(event: &Event) -> &str {
+    match event.regarding["namespace"].as_str() {
+        None | Some("") => "default",
+        Some(namespace) => namespace,
+    }
+}
+
+/// As in Kubernetes, an Event's name is the name of the object that it is about, followed by a timestamp. The object's
+/// events are therefore listed in chronological order.
+fn name(event: &Event, created_at: Timestamp) -> String {
+    let object_name = event.regarding["name"].as_str().unwrap_or_default();
+    let prefix: String = object_name.chars().take(MAX_NAME_LENGTH).collect();
+    format!("{prefix}.{:x}", created_at.as_nanosecond())
 }
 
 /// Returns the deduplication key of an event: everything except its time and the object's resource version.
@@ -285,7 +293,7 @@ fn hash_key(key: &str) -> u64 {
 impl<T> BoundedCache<T> {
     fn new() -> BoundedCache<T> {
         BoundedCache {
-            entries: BTreeMap::new(),
+            entries: HashMap::new(),
             order: VecDeque::new(),
         }
     }
