@@ -37,7 +37,7 @@ const VERSION_BYTES: usize = 21 + 20;
 const INITIAL_BUFFER_BYTES: usize = 4 << 10;
 /// The first bytes of every stored object's JSON. When the object is served, the resourceVersion is inserted right
 /// after these bytes.
-const METADATA_PREFIX: &[u8] = b"{\"metadata\":{";
+pub(crate) const METADATA_PREFIX: &[u8] = b"{\"metadata\":{";
 
 #[derive(Clone)]
 pub(crate) struct Store {
@@ -104,7 +104,7 @@ impl Stored {
 
     /// Appends the `resourceVersion` field to `out`, followed by `rest`. `rest` is the part of the stored JSON that
     /// follows the opening brace of `metadata`.
-    fn write_versioned(&self, rest: &[u8], out: &mut Vec<u8>) {
+    pub fn write_versioned(&self, rest: &[u8], out: &mut Vec<u8>) {
         out.extend_from_slice(b"\"resourceVersion\":\"");
         out.extend_from_slice(self.mod_revision.to_string().as_bytes());
         out.extend_from_slice(if rest.first() == Some(&b'}') {
@@ -146,6 +146,15 @@ impl Stored {
                 Ok(value) => out.extend_from_slice(value.to_string().as_bytes()),
                 Err(_) => out.extend_from_slice(b"{}"),
             },
+        }
+    }
+}
+
+impl From<KeyValue> for Stored {
+    fn from(kv: KeyValue) -> Self {
+        Stored {
+            raw: kv.value,
+            mod_revision: kv.mod_revision,
         }
     }
 }

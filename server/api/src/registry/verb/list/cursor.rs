@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use trireme_model::Value;
 use trireme_model::status::Status;
 use trireme_state::{KeyValue, RangeError, RangeReply, RangeRequest, Revision};
 
@@ -210,22 +211,23 @@ impl Cursor {
             converted = values.into_iter();
         }
 
-        let mut read = 0;
-        while read < reply.kvs.len() && !self.is_page_full() {
-            let kv = &reply.kvs[read];
-            let document = match converted.next() {
-                Some(value) => Document::Value(value),
-                None => Document::of(&kind, Stored::new(kv))?,
-            };
-            self.select(kv, document)?;
-            read += 1;
+        let available = reply.kvs.len();
+        let mut kvs = reply.kvs.into_iter();
+        let mut last_key = None;
+        while !self.is_page_full()
+            && let Some(mut kv) = kvs.next()
+        {
+            last_key = Some(std::mem::take(&mut kv.key));
+            self.select(kv, converted.next())?;
         }
 
-        if let Some(last) = reply.kvs[..read].last() {
-            self.next_key = next_key(&last.key);
+        if let Some(key) = last_key {
+            self.next_key = next_key(&key);
         }
-        self.has_more = reply.more || read < reply.kvs.len();
-        self.registry.metrics.count_listed_objects(read);
+        self.has_more = reply.more || kvs.len() > 0;
+        self.registry
+            .metrics
+            .count_listed_objects(available - kvs.len());
         if self.has_read_all() && self.candidates.is_none() {
             self.record_size();
         }
@@ -233,15 +235,20 @@ impl Cursor {
     }
 
     /// Counts one stored object as scanned, and appends it to `buffered` if it matches the selectors.
-    fn select(&mut self, kv: &KeyValue, document: Document) -> Result<(), Status> {
-        self.scanned.add(kv.value.len());
+    fn select(&mut self, kv: KeyValue, converted: Option<Value>) -> Result<(), Status> {
+        let bytes = kv.value.len();
+        self.scanned.add(bytes);
         if !self.is_snapshot && kv.create_revision > self.revision() {
             return Ok(());
         }
         let kind = &self.request.target.kind;
+        let document = match converted {
+            Some(value) => Document::Value(value),
+            None => Document::of(kind, kv.into())?,
+        };
         let selection = &self.request.selection;
         if selection.is_everything() || selection.matches(kind, &*document.decode_partial()?) {
-            self.matched.add(kv.value.len());
+            self.matched.add(bytes);
             self.buffered.push(document);
         }
         Ok(())

@@ -7,6 +7,7 @@ use trireme_model::kinds::Kind;
 
 use crate::request::respond::field_order;
 use crate::storage::document::Document;
+use crate::storage::store::METADATA_PREFIX;
 
 pub(super) struct ItemWriter {
     keeps_type: bool,
@@ -26,29 +27,38 @@ impl ItemWriter {
     }
 
     pub fn write(&self, item: &Document, out: &mut Vec<u8>) {
-        let start = out.len();
-        item.write_json(out);
         if self.keeps_type {
-            return;
-        }
-        match self.find_type(&out[start..]) {
-            Some(members) => {
-                for member in members.into_iter().rev() {
-                    out.drain(start + member.start..start + member.end);
-                }
-            }
-            None => field_order::remove_type(out, start),
+            item.write_json(out);
+        } else if let Document::Stored(stored) = item
+            && let Some(members) = stored.raw.strip_prefix(METADATA_PREFIX)
+            && let Some([api_version, kind]) = self.find_type(members)
+        {
+            out.extend_from_slice(METADATA_PREFIX);
+            stored.write_versioned(&members[..api_version.start], out);
+            out.extend_from_slice(&members[api_version.end..kind.start]);
+            out.extend_from_slice(&members[kind.end..]);
+        } else {
+            let start = out.len();
+            item.write_json(out);
+            field_order::remove_type(out, start);
         }
     }
 
     /// Finds `apiVersion` and `kind` without parsing, which would be a quarter of the cost of a list. A stored object
     /// has both after its metadata, so text that occurs only once is the top-level member.
     fn find_type(&self, json: &[u8]) -> Option<[Range<usize>; 2]> {
-        if !json.starts_with(b"{\"metadata\":") {
-            return None;
-        }
         let api_version = only_match(&self.api_version, json)?;
-        let kind = only_match(&self.kind, json)?;
+
+        // A member that follows `apiVersion` or ends the object is at the top level too, which saves a second search.
+        let member = self.kind.needle();
+        let members = json.strip_suffix(b"}")?;
+        let kind = if json[api_version.end..].starts_with(member) {
+            api_version.end..api_version.end + member.len()
+        } else if members.ends_with(member) {
+            members.len() - member.len()..members.len()
+        } else {
+            only_match(&self.kind, json)?
+        };
         (api_version.end <= kind.start).then_some([api_version, kind])
     }
 }
@@ -76,30 +86,31 @@ mod tests {
             json!({"a": "", "apiVersion": "v1", "kind": "ConfigMap"}),
             json!({"a": r#","apiVersion":"v1","kind":"ConfigMap""#}),
         ];
-        let writer = ItemWriter::new(kinds::CONFIG_MAP);
         for labels in &maps {
             for data in &maps {
-                let raw = format!(
-                    r#"{{"metadata":{{"labels":{labels}}},"apiVersion":"v1","data":{data},"kind":"ConfigMap"}}"#
-                );
-                let stored = Stored {
-                    raw: raw.into(),
-                    mod_revision: 7,
-                };
-                let expected =
-                    json!({"metadata": {"resourceVersion": "7", "labels": labels}, "data": data});
-                for item in [
-                    Document::Value(stored.value().unwrap()),
-                    Document::Stored(stored),
+                let expected = json!({"metadata": {"resourceVersion": "7", "labels": labels}, "data": data, "z": data});
+                for members in [
+                    format!(r#""kind":"ConfigMap","data":{data},"z":{data}"#),
+                    format!(r#""data":{data},"kind":"ConfigMap","z":{data}"#),
+                    format!(r#""data":{data},"z":{data},"kind":"ConfigMap""#),
                 ] {
-                    let mut out = b"[".to_vec();
-                    writer.write(&item, &mut out);
-                    assert_eq!(
-                        serde_json::from_slice::<Value>(&out[1..]).unwrap(),
-                        expected
+                    let raw = format!(
+                        r#"{{"metadata":{{"labels":{labels}}},"apiVersion":"v1",{members}}}"#
                     );
+                    let stored = Stored {
+                        raw: raw.into(),
+                        mod_revision: 7,
+                    };
+                    assert_eq!(written(Document::Value(stored.value().unwrap())), expected);
+                    assert_eq!(written(Document::Stored(stored)), expected);
                 }
             }
         }
+    }
+
+    fn written(item: Document) -> Value {
+        let mut out = b"[".to_vec();
+        ItemWriter::new(kinds::CONFIG_MAP).write(&item, &mut out);
+        serde_json::from_slice(&out[1..]).unwrap()
     }
 }
