@@ -97,8 +97,9 @@ impl Executor {
             while let Some(intent) = rest.next_if(|intent| intent.wave == wave) {
                 batch.push(intent);
             }
+            // The futures are boxed, because each wrapper would otherwise copy their large state.
             let mut results = futures_util::stream::iter(batch)
-                .map(|intent| slice.limit(self.execute_intent(kinds, intent)))
+                .map(|intent| slice.limit(Box::pin(self.execute_intent(kinds, intent))))
                 .buffer_unordered(concurrency);
             let mut failed = false;
             while let Some(result) = results.next().await {
@@ -139,7 +140,7 @@ impl Executor {
             self.deletion_pacer.wait().await;
         }
         for object in &absent {
-            if let Some(failure) = check_absent(&self.client, object, &action).await {
+            if let Some(failure) = Box::pin(check_absent(&self.client, object, &action)).await {
                 return Err(failure);
             }
         }

@@ -39,7 +39,7 @@ pub(crate) fn respond(
 ) -> Result<Response<Body>, Status> {
     let starts_large = watcher.starts_large;
 
-    // The stream moves its state for each event.
+    // The encoder is boxed, because the stream would otherwise copy it for each event.
     let lines = Box::new(WatchEncoder {
         watcher,
         shape,

@@ -1,5 +1,6 @@
 //! Translates one action of a controller into API requests.
 
+use futures_util::FutureExt as _;
 use serde_json::{Value, json};
 use trireme_api::{LocalVerb, LocalWrite};
 use trireme_client::{Error, PatchType};
@@ -19,7 +20,8 @@ pub(super) async fn perform(
     field_manager: &'static str,
     action: Action,
 ) -> Result<WrittenRevision, Error> {
-    let client = &executor.client.with_field_manager(field_manager);
+    // Few actions need gRPC. Its futures are boxed, so that they do not enlarge the state of every action.
+    let client = || executor.client.with_field_manager(field_manager);
     let write = |kind, namespace, name, subresource, verb| async move {
         let write = LocalWrite {
             kind,
@@ -133,8 +135,9 @@ pub(super) async fn perform(
                     "namespace {name} still contains {remaining}"
                 )));
             }
-            let stored = client
+            let stored = client()
                 .update_subresource(kinds::NAMESPACE, "finalize", &object)
+                .boxed()
                 .await;
             match stored {
                 // Removing the last finalizer deletes the namespace, so return no revision for the controllers' cache
@@ -160,8 +163,9 @@ pub(super) async fn perform(
                 )));
             }
             let crd = kinds::CUSTOM_RESOURCE_DEFINITION;
-            let stored = client
+            let stored = client()
                 .patch(crd, "", &name, "", PatchType::Merge, &patch)
+                .boxed()
                 .await;
             match stored {
                 // Removing the last finalizer deletes the CRD, so return no revision for the controllers' cache to
@@ -187,7 +191,7 @@ pub(super) async fn perform(
                     "boundObjectRef": {"apiVersion": "v1", "kind": "Secret", "name": name, "uid": uid},
                 },
             });
-            let response = client
+            let response = client()
                 .create_subresource(
                     kinds::SERVICE_ACCOUNT,
                     &namespace,
@@ -195,6 +199,7 @@ pub(super) async fn perform(
                     "token",
                     &request,
                 )
+                .boxed()
                 .await?;
             let entries = json!({
                 "token": response["status"]["token"],
@@ -202,7 +207,7 @@ pub(super) async fn perform(
                 "ca.crt": ca_pem,
             });
             let patch = json!({"metadata": {"uid": uid, "annotations": annotations}, "stringData": entries});
-            let stored = client
+            let stored = client()
                 .patch(
                     kinds::SECRET,
                     &namespace,
@@ -211,6 +216,7 @@ pub(super) async fn perform(
                     PatchType::Merge,
                     &patch,
                 )
+                .boxed()
                 .await?;
             Ok(meta::resource_version(&stored).parse().ok())
         }

@@ -148,34 +148,29 @@ async fn perform(
     );
     let caller = call.caller();
     let duplicates = Vec::new();
+    // Each verb's future is boxed, so that a write does not allocate and copy the state of the largest one.
     match write.verb {
         LocalVerb::Create(object) => match write.subresource {
             "" => {
-                create(
-                    &caller,
-                    CreateRequest {
-                        target,
-                        object,
-                        duplicates,
-                        options,
-                    },
-                )
-                .await
-            }
-            "binding" => binding::bind(&caller, &target, object, &options).await,
-            _ => Err(Status::method_not_allowed_here()),
-        },
-        LocalVerb::Update(object) => {
-            update(
-                &caller,
-                UpdateRequest {
+                let request = CreateRequest {
                     target,
                     object,
                     duplicates,
                     options,
-                },
-            )
-            .await
+                };
+                Box::pin(create(&caller, request)).await
+            }
+            "binding" => Box::pin(binding::bind(&caller, &target, object, &options)).await,
+            _ => Err(Status::method_not_allowed_here()),
+        },
+        LocalVerb::Update(object) => {
+            let request = UpdateRequest {
+                target,
+                object,
+                duplicates,
+                options,
+            };
+            Box::pin(update(&caller, request)).await
         }
         LocalVerb::MergePatch(object) => {
             let request = PatchRequest {
@@ -185,7 +180,7 @@ async fn perform(
                 duplicates,
                 options,
             };
-            patch(&caller, request).await
+            Box::pin(patch(&caller, request)).await
         }
         LocalVerb::Delete {
             uid,
@@ -198,7 +193,7 @@ async fn perform(
                 resource_version,
                 ..delete_options(grace_seconds, propagation, false)?
             };
-            delete::delete(&caller, &target, &options).await
+            Box::pin(delete::delete(&caller, &target, &options)).await
         }
     }
 }
