@@ -37,13 +37,16 @@ const TOTAL_WRITE_BUFFER_BYTES: usize = 96 << 20;
 /// file is small but spans the whole key space, so a compaction rewrites the entire next level, up to 64 MiB. A higher
 /// value means fewer compactions, but makes every read check more files.
 const STATE_COMPACTION_TRIGGER: i32 = 8;
+/// The same for the Raft log, whose compactions rewrite all retained entries.
+const LOG_COMPACTION_TRIGGER: i32 = 12;
+const META_COMPACTION_TRIGGER: i32 = 4;
 /// Size of the SST files that a compaction writes.
 const FILE_BYTES: u64 = 16 << 20;
 /// Size limit of the level that flushed files are compacted into.
 const BASE_LEVEL_BYTES: u64 = 64 << 20;
 /// Size of the block cache. It only needs to hold frequently read blocks, because the operating system's page cache
 /// holds the other blocks.
-const BLOCK_CACHE_BYTES: usize = 16 << 20;
+const BLOCK_CACHE_BYTES: usize = 12 << 20;
 /// Block size of SST files. A block is large enough to hold several objects. Neighboring objects are similar, so they
 /// compress well together.
 const BLOCK_BYTES: usize = 16 << 10;
@@ -108,6 +111,14 @@ fn table_options() -> BlockBasedOptions {
     table
 }
 
+fn compaction_trigger(column: Column) -> i32 {
+    match column {
+        Column::State => STATE_COMPACTION_TRIGGER,
+        Column::Log => LOG_COMPACTION_TRIGGER,
+        Column::Meta => META_COMPACTION_TRIGGER,
+    }
+}
+
 /// Returns the options of the column family that stores a column.
 pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Options {
     let mut options = Options::default();
@@ -118,6 +129,7 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     options.set_target_file_size_base(FILE_BYTES);
     options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES);
     options.set_level_compaction_dynamic_level_bytes(true);
+    options.set_level_zero_file_num_compaction_trigger(compaction_trigger(column));
     options.set_level_zero_slowdown_writes_trigger(SLOWDOWN_TRIGGER);
     options.set_level_zero_stop_writes_trigger(STOP_TRIGGER);
 
@@ -129,7 +141,6 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     // setting, which pays off because RocksDB rewrites each log SST file twice: when the file reaches the last level,
     // and again after a purge.
     if column == Column::State {
-        options.set_level_zero_file_num_compaction_trigger(STATE_COMPACTION_TRIGGER);
         // Use Bloom filters, because most writes create a new key, so most lookups are for keys that do not exist.
         options.set_memtable_prefix_bloom_ratio(0.05);
         options.set_memtable_whole_key_filtering(true);
@@ -170,13 +181,12 @@ pub(super) fn compaction_options(
             25 * FILE_BYTES,
             HEADROOM_LOG_COMPACTION_TRIGGER,
         ),
-        (_, Column::State) => (
+        _ => (
             FILE_BYTES,
             BASE_LEVEL_BYTES,
             25 * FILE_BYTES,
-            STATE_COMPACTION_TRIGGER as u64,
+            compaction_trigger(column) as u64,
         ),
-        _ => (FILE_BYTES, BASE_LEVEL_BYTES, 25 * FILE_BYTES, 4),
     };
     [
         (

@@ -22,8 +22,9 @@ use crate::types::damage::{damage_of, damaged, is_io_error};
 const BYTES_PER_SECOND: u64 = 32 << 20;
 /// Number of bytes that are read between two calls of the pacing callback.
 const STEP_BYTES: u64 = 1 << 20;
-/// Size of one read from the disk. Direct reads get no readahead from the kernel.
-const READ_BYTES: usize = 256 << 10;
+/// Size of one read from the disk. Direct reads get no readahead from the kernel. Each uncompacted file has a
+/// buffer of this size.
+const READ_BYTES: usize = 128 << 10;
 
 impl Inner {
     /// Verifies all files of the store. Damage is reported only if a second pass confirms it, because a pass can also
