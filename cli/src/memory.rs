@@ -13,6 +13,9 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval at which a server drops its code pages, after the first time. A server immediately faults most of those
 /// pages back in, which stalls its datastore, so the interval is long.
 const SERVER_CODE_RELEASE_INTERVAL: Duration = Duration::from_secs(600);
+/// Time for which a server keeps free pages. With mimalloc's default of one second, faulting them back in is a tenth of
+/// the cost of a large list.
+const SERVER_PURGE_DELAY: Duration = Duration::from_secs(10);
 const PREFETCH_CHUNK_BYTES: usize = 256 << 10;
 
 /// Reads the binary into the page cache. Otherwise the first use of each feature, such as the first rollout after a
@@ -40,6 +43,9 @@ pub async fn manage() {
             if IS_SERVER.load(Ordering::Relaxed) {
                 keep_code_until = Instant::now() + SERVER_CODE_RELEASE_INTERVAL;
             }
+        }
+        if IS_SERVER.load(Ordering::Relaxed) {
+            trireme_proxy::Allocator::purge();
         }
         // SAFETY: `malloc_trim` has no preconditions.
         unsafe { libc::malloc_trim(0) };
@@ -70,6 +76,8 @@ extern "C" fn select_allocator(count: c_int, arguments: *const *const c_char) {
     if command == c"server" {
         IS_SERVER.store(true, Ordering::Relaxed);
         trireme_proxy::without_huge_pages();
+        // SAFETY: no other thread exists yet.
+        unsafe { trireme_proxy::Allocator::set_purge_delay(SERVER_PURGE_DELAY) };
     }
 }
 

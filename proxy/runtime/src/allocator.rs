@@ -7,7 +7,9 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
+use std::ffi::{c_int, c_long};
 use std::ptr::null_mut;
+use std::time::Duration;
 
 use mimalloc::MiMalloc;
 
@@ -21,8 +23,34 @@ const ALIGN: usize = 16;
 /// Bytes that a thread caches per size class. All classes together hold at most 512 KiB.
 const MAX_CACHED_BYTES: usize = 16 * 1024;
 
-/// The global allocator of the proxy and of the control plane servers.
+/// The global allocator of the proxy and of the control plane servers. Its methods are not inlined, because LTO would
+/// copy them into every allocation site.
 pub struct Allocator;
+
+/// mimalloc's `mi_option_purge_delay`, for which its Rust bindings have no constant.
+const PURGE_DELAY_OPTION: c_int = 15;
+
+unsafe extern "C" {
+    safe fn mi_collect(force: bool);
+    fn mi_option_set_default(option: c_int, value: c_long);
+}
+
+impl Allocator {
+    /// Sets how long free pages are kept for reuse before they are returned to the kernel.
+    ///
+    /// # Safety
+    /// No other thread may be using the allocator.
+    pub unsafe fn set_purge_delay(delay: Duration) {
+        let milliseconds = c_long::try_from(delay.as_millis()).unwrap_or(c_long::MAX);
+        // SAFETY: the caller guarantees that no other thread reads the option.
+        unsafe { mi_option_set_default(PURGE_DELAY_OPTION, milliseconds) };
+    }
+
+    /// Returns the pages whose purge delay has passed to the kernel. Otherwise only freeing another page does that.
+    pub fn purge() {
+        mi_collect(false);
+    }
+}
 
 /// The free list of one size class. Each free block starts with the address of the next free block.
 struct FreeList {
@@ -140,7 +168,7 @@ impl Drop for ThreadCache {
 // SAFETY: every block comes from mimalloc and is as large as its size class, so it fits any allocation of that class. A
 // cached block is on exactly one free list and is removed from that list when it is allocated.
 unsafe impl GlobalAlloc for Allocator {
-    #[inline]
+    #[inline(never)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let cached = class(layout)
             .and_then(|(index, size)| CACHE.try_with(|cached| cached.0[index].pop(size)).ok()?);
@@ -153,7 +181,7 @@ unsafe impl GlobalAlloc for Allocator {
         unsafe { MiMalloc.alloc_zeroed(class_layout(layout)) }
     }
 
-    #[inline]
+    #[inline(never)]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         let cached = class(layout).is_some_and(|(index, size)| {
             // SAFETY: the caller gives up a block that this allocator returned for `layout`.
@@ -191,6 +219,14 @@ mod tests {
     use rand::{Rng as _, SeedableRng as _};
 
     use super::*;
+
+    #[test]
+    fn the_purge_delay_option_has_its_documented_default() {
+        unsafe extern "C" {
+            safe fn mi_option_get(option: c_int) -> c_long;
+        }
+        assert_eq!(mi_option_get(PURGE_DELAY_OPTION), 1000);
+    }
 
     #[test]
     fn every_size_fits_its_class() {
