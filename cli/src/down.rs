@@ -90,8 +90,7 @@ pub fn remove(data: &Path) -> Result<()> {
     // and paths, which must be left alone.
     let is_copy = is_copy(&state, data);
     if !is_copy {
-        let processes = state.machines.iter().filter_map(|machine| machine.process);
-        terminate_all(processes.chain(state.balancer).collect());
+        terminate_all(state.processes().collect());
     }
 
     let owns_network = !is_copy && record::successor(&state, data).is_none();

@@ -117,6 +117,12 @@ impl State {
         Ok(Some(state))
     }
 
+    /// Returns the processes that were started for the cluster. Some may have exited.
+    pub fn processes(&self) -> impl Iterator<Item = ProcessId> {
+        let machines = self.machines.iter().filter_map(|machine| machine.process);
+        machines.chain(self.balancer)
+    }
+
     /// Saves the cluster's state in its data directory, and a copy in `/run/trireme`. `trireme down` uses the copy if
     /// the data directory has been deleted.
     pub fn save(&self, data: &Path) -> Result<()> {

@@ -94,8 +94,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     let mut state = match existing {
         Some(state) => {
             check_size(&options, &data, &state)?;
-            let machines = state.machines.iter().filter_map(|machine| machine.process);
-            for process in machines.chain(state.balancer) {
+            for process in state.processes() {
                 process.wait_if_killed();
             }
             network::reclaim(&state, &data)?;
