@@ -18,7 +18,10 @@ use_toolchain "$architecture"
 if [ "$architecture" = "$HOST_ARCHITECTURE" ]; then
   profile="$CARGO_TARGET_DIR/trireme.profdata"
   [[ ${RESUME:-} = 1 && -e $profile ]] || scripts/release/train.sh "$profile"
-  RUSTFLAGS+=" $PGO_FLAGS -Cprofile-use=$profile"
+  RUSTFLAGS+=" $PGO_FLAGS -Cprofile-use=$profile -Clinker=$PWD/scripts/release/ordering-cc.sh"
+  export FUNCTION_ORDER="$profile.order"
+  # With full RELRO, rustc makes every call between crates an indirect one. `-z now` restores full RELRO in the linker.
+  RUSTFLAGS+=' -Crelro-level=partial -Clink-arg=-Wl,-z,now'
 else
   # LTO would double the build time, and an emulator cannot show whether it pays.
   export CARGO_PROFILE_DIST_LTO=false

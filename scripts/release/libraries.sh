@@ -41,7 +41,7 @@ download_rocksdb() {
 add_rocksdb() {
   local source="$PEERS/$ROCKSDB_CRATE"
   local recipe build snappy_version
-  recipe=$(cat "$scripts"/rocksdb{.mk,-manifest.patch} | sha256sum | cut -c 1-12)
+  recipe=$(cat "$scripts"/rocksdb{.mk,-*.patch} | sha256sum | cut -c 1-12)
   build="$PEERS/rocksdb-$ROCKSDB_VERSION-$architecture-$recipe"
   create_once "$source" download_rocksdb
   [ -d "$build" ] || echo "libraries: compiling RocksDB $ROCKSDB_VERSION for $architecture, once"

@@ -25,10 +25,14 @@ unit-%.cc:
 	split --number=l/$*/$(words $(UNITS)) $(SOURCE)/rocksdb_lib_sources.txt \
 	  | sed -e '/build_version/d' -e 's/.\+/#include "&"/' > $@
 
-# The units include this patched copy, because it is in their own directory.
-$(UNITS:%=unit-%.o): | db/version_edit.cc
-db/version_edit.cc: $(dir $(lastword $(MAKEFILE_LIST)))rocksdb-manifest.patch
-	mkdir -p db
+# The units include these patched copies, because they are in the units' own directory.
+PATCHED := db/version_edit.cc util/crc32c.cc
+PATCHES := $(dir $(lastword $(MAKEFILE_LIST)))
+$(UNITS:%=unit-%.o): | $(PATCHED)
+db/version_edit.cc: $(PATCHES)rocksdb-manifest.patch
+util/crc32c.cc: $(PATCHES)rocksdb-crc32c.patch
+$(PATCHED):
+	mkdir -p $(@D)
 	patch --quiet -o $@ $(SOURCE)/rocksdb/$@ $<
 
 build_version.o: $(SOURCE)/build_version.cc

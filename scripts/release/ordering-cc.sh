@@ -1,0 +1,19 @@
+#!/usr/bin/env bash
+# A linker for rustc. It places the functions that the file $FUNCTION_ORDER lists next to each other, in that order.
+# The kernel maps a binary in pieces of 64 KiB or more, so scattered functions would keep a third of the code resident.
+set -euo pipefail
+
+objects=()
+for argument in "$@"; do
+  [[ $argument != *.o ]] || objects+=("$argument")
+done
+
+symbols=$(mktemp)
+trap 'rm -f "$symbols"' EXIT
+# LTO appends ".llvm.HASH" to the names of the local functions that it shares between modules.
+nm --quiet --defined-only --format=just-symbols "${objects[@]}" | awk '
+  FILENAME == "-" { name = $0; sub(/\.llvm\..*/, "", name); symbols[name] = symbols[name] $0 "\n"; next }
+  { printf "%s", symbols[$0]; delete symbols[$0] }
+' - "$FUNCTION_ORDER" > "$symbols"
+
+cc "$@" "-Wl,--symbol-ordering-file=$symbols,--no-warn-symbol-ordering"
