@@ -15,6 +15,8 @@ DEFAULT_START_TIMEOUT_SECONDS=300
 APT_LOCK_TIMEOUT_SECONDS=300
 # A download that makes no progress for this long has failed.
 STALL_TIMEOUT_SECONDS=60
+# The tarball's version while its files are replaced. It is older than any release, so the next run installs again.
+INCOMPLETE_VERSION=0
 OPTIONS_ASSIGNMENT='^[[:space:]]*OPTIONS[[:space:]]*='
 
 usage() {
@@ -236,16 +238,18 @@ install_tarball() {
   mkdir "$work/tree"
   tar -xzf "$work/$artifact" -C "$work/tree" --strip-components 1
   file_list="$work/tree/share/trireme/files"
-  # This version makes the next run complete an interrupted installation.
   mkdir -p "$PREFIX/share/trireme"
-  echo 0 > "$PREFIX/share/trireme/version"
+  echo "$INCOMPLETE_VERSION" > "$PREFIX/share/trireme/version"
   if [ -e "$PREFIX/share/trireme/files" ]; then
     grep -vxFf "$file_list" "$PREFIX/share/trireme/files" | (cd "$PREFIX" && xargs rm -f)
   fi
 
   # Each file is renamed into place, because the old binaries may be running.
   while read -r file; do
-    install -D -m "$(stat -c %a "$work/tree/$file")" "$work/tree/$file" "$PREFIX/$file.new"
+    if ! install -D -m "$(stat -c %a "$work/tree/$file")" "$work/tree/$file" "$PREFIX/$file.new"; then
+      rm -f "$PREFIX/$file.new"
+      fail "the installation is incomplete; check the free space in $PREFIX, and run this script again"
+    fi
     mv -f "$PREFIX/$file.new" "$PREFIX/$file"
   done < "$file_list"
 
@@ -282,6 +286,12 @@ without_token() {
   printf ' %s\n' "$1" | sed -E 's/ --token(-file)?[= ] *[^ ]*//g; s/ +/ /g; s/^ | $//g'
 }
 
+# Usage: sorted_flags FLAGS
+# Prints one flag per line. The values of a repeated flag keep their order.
+sorted_flags() {
+  printf '%s\n' "$1" | sed 's/ --/\n--/g' | sed 's/^\([a-z0-9-]*\)=/\1 /' | sort -s -k 1,1
+}
+
 # A server would move to a mistyped address, at which its peers cannot reach it.
 check_addresses() {
   has_command ip || return 0
@@ -292,7 +302,7 @@ check_addresses() {
   done
 }
 
-# Sets `current_options` and `new_options`. Rejects a change that the user may not have intended.
+# Sets `current_options` and `new_options`.
 plan_options() {
   options_file="/etc/default/trireme-$role"
   # A token on the service's command line would be visible to every user.
@@ -301,7 +311,9 @@ plan_options() {
   current_options=${current_options#[\"\']}
   current_options=${current_options%[\"\']}
   current_flags=$(without_token "$current_options")
-  flags=${flags:-$current_flags}
+  if [ -z "$flags" ] || [ "$(sorted_flags "$flags")" = "$(sorted_flags "$current_flags")" ]; then
+    flags=$current_flags
+  fi
   new_options=$current_options
   if [ "$flags" = "$current_flags" ] && [ -z "$token" ]; then return 0; fi
   case $current_options in
@@ -309,9 +321,14 @@ plan_options() {
   esac
 
   new_options=$flags
+  current_token_file=$(flag_value token-file "$current_options")
+  if [ -z "$token" ] && [ -n "$current_token_file" ]; then token_file=$current_token_file; fi
   if [ -n "$token" ] || [ -e "$token_file" ]; then new_options="${flags:+$flags }--token-file $token_file"; fi
-  [ "$flags" != "$current_flags" ] || return 0
+}
 
+# Rejects a change that the user may not have intended.
+check_changed_flags() {
+  [ "$flags" != "$current_flags" ] || return 0
   check_addresses
   current_data=$(data_directory "$current_flags")
   if [ "$(data_directory "$flags")" != "$current_data" ] && [ -e "$current_data/$role.json" ]; then
@@ -349,9 +366,11 @@ configure_service() {
     options_changed=true
   fi
 
-  if [ -n "$(flag_value token "$new_options")$(flag_value s3-secret-key "$new_options")" ]; then
-    log "warning: every user can read the secret in the OPTIONS of $options_file; move it to a configuration file"
-  fi
+  for secret in token s3-secret-key s3-session-token; do
+    if [ -n "$(flag_value "$secret" "$new_options")" ]; then
+      log "warning: every user can read --$secret in the OPTIONS of $options_file; move it to a configuration file"
+    fi
+  done
   if [ -n "$token" ]; then write_private_file "$token_file" "$token"; fi
   if $options_changed; then
     write_private_file "$options_file" "$(sed "/$OPTIONS_ASSIGNMENT/d" "$options_file" 2> /dev/null)
@@ -408,6 +427,7 @@ main() {
   select_artifact
   if [ -n "$role" ]; then
     plan_options
+    check_changed_flags
     check_token_matches_cluster
   fi
 

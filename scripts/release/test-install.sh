@@ -95,6 +95,12 @@ check_reconfiguration() {
   done
   on "$tarball_machine" "$INSTALL_FROM_URL --reconfigure node $JOIN --max-pods 50"
   wait_on "$deb_machine" "kubectl get node $tarball_machine -o 'jsonpath={.status.capacity.pods}' | grep -x 50"
+  on "$tarball_machine" "$INSTALL_FROM_URL node --max-pods=50 $JOIN"
+
+  on "$tarball_machine" 'cp -p /etc/trireme/{node,own}-token; sed -i s/node-token/own-token/ /etc/default/trireme-node'
+  on "$tarball_machine" "$INSTALL_FROM_URL --reconfigure node $JOIN"
+  on "$tarball_machine" 'grep own-token /etc/default/trireme-node && rm /etc/trireme/own-token'
+  on "$tarball_machine" "$INSTALL_FROM_URL node --token $node_token"
 }
 
 # Replaces the binaries while they run.
