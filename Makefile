@@ -75,7 +75,7 @@ endif
 
 ifeq ($(filter release,$(BENCHMARKS)),)
 release:
-	@scripts/setup.sh build release
+	@scripts/setup.sh build run release
 	@scripts/release.sh $(ARCH)
 endif
 

@@ -47,6 +47,10 @@ jobs:
     timeout-minutes: 360
     container:
       image: debian:12
+      # The build profiles a local cluster.
+      options: --privileged --cgroupns=host --init
+      volumes:
+        - /var/tmp
     steps:
       - name: Install Git and Make
         run: apt-get update && apt-get install -y --no-install-recommends ca-certificates curl git make
