@@ -90,7 +90,15 @@ impl ClusterCidrs {
         let pods = &identity.cluster_cidr;
         let services = &identity.service_cidr;
         let is_same = (pods, services) == (&self.pods, &self.services);
-        if !self.is_explicit || is_same || !(is_ipv6_first(pods) || is_ipv6_first(&self.pods)) {
+        if !self.is_explicit || is_same {
+            return Ok(());
+        }
+        if !is_ipv6_first(pods) && !is_ipv6_first(&self.pods) {
+            tracing::warn!(
+                pods,
+                services,
+                "keeping the cluster's IPv4 CIDRs, which the flags set only for a new cluster"
+            );
             return Ok(());
         }
         let (rule, remedy) = match is_ipv6_first(pods) {

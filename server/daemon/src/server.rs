@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use tokio::net::TcpSocket;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -388,6 +388,7 @@ async fn open_credentials(
     let stored = identity.clone();
     let address_changed = relocate(identity, options)?;
     if address_changed {
+        check_reachable(directory, identity)?;
         clone_check::check_move(directory, &stored, options).await?;
     }
     let credentials = Credentials::open(
@@ -409,6 +410,27 @@ async fn open_credentials(
         directory.write_identity(identity)?;
     }
     Ok(credentials)
+}
+
+/// Rejects a move to an address at which the servers on other machines would reach themselves.
+fn check_reachable(directory: &Directory, moved: &Identity) -> Result<()> {
+    let is_local = |address: &str| {
+        address.parse().is_ok_and(|address: SocketAddr| {
+            address.ip().is_loopback() || address.ip().is_unspecified()
+        })
+    };
+    if !is_local(&moved.peer_address) {
+        return Ok(());
+    }
+    for member in repair::known_members(directory).values() {
+        ensure!(
+            member.name == moved.name || is_local(&member.peer_address),
+            "server {} could not reach this server at {}; set --address to an address that other machines can reach",
+            member.name,
+            moved.peer_address
+        );
+    }
+    Ok(())
 }
 
 /// Waits until a server whose store is being refilled is a voter again.
