@@ -2,9 +2,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use trireme_client::JoinToken;
+use trireme_identity::{certificates, fingerprint};
 use trireme_secret::Secret;
 
 /// The reason that a value of `--join` is not the address of a server.
@@ -47,7 +49,7 @@ pub fn read_token(
     text: Option<Secret>,
     file: Option<PathBuf>,
     has_joined: bool,
-) -> Result<Option<trireme_client::JoinToken>> {
+) -> Result<Option<JoinToken>> {
     if has_joined {
         return Ok(None);
     }
@@ -63,6 +65,26 @@ pub fn read_token(
         }
     };
     Ok(Some(text.expose().parse().context("invalid join token")?))
+}
+
+/// Warns if the machine has joined another cluster than that of its token. This is not an error, because the cluster's
+/// CA may have been rotated since the token was created.
+pub fn warn_about_foreign_token(text: Option<Secret>, file: Option<PathBuf>, data: &Path) {
+    if let Ok(ca_bundle) = std::fs::read_to_string(data.join("tls/ca.pem"))
+        && let Ok(Some(token)) = read_token(text, file, false)
+        && is_foreign(&token, &ca_bundle)
+    {
+        tracing::warn!(
+            data = %data.display(),
+            "ignoring the join token, because this machine belongs to a cluster with another CA. To join the token's \
+             cluster, leave the current one first. If the CA was rotated, remove the token"
+        );
+    }
+}
+
+fn is_foreign(token: &JoinToken, ca_bundle: &str) -> bool {
+    let hash = token.ca_sha256().map(|byte| format!("{byte:02x}")).concat();
+    certificates(ca_bundle).is_ok_and(|cas| cas.iter().all(|ca| fingerprint(ca) != hash))
 }
 
 #[cfg(test)]

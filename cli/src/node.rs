@@ -24,7 +24,7 @@ use trireme_secret::Secret;
 
 use crate::hello;
 use crate::host::{self, ClusterCidrs, check_address, host_name};
-use crate::join::{read_token, server_address};
+use crate::join::{read_token, server_address, warn_about_foreign_token};
 use crate::local_cluster::state::lock;
 use crate::node_record::{self, NodeRecord, SavedServers};
 use crate::notify;
@@ -258,6 +258,8 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
         let set = config.eviction.set(threshold);
         set.map_err(|why| anyhow::anyhow!("--eviction-hard: {why}"))?;
     }
+
+    warn_about_foreign_token(options.token, options.token_file, &options.data);
 
     config.has_standby = true;
     // Nodes that share a machine have their own cgroup root and their own data directory.

@@ -24,7 +24,7 @@ use trireme_secret::Secret;
 
 use crate::audit::Audit;
 use crate::host::{self, ClusterCidrs, host_name};
-use crate::join::{read_token, server_address};
+use crate::join::{read_token, server_address, warn_about_foreign_token};
 use crate::notify;
 
 /// Pause before a server restarts because its disk is full. It limits the rate of restarts and of their log messages.
@@ -188,6 +188,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         options.check_cidrs_of_new_cluster()?;
     }
     options.warn_about_addresses();
+    warn_about_foreign_token(options.token, options.token_file, &options.data);
 
     let endpoint = StableEndpoint {
         virtual_ip: options.virtual_ip,
