@@ -13,6 +13,8 @@ MIN_NFT=1.0.2
 DEFAULT_START_TIMEOUT_SECONDS=300
 # Allows for the automatic upgrades that run after a machine's first boot.
 APT_LOCK_TIMEOUT_SECONDS=300
+# A server that was removed from its cluster finds that out within this time after its start, and exits.
+SERVER_SETTLE_SECONDS=15
 # A download that makes no progress for this long has failed.
 STALL_TIMEOUT_SECONDS=60
 # The tarball's version while its files are replaced. It is older than any release, so the next run installs again.
@@ -336,7 +338,6 @@ check_changed_flags() {
   fi
   [ -n "$current_flags" ] || return 0
   $reconfigure || fail "$options_file has different flags: $(redact "$current_flags"); to replace all of them, add --reconfigure"
-  log "replacing the flags $(redact "$current_flags")"
 }
 
 # Prints the SHA-256 of each certificate in a PEM file.
@@ -373,6 +374,9 @@ configure_service() {
   done
   if [ -n "$token" ]; then write_private_file "$token_file" "$token"; fi
   if $options_changed; then
+    if [ -n "$current_flags" ] && [ "$flags" != "$current_flags" ]; then
+      log "replacing the flags $(redact "$current_flags")"
+    fi
     write_private_file "$options_file" "$(sed "/$OPTIONS_ASSIGNMENT/d" "$options_file" 2> /dev/null)
 OPTIONS=\"$new_options\""
   fi
@@ -391,8 +395,18 @@ print_service_warnings() {
   journalctl --quiet --output cat "_SYSTEMD_INVOCATION_ID=$invocation" | grep -E ' (WARN|ERROR) |^trireme: |^error' | head -n 5 >&2
 }
 
+check_server_keeps_running() {
+  started=$(TZ=UTC systemctl show --property ActiveEnterTimestamp --value "$service")
+  pid=$(systemctl show --property MainPID --value "$service")
+  age=$(($(date +%s) - $(date -d "$started" +%s)))
+  if [ "$age" -ge 0 ] && [ "$age" -lt "$SERVER_SETTLE_SECONDS" ]; then sleep $((SERVER_SETTLE_SECONDS - age)); fi
+  [ -d "/proc/$pid" ] || fail "$service exited soon after its start; for the cause, run: journalctl -u $service"
+}
+
 start_service() {
   service="trireme-$role"
+  has_server_data=false
+  if [ "$role" = server ] && [ -e "$(data_directory "$flags")/server.json" ]; then has_server_data=true; fi
   systemctl enable --quiet "$service"
   if $options_changed || ! systemctl is-active --quiet "$service"; then
     if ! timeout "$timeout_seconds" systemctl restart "$service"; then
@@ -401,6 +415,7 @@ start_service() {
     fi
     print_service_warnings
   fi
+  if $has_server_data; then check_server_keeps_running; fi
   log "$service is running"
 }
 

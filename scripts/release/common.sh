@@ -78,6 +78,7 @@ build_deb() {
   install -m 644 LICENSE "$root/usr/share/doc/trireme/copyright"
 
   install -D -m 755 -t "$root/DEBIAN" packaging/{preinst,postinst,prerm,postrm}
+  (cd "$root" && find lib usr -type f -print0 | sort -z | xargs -0 md5sum > DEBIAN/md5sums)
   render packaging/control "ARCHITECTURE=$2" "DEPENDS=$3" "MAINTAINER=$MAINTAINER" \
     "SIZE=$(du -sk --apparent-size "$root" | cut -f1)" > "$root/DEBIAN/control"
   dpkg-deb --root-owner-group -Zzstd "${@:5}" --build "$root" "$4" > /dev/null

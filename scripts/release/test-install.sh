@@ -114,6 +114,21 @@ check_tarball_replacement() {
   [ "$(main_pid "$tarball_machine" trireme-node)" != "$pid" ] || fail 'replacing the binaries did not restart the node'
 }
 
+check_server_mistakes() {
+  local reconfigure="$INSTALL_FROM_URL --reconfigure"
+  fails_on "$tarball_machine" "$reconfigure --timeout 5 server --join 192.0.2.11 --address 127.0.0.1" 'has not started'
+  on "$tarball_machine" 'journalctl -u trireme-server | grep "could not reach this server at 127.0.0.1"'
+
+  on "$tarball_machine" '! journalctl | grep "ignoring the join token"'
+  on "$tarball_machine" "echo tr1.AAAA.$(printf '%064d' 0) > /etc/trireme/server-token"
+  on "$tarball_machine" "$reconfigure server $JOIN --cluster-cidr 10.50.0.0/16 2> /root/warnings"
+  on "$tarball_machine" 'grep "ignoring the join token" /root/warnings && grep "only for a new cluster" /root/warnings'
+
+  on "$deb_machine" "trireme member remove $tarball_machine"
+  wait_on "$tarball_machine" 'journalctl -u trireme-server | grep "was removed from the cluster"'
+  fails_on "$tarball_machine" "$INSTALL_FROM_URL --timeout 20 server" 'journalctl -u trireme-server'
+}
+
 check_tokens_are_private() {
   on "$tarball_machine" 'journalctl --no-pager; cat /proc/[0-9]*/cmdline | tr "\0" " "'
   if grep -F -e "$node_token" -f "$shared/server-token" "$MACHINES_DIR/output"; then
@@ -149,6 +164,7 @@ for release in "${releases[@]}"; do
   check_second_run "$tarball_machine" node "$JOIN --token $node_token"
   check_reconfiguration
   check_tarball_replacement
+  check_server_mistakes
   check_tokens_are_private
   check_purge "$tarball_machine" 'trireme-uninstall --purge'
   check_purge "$deb_machine" 'apt-get purge --yes trireme'
