@@ -20,8 +20,11 @@ const MAX_CLASS_BYTES: usize = 2048;
 const CLASS_COUNT: usize = 32;
 /// Alignment of every cached block.
 const ALIGN: usize = 16;
-/// Bytes that a thread caches per size class. All classes together hold at most 512 KiB.
+/// Bytes that a thread caches per size class.
 const MAX_CACHED_BYTES: usize = 16 * 1024;
+/// The class of the B-tree nodes of JSON objects caches more, because a server's request decodes hundreds of objects.
+const JSON_OBJECT_BYTES: usize = 640;
+const MAX_CACHED_JSON_OBJECTS: usize = 400;
 
 /// The global allocator of the proxy and of the control plane servers. Its methods are not inlined, because LTO would
 /// copy them into every allocation site.
@@ -55,15 +58,19 @@ impl Allocator {
 /// The free list of one size class. Each free block starts with the address of the next free block.
 struct FreeList {
     top: Cell<*mut u8>,
-    bytes: Cell<usize>,
+    /// The number of further blocks that the list accepts.
+    vacancies: Cell<usize>,
 }
 
-struct ThreadCache([FreeList; CLASS_COUNT]);
+/// Enables the thread's cache until it is dropped.
+struct CacheGuard;
 
 thread_local! {
-    static CACHE: ThreadCache = const {
-        ThreadCache([const { FreeList { top: Cell::new(null_mut()), bytes: Cell::new(0) } }; CLASS_COUNT])
+    /// Has no destructor, because each access would have to check whether that is registered.
+    static CACHE: [FreeList; CLASS_COUNT] = const {
+        [const { FreeList { top: Cell::new(null_mut()), vacancies: Cell::new(0) } }; CLASS_COUNT]
     };
+    static CACHE_GUARD: CacheGuard = CacheGuard::new();
 }
 
 /// Lookup table from an allocation size to its size class. The table index is the size divided by [`ALIGN`], rounded
@@ -121,18 +128,20 @@ unsafe fn alloc_uncached(layout: Layout) -> *mut u8 {
 #[cold]
 #[inline(never)]
 unsafe fn dealloc_uncached(block: *mut u8, layout: Layout) {
+    // The first access creates the guard. An access fails once the exiting thread has dropped it.
+    let _ = CACHE_GUARD.try_with(|_| ());
     // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`.
     unsafe { MiMalloc.dealloc(block, class_layout(layout)) }
 }
 
 impl FreeList {
     #[inline]
-    fn pop(&self, size: usize) -> Option<*mut u8> {
+    fn pop(&self) -> Option<*mut u8> {
         let block = Some(self.top.get()).filter(|top| !top.is_null())?;
         // SAFETY: `push` wrote the address of the next free block at the start of this block, and the list owns this
         // block exclusively.
         self.top.set(unsafe { block.cast::<*mut u8>().read() });
-        self.bytes.set(self.bytes.get().wrapping_sub(size));
+        self.vacancies.set(self.vacancies.get().wrapping_add(1));
         Some(block)
     }
 
@@ -141,27 +150,43 @@ impl FreeList {
     /// # Safety
     /// The block must belong to this list's size class, and the caller must give up ownership of it.
     #[inline]
-    unsafe fn push(&self, block: *mut u8, size: usize) -> bool {
-        if self.bytes.get() >= MAX_CACHED_BYTES {
+    unsafe fn push(&self, block: *mut u8) -> bool {
+        let Some(vacancies) = self.vacancies.get().checked_sub(1) else {
             return false;
-        }
+        };
         // SAFETY: the blocks of every size class have sufficient size and alignment to hold a pointer.
         unsafe { block.cast::<*mut u8>().write(self.top.replace(block)) };
-        self.bytes.set(self.bytes.get().wrapping_add(size));
+        self.vacancies.set(vacancies);
         true
+    }
+}
+
+impl CacheGuard {
+    fn new() -> CacheGuard {
+        for (index, size) in CLASSES {
+            let capacity = match usize::from(size) {
+                JSON_OBJECT_BYTES => MAX_CACHED_JSON_OBJECTS,
+                size => MAX_CACHED_BYTES / size,
+            };
+            CACHE.with(|lists| lists[usize::from(index)].vacancies.set(capacity));
+        }
+        CacheGuard
     }
 }
 
 /// Returns a thread's cached blocks to mimalloc when the thread exits. The per-node proxy starts and stops one thread
 /// per pod, so the blocks would otherwise leak.
-impl Drop for ThreadCache {
+impl Drop for CacheGuard {
     fn drop(&mut self) {
-        for list in &self.0 {
-            while let Some(block) = list.pop(0) {
-                // SAFETY: the block was allocated by mimalloc, which does not need the layout to free it.
-                unsafe { MiMalloc.dealloc(block, Layout::new::<u128>()) };
+        CACHE.with(|lists| {
+            for list in lists {
+                while let Some(block) = list.pop() {
+                    // SAFETY: the block was allocated by mimalloc, which does not need the layout to free it.
+                    unsafe { MiMalloc.dealloc(block, Layout::new::<u128>()) };
+                }
+                list.vacancies.set(0);
             }
-        }
+        });
     }
 }
 
@@ -170,8 +195,7 @@ impl Drop for ThreadCache {
 unsafe impl GlobalAlloc for Allocator {
     #[inline(never)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let cached = class(layout)
-            .and_then(|(index, size)| CACHE.try_with(|cached| cached.0[index].pop(size)).ok()?);
+        let cached = class(layout).and_then(|(index, _)| CACHE.with(|lists| lists[index].pop()));
         // SAFETY: the caller guarantees a non-zero size.
         cached.unwrap_or_else(|| unsafe { alloc_uncached(layout) })
     }
@@ -183,9 +207,9 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline(never)]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        let cached = class(layout).is_some_and(|(index, size)| {
+        let cached = class(layout).is_some_and(|(index, _)| {
             // SAFETY: the caller gives up a block that this allocator returned for `layout`.
-            CACHE.try_with(|cached| unsafe { cached.0[index].push(block, size) }) == Ok(true)
+            CACHE.with(|lists| unsafe { lists[index].push(block) })
         });
         if !cached {
             // SAFETY: the caller gives up a block that this allocator returned for `layout`.
@@ -226,6 +250,27 @@ mod tests {
             safe fn mi_option_get(option: c_int) -> c_long;
         }
         assert_eq!(mi_option_get(PURGE_DELAY_OPTION), 1000);
+    }
+
+    #[test]
+    fn a_thread_caches_a_bounded_number_of_blocks_until_its_guard_is_dropped() {
+        let layout = Layout::new::<[u8; JSON_OBJECT_BYTES]>();
+        let (index, _) = class(layout).unwrap();
+        // SAFETY: each block is freed once, with its layout.
+        let churn = || unsafe {
+            for block in [(); 2 * MAX_CACHED_JSON_OBJECTS].map(|()| Allocator.alloc(layout)) {
+                Allocator.dealloc(block, layout);
+            }
+        };
+        let take_cached = || CACHE.with(|lists| std::iter::from_fn(|| lists[index].pop()).count());
+
+        churn();
+        assert_eq!(take_cached(), MAX_CACHED_JSON_OBJECTS);
+        churn();
+        drop(CacheGuard);
+        assert_eq!(take_cached(), 0);
+        churn();
+        assert_eq!(take_cached(), 0);
     }
 
     #[test]
