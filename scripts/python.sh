@@ -14,7 +14,7 @@ pip install build grpcio-reflection mypy==2.5.0 pytest pytest-timeout ruff==0.17
 python proto/generate_k8s.py --check
 (cd tests/apiserver-parity && ruff check && ruff format --check && mypy .)
 cp -rL clients/python "$work/package"
-cp proto/generate_k8s.py lib/rules/src/openapi/enums.py "$work/package"
+cp proto/generate_k8s.py lib/rules/src/openapi/enums.py scripts/release/trace_functions.py "$work/package"
 cd "$work/package"
 ruff check
 ruff format --check
@@ -22,6 +22,6 @@ ruff format --check
 python -m build > ../build.log 2>&1 || { cat ../build.log; exit 1; }
 pip uninstall --yes trireme 2> /dev/null
 pip install dist/*.whl
-mypy setup.py enums.py generate_k8s.py
+mypy setup.py enums.py generate_k8s.py trace_functions.py
 python -m zipfile -e dist/*.whl .
 mypy trireme

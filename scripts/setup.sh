@@ -22,7 +22,7 @@ patch|patches RocksDB
 llvm-22|merges the profiles for profile-guided optimization
 curl|downloads RocksDB and the arm64 toolchain
 ca-certificates|verifies the download servers
-python3|unpacks conda packages
+python3|unpacks conda packages, and traces idle servers
 zstd|unpacks conda packages
 git|lists the files of the source archive
 dpkg-dev|downloads the source of libseccomp

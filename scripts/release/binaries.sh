@@ -19,7 +19,7 @@ if [ "$architecture" = "$HOST_ARCHITECTURE" ]; then
   profile="$CARGO_TARGET_DIR/trireme.profdata"
   [[ ${RESUME:-} = 1 && -e $profile ]] || scripts/release/train.sh "$profile"
   RUSTFLAGS+=" $PGO_FLAGS -Cprofile-use=$profile -Clinker=$PWD/scripts/release/ordering-cc.sh"
-  export FUNCTION_ORDER="$profile.order"
+  export FUNCTION_ORDER="$profile.order" LINK_INPUTS="$build/link-inputs.tar"
   # With full RELRO, rustc makes every call between crates an indirect one. `-z now` restores full RELRO in the linker.
   RUSTFLAGS+=' -Crelro-level=partial -Clink-arg=-Wl,-z,now'
 else
@@ -34,5 +34,9 @@ for program in "${PROGRAMS[@]}"; do
   "${MACHINE_TYPES[$architecture]}-linux-gnu-strip" -o "$output/$program" \
     "$build/$target/dist/${program/trireme-simulate/simulation}"
 done
+if [ "$architecture" = "$HOST_ARCHITECTURE" ]; then
+  scripts/release/relink.sh "$build/$target/dist/trireme" "$LINK_INPUTS" "$build/trireme"
+  strip -o "$output/trireme" "$build/trireme"
+fi
 cp -r "$libraries"/{licenses,native-libraries.tsv} "$output"
 rustc --version | cut -d' ' -f2 > "$output/rust-version"

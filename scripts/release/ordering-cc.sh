@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # A linker for rustc. It places the functions that the file $FUNCTION_ORDER lists next to each other, in that order.
-# The kernel maps a binary in pieces of 64 KiB or more, so scattered functions would keep a third of the code resident.
+# It also saves the inputs of `trireme` in the archive $LINK_INPUTS, for relink.sh.
 set -euo pipefail
 
 objects=()
 for argument in "$@"; do
   [[ $argument != *.o ]] || objects+=("$argument")
+  [[ ! $argument =~ /deps/trireme-[0-9a-f]+$ ]] || export LLD_REPRODUCE=$LINK_INPUTS
 done
 
 symbols=$(mktemp)

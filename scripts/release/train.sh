@@ -19,7 +19,6 @@ RUSTFLAGS+=' -Clto=off -Clinker-plugin-lto=no -Cllvm-args=-inline-threshold=0 -C
 RUSTFLAGS+=' -Clink-arg=-Wl,--gc-sections'
 build_workspace "$build" --bin trireme --bin bench
 
-scripts="$PWD/scripts/release"
 work=$(mktemp -d -p "$build")
 trap 'rm -rf "$work"' EXIT
 cd "$work"
@@ -34,14 +33,8 @@ export LLVM_PROFILE_FILE=/dev/null
 ./bench api --rounds 1 --seconds 2 --watchers 100 --events 100 --objects 10000
 ./bench store --alone --spread --rounds 1 --seconds 2 --clients 1,64
 
-sudo=
-[ "$(id -u)" = 0 ] || sudo=sudo
-$sudo unshare --net "$scripts/idle-functions.sh" "$build/$target/dist/trireme" "$profdata" > idle-functions
-
 # A sparse profile omits the functions that never ran, so that they are optimized as usual and not for size.
 "$profdata" merge --sparse --output "$profile" ./*.profraw
 
-# The functions of the benchmarks follow those of idle servers, starting with the most frequently run.
-"$profdata" show --topn=1000000 "$profile" | sed -n 's/^ *\(.*\), max count = .*/\1/p' > busy-functions
-# The name of a local function starts with its module and a semicolon.
-sed 's/.*;//' idle-functions busy-functions > "$profile.order"
+# The most frequently run functions come first. The name of a local function starts with its module and a semicolon.
+"$profdata" show --topn=1000000 "$profile" | sed -n 's/.*[ ;]\([^ ;]*\), max count = .*/\1/p' > "$profile.order"
