@@ -63,7 +63,10 @@ fn full_disk_rejects_writes_and_recovers() -> Result<()> {
     let kubectl = cluster.kubectl("1.37")?;
     kubectl.ok(&["create", "configmap", "before", "--from-literal=a=b"])?;
 
-    let fillers: Vec<PathBuf> = disks.0.iter().map(|disk| disk.join("filler")).collect();
+    // The leader's disk fills last, so that it has no server to transfer leadership to.
+    let leader = cluster.leader()?;
+    let mut fillers: Vec<PathBuf> = disks.0.iter().map(|disk| disk.join("filler")).collect();
+    fillers.sort_by_key(|filler| filler.starts_with(cluster.data().join(&leader)));
     for filler in &fillers {
         fill(filler)?;
     }
@@ -79,12 +82,25 @@ fn full_disk_rejects_writes_and_recovers() -> Result<()> {
         Ok(text)
     })?;
     println!("rejected with: {text}");
-    let read = kubectl.ok(&["get", "configmap", "before", "-o", "jsonpath={.data.a}"])?;
+
+    // The follower whose disk filled first may have missed a committed entry, and then rejects linearizable reads.
+    let machine = cluster.machine(&leader)?;
+    let address = machine["address"]
+        .as_str()
+        .context("the leader has no address")?;
+    let server = format!("--server=https://{address}:6443");
+    let read = kubectl.ok(&[
+        &server,
+        "get",
+        "configmap",
+        "before",
+        "-o",
+        "jsonpath={.data.a}",
+    ])?;
     ensure!(read == "b", "reads must keep working: {read:?}");
 
     // After the leader is killed, no new leader can be elected, because no server can persist a vote on its full disk.
     // The cluster status must still report the full disks as the cause.
-    let leader = cluster.leader()?;
     kill(Pid::from_raw(cluster.pid_of(&leader)?), Signal::SIGKILL)?;
     eventually("the cluster has no leader", TIMEOUT, || {
         let status = cluster.status()?;
