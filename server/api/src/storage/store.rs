@@ -21,7 +21,7 @@ use trireme_state::{
 
 use crate::request::errors;
 use crate::request::offload::Offloader;
-pub(crate) use partial_decode::node_name;
+pub(crate) use partial_decode::{node_name, only_match};
 pub(crate) use watch_cache::{WatchCache, spawn_watch_cache};
 
 /// How long a read waits for this server to reach the revision that the client requested, as in kube-apiserver.
@@ -106,7 +106,7 @@ impl Stored {
     /// follows the opening brace of `metadata`.
     pub fn write_versioned(&self, rest: &[u8], out: &mut Vec<u8>) {
         out.extend_from_slice(b"\"resourceVersion\":\"");
-        out.extend_from_slice(self.mod_revision.to_string().as_bytes());
+        table::write(out, &self.mod_revision.into());
         out.extend_from_slice(if rest.first() == Some(&b'}') {
             b"\""
         } else {

@@ -1,10 +1,13 @@
 //! Reads parts of a stored object without decoding all of it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::LazyLock;
 
+use memchr::memmem::Finder;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::Error;
+use serde_json::{Deserializer, Error};
 
 /// The only field needed to tell whether an object is terminating.
 #[derive(Deserialize)]
@@ -56,11 +59,29 @@ struct Placement {
 
 /// Returns a stored pod's `spec.nodeName`, or `None` if the pod is not bound.
 pub(crate) fn node_name(json: &[u8]) -> Option<String> {
-    let text = std::str::from_utf8(json)
-        .ok()
-        .filter(|text| text.contains("nodeName"))?;
-    let pod: PlacementProbe = serde_json::from_str(text).ok()?;
-    pod.spec.node_name.filter(|name| !name.is_empty())
+    static NODE_NAME: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("nodeName"));
+
+    NODE_NAME.find(json)?;
+    let placement = match skip_to_spec(json) {
+        Some(spec) => Placement::deserialize(&mut Deserializer::from_slice(spec)).ok()?,
+        None => serde_json::from_slice::<PlacementProbe>(json).ok()?.spec,
+    };
+    placement.node_name.filter(|name| !name.is_empty())
+}
+
+/// Returns a pod's JSON from the value of `spec` on, if that can be found without parsing. Every pod has a `spec`, so a
+/// name that occurs only once is the top-level one.
+fn skip_to_spec(json: &[u8]) -> Option<&[u8]> {
+    static SPEC: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\"spec\""));
+
+    json[only_match(&SPEC, json)?.end..].strip_prefix(b":")
+}
+
+/// Returns the position of a text that occurs exactly once.
+pub(crate) fn only_match(finder: &Finder<'_>, json: &[u8]) -> Option<Range<usize>> {
+    let start = finder.find(json)?;
+    let end = start + finder.needle().len();
+    finder.find(&json[end..]).is_none().then_some(start..end)
 }
 
 /// Returns the offset just past the closing brace of a JSON object whose opening brace has already been consumed.
@@ -92,6 +113,28 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn other_fields_cannot_imitate_the_node_name() {
+        let decoys = [
+            json!({}),
+            json!({"nodeName": "other"}),
+            json!({"spec": {"nodeName": "other"}}),
+            json!({"\"spec": {"nodeName": "other"}}),
+            json!({"text": r#""spec":{"nodeName":"other"}"#}),
+        ];
+        for decoy in decoys {
+            for field in ["metadata", "spec", "status"] {
+                for expected in [None, Some("node")] {
+                    let mut pod = json!({"spec": {"nodeName": expected}});
+                    pod[field]["decoy"] = decoy.clone();
+                    for text in [format!("{pod}"), format!("{pod:#}")] {
+                        assert_eq!(node_name(text.as_bytes()).as_deref(), expected, "{text}");
+                    }
+                }
+            }
+        }
+    }
 
     #[test]
     fn end_of_map_finds_matching_brace() {

@@ -7,7 +7,7 @@ use trireme_model::kinds::Kind;
 
 use crate::request::respond::field_order;
 use crate::storage::document::Document;
-use crate::storage::store::METADATA_PREFIX;
+use crate::storage::store::{METADATA_PREFIX, only_match};
 
 pub(super) struct ItemWriter {
     keeps_type: bool,
@@ -61,12 +61,6 @@ impl ItemWriter {
         };
         (api_version.end <= kind.start).then_some([api_version, kind])
     }
-}
-
-fn only_match(finder: &Finder<'_>, json: &[u8]) -> Option<Range<usize>> {
-    let start = finder.find(json)?;
-    let end = start + finder.needle().len();
-    finder.find(&json[end..]).is_none().then_some(start..end)
 }
 
 #[cfg(test)]
