@@ -147,7 +147,7 @@ fn check_path(
         return field_format.check(value, path, errors);
     }
     let (step, rest) = pattern.split_once('.').unwrap_or((pattern, ""));
-    let field = step.trim_end_matches("[]");
+    let field = step.strip_suffix("[]").unwrap_or(step);
     let child = &value[field];
     if child.is_null() {
         return;

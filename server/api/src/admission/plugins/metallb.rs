@@ -21,13 +21,16 @@ impl BuiltinPlugin for LoadBalancerConfiguration {
     }
 
     fn handles(&self, review: &Review<'_>) -> bool {
+        if !review.writes_main_resource() || review.kind().group() != GROUP {
+            return false;
+        }
         // Advertisements select pools by label.
         let is_unchanged = review.old().is_some_and(|old| {
             ["/spec", "/metadata/labels"]
                 .iter()
                 .all(|pointer| old.pointer(pointer) == review.object().pointer(pointer))
         });
-        review.writes_main_resource() && review.kind().group() == GROUP && !is_unchanged
+        !is_unchanged
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {

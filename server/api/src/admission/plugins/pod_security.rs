@@ -51,7 +51,7 @@ impl BuiltinPlugin for PodSecurity {
         }
 
         let key = NAMESPACE.key("", review.namespace());
-        let Some(stored) = review.context().store.read(&key)? else {
+        let Some(stored) = review.context().store.read_cached(&key)? else {
             return Ok(());
         };
 

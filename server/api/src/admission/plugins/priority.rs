@@ -97,6 +97,10 @@ fn preserve_priority(spec: &mut Value, old: &Value) {
 fn default_class(store: &Store) -> Result<Option<Value>, Status> {
     let mut found: Option<Value> = None;
     for kv in store.read_prefix(&PRIORITY_CLASS.prefix(None))?.0 {
+        // This runs for every new pod, and most classes lack the field.
+        if memchr::memmem::find(&kv.value, b"\"globalDefault\"").is_none() {
+            continue;
+        }
         let class = Stored::new(&kv).value()?;
         let is_lower = |other: &Value| class["value"].as_i64() < other["value"].as_i64();
         if class["globalDefault"] == true && found.as_ref().is_none_or(is_lower) {
