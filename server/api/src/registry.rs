@@ -10,6 +10,7 @@ pub(crate) mod verb;
 
 use std::sync::Arc;
 
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::AdmissionContext;
@@ -41,6 +42,8 @@ pub(crate) struct Registry {
     pub egress: Egress,
     /// The work estimator of API Priority and Fairness. List requests report the size of their collection to it.
     pub work_estimator: Arc<WorkEstimator>,
+    /// Limits the large lists that run on the async runtime.
+    pub runtime_lists: Arc<Semaphore>,
     pub pod_index: WatchIndex,
     pub topology_index: WatchIndex,
     pub frames: FrameCache,

@@ -8,6 +8,7 @@ mod request_guard;
 pub mod service;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -164,6 +165,12 @@ impl Replica {
     /// Reads a [range](Self::range) with the values as stored, without decrypting them.
     pub fn range_raw(&self, request: &RangeRequest) -> Result<RangeReply, RangeError> {
         KeySpace::Cluster.range(&*self.engine, request)
+    }
+
+    /// Returns true if `keys` certainly have the same content at both revisions. Does not read the store, and therefore
+    /// returns false unless the revisions are recent.
+    pub fn is_unchanged(&self, keys: &Range<Bytes>, older: Revision, newer: Revision) -> bool {
+        self.applied.is_unchanged(keys, older, newer)
     }
 
     /// Returns the latest revision that this replica has applied.

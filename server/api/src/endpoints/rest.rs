@@ -532,6 +532,9 @@ impl ResourceRequest<'_> {
             continue_token: self.params.text("continue").to_owned(),
             resource_version: self.params.text("resourceVersion").to_owned(),
             version_match: parse_match(self.params.text("resourceVersionMatch"))?,
+            is_plain_json: accepted.encoding == Encoding::Json
+                && accepted.shape == Shape::Full
+                && !pretty::is_requested(&self.request),
         };
         let listed = verb::list::list(&self.caller, request).await?;
         let include = self.params.text("includeObject");

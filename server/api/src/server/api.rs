@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use trireme_identity::OptionalClientAuth;
 use trireme_metrics::Encoder;
@@ -98,6 +98,7 @@ impl Api {
             aggregation,
             egress: egress.clone(),
             work_estimator: flow_control.work_estimator.clone(),
+            runtime_lists: Arc::new(Semaphore::new(1)),
             pod_index: WatchIndex::start(store.clone(), Grouping::PodsByNode),
             topology_index: WatchIndex::start(store.clone(), Grouping::NodeTopology),
             frames: FrameCache::default(),

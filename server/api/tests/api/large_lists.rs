@@ -40,7 +40,7 @@ pub async fn large_collection() -> Cluster {
     cluster
 }
 
-async fn open(cluster: &Cluster, path: &str, accept: &str) -> Response<Body> {
+pub async fn open(cluster: &Cluster, path: &str, accept: &str) -> Response<Body> {
     let request = Request::get(path).header("accept", accept);
     let request = request.body(Bytes::new()).unwrap();
     let response = cluster.raw(Some(admin()), request).await;
@@ -170,6 +170,29 @@ async fn streamed_pages_show_one_revision_and_continue_where_they_end() {
         let rest = cluster.get(&format!("{path}&continue={token}")).await.ok();
         assert_eq!(names(&rest), all_names()[12..total]);
         assert_eq!(rest["metadata"], json!({"resourceVersion": revision}));
+    }
+}
+
+#[tokio::test]
+async fn a_streamed_list_shows_one_revision_wherever_the_collection_changes() {
+    // These positions include both ends of a chunk, and the end of the collection.
+    for index in [0, OBJECTS - 3, OBJECTS - 2, OBJECTS - 1] {
+        let cluster = large_collection().await;
+        let path = format!("{CONFIG_MAPS}/{}", name(index));
+        for (method, path, body) in [
+            (
+                "PUT",
+                path.as_str(),
+                config_map(&name(index), &"y".repeat(OBJECT_BYTES)),
+            ),
+            ("DELETE", &path, Value::Null),
+            ("POST", CONFIG_MAPS, config_map(&name(index), "new")),
+        ] {
+            let expected = decode(open(&cluster, CONFIG_MAPS, JSON).await).await;
+            let response = open(&cluster, CONFIG_MAPS, JSON).await;
+            cluster.call(method, path, body).await.ok();
+            assert!(decode(response).await == expected, "{method} {index}");
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use trireme_api::{BlockingPool, Executor, MASTERS};
 
 use crate::cluster::{CONFIG_MAPS, Cluster, TEST_TIMEOUT};
-use crate::large_lists::large_collection;
+use crate::large_lists::{large_collection, open};
 use crate::transport::{TestServer, serve_cluster};
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
@@ -99,7 +99,7 @@ impl Fixture {
 async fn reading_a_large_collection_leaves_the_runtime() {
     let fixture = Fixture::new(large_collection().await).await;
     for query in [
-        "",
+        "pretty=true",
         "limit=1",
         "labelSelector=unknown",
         "watch=1&timeoutSeconds=1&labelSelector=unknown",
@@ -119,6 +119,19 @@ async fn reading_a_large_collection_leaves_the_runtime() {
     assert_eq!(counted["status"]["used"]["configmaps"], "20");
     fixture
         .assert_offloaded("DELETE", CONFIG_MAPS, Value::Null)
+        .await;
+}
+
+#[tokio::test]
+async fn only_one_copy_of_a_large_collection_stays_on_the_runtime() {
+    let fixture = Fixture::new(large_collection().await).await;
+    fixture.executor.pause();
+    assert_eq!(fixture.request("GET", CONFIG_MAPS, Value::Null).await, 200);
+    fixture.executor.resume();
+
+    let _unread = open(&fixture.server.cluster, CONFIG_MAPS, "application/json").await;
+    fixture
+        .assert_offloaded("GET", CONFIG_MAPS, Value::Null)
         .await;
 }
 

@@ -6,6 +6,7 @@ pub mod read_cache;
 pub mod watcher_index;
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -23,6 +24,8 @@ const MAX_BUFFERED_BYTES: usize = 8 << 20;
 /// Limit on the number of buffered revisions. The byte limit alone is not enough, because small events use more memory
 /// than their payload size suggests.
 const MAX_BUFFERED_REVISIONS: usize = 8192;
+/// Limit on the revisions that [`Applied::is_unchanged`] examines while it blocks the state machine.
+const MAX_EXAMINED_REVISIONS: u64 = 1024;
 
 /// Position of the state machine in the log and in the revision history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -236,6 +239,23 @@ impl Applied {
         let revisions = &self.recent().revisions;
         let position = revisions.binary_search_by_key(&revision, |buffered| buffered.revision);
         revisions.get(position.ok()?).cloned()
+    }
+
+    /// Returns true if the buffered events prove that `keys` have the same content at both revisions.
+    pub fn is_unchanged(&self, keys: &Range<Bytes>, older: Revision, newer: Revision) -> bool {
+        let recent = self.recent();
+        let is_buffered = recent.since <= older && newer <= recent.newest;
+        if !is_buffered || recent.newest.saturating_sub(older) > MAX_EXAMINED_REVISIONS {
+            return false;
+        }
+        recent
+            .revisions
+            .iter()
+            .rev()
+            .skip_while(|buffered| buffered.revision > newer)
+            .take_while(|buffered| buffered.revision > older)
+            .flat_map(|buffered| &buffered.events)
+            .all(|event| !keys.contains(&event.kv.key))
     }
 
     /// Returns up to `limit` revisions after `after` that have events in the watcher's key range.

@@ -44,6 +44,8 @@ pub(crate) struct ListRequest {
     pub continue_token: String,
     pub resource_version: String,
     pub version_match: VersionMatch,
+    /// True if the response consists of whole objects in compact JSON, which is how they are stored.
+    pub is_plain_json: bool,
 }
 
 impl ListRequest {
@@ -61,7 +63,16 @@ impl ListRequest {
             continue_token: String::new(),
             resource_version: String::new(),
             version_match: VersionMatch::Unset,
+            is_plain_json: false,
         }
+    }
+
+    /// Returns true if the response is a copy of the stored collection, for which no object is decoded.
+    fn copies_collection(&self) -> bool {
+        self.is_plain_json
+            && self.limit == 0
+            && self.selection.is_everything()
+            && self.target.kind.serves_stored_form()
     }
 }
 

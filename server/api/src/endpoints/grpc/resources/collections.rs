@@ -62,6 +62,7 @@ async fn list_request(call: &mut Call, request: v1::ListRequest) -> Result<ListR
         continue_token: request.r#continue,
         resource_version: request.resource_version,
         version_match: parse_match(&request.resource_version_match)?,
+        is_plain_json: false,
     })
 }
 

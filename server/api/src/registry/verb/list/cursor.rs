@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
 use trireme_model::Value;
 use trireme_model::status::Status;
 use trireme_state::{KeyValue, RangeError, RangeReply, RangeRequest, Revision};
@@ -15,9 +16,9 @@ use crate::request::offload;
 use crate::storage::document::Document;
 use crate::storage::store::{CHUNK_BYTES, Stored, next_key, prefix_range, range_error};
 
-/// Size limit of the first chunk of a list, which is read on the async runtime. Processing this much takes a few
-/// milliseconds. A list that reads more continues on the executor for CPU-bound work.
-const FIRST_CHUNK_BYTES: usize = offload::MIN_READ_BYTES;
+/// Size limit of a chunk that is read on the async runtime, such as the first one. Processing this much takes a few
+/// milliseconds at most.
+const RUNTIME_CHUNK_BYTES: usize = offload::MIN_READ_BYTES;
 
 /// The position of a list request in its collection. A cursor holds no RocksDB snapshot, so reading fails with 410 Gone
 /// once its revision has been compacted. A clone reads the same objects again.
@@ -48,6 +49,9 @@ pub(crate) struct Cursor {
     is_snapshot: bool,
     /// Chunks that are returned from memory; see [`Cursor::replay`].
     replayed: VecDeque<Vec<Document>>,
+    /// Lets a large list stay on the async runtime instead of moving to the executor for CPU-bound work. A list that
+    /// only copies stored objects would spend a fifth of its CPU time on passing them between cores.
+    runtime_permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -81,7 +85,12 @@ impl Cursor {
             }
             _ => (None, plan.exact),
         };
+        let runtime_permit = match request.copies_collection() && revision.is_none() {
+            true => registry.runtime_lists.clone().try_acquire_owned().ok(),
+            false => None,
+        };
         Ok(Cursor {
+            runtime_permit: runtime_permit.map(Arc::new),
             candidates,
             registry: registry.clone(),
             request,
@@ -139,7 +148,7 @@ impl Cursor {
             self.read_chunk().await?;
         }
         // The caller is about to encode the objects, which is too much work for the async runtime if the list is large.
-        offload::if_large_read(self.matched.bytes).await;
+        self.offload_if_large(self.matched.bytes).await;
         let is_continued = self.has_more && self.has_read_all();
         let remaining = self.remaining().filter(|_| is_continued);
         let next_key = String::from_utf8_lossy(&self.next_key);
@@ -198,10 +207,17 @@ impl Cursor {
         Some(total.saturating_sub(self.scanned.objects as u64))
     }
 
+    async fn offload_if_large(&self, bytes: usize) {
+        if self.runtime_permit.is_none() {
+            offload::if_large_read(bytes).await;
+        }
+    }
+
     /// Reads one chunk from the store, and appends its matching objects to `buffered`.
     async fn read_chunk(&mut self) -> Result<(), Status> {
         let reply = self.read_range().await?;
-        offload::if_large_read(reply.kvs.iter().map(|kv| kv.value.len()).sum()).await;
+        self.offload_if_large(reply.kvs.iter().map(|kv| kv.value.len()).sum())
+            .await;
         let kind = self.request.target.kind.clone();
         // Convert the whole chunk at once, so that a conversion webhook is called in batches.
         let mut converted = Vec::new().into_iter();
@@ -268,6 +284,12 @@ impl Cursor {
         // The revision is set for every chunk of a continued or `Exact` list, and otherwise from the second chunk on. A
         // read at a past revision scans superseded versions, which the chunk's size limit does not bound.
         if self.revision.is_some() {
+            if self.runtime_permit.is_some()
+                && let Some(reply) = self.read_if_unchanged()?
+            {
+                return Ok(reply);
+            }
+            self.runtime_permit = None;
             offload::leave_runtime().await;
         }
 
@@ -281,7 +303,7 @@ impl Cursor {
             revision: self.read_revision(),
             limit,
             limit_bytes: match is_first {
-                true => FIRST_CHUNK_BYTES,
+                true => RUNTIME_CHUNK_BYTES,
                 false => CHUNK_BYTES,
             },
             skip_count: true,
@@ -309,6 +331,26 @@ impl Cursor {
         Ok(reply)
     }
 
+    /// Reads the next chunk in its current state. Returns `None` if that may differ from the list's revision.
+    fn read_if_unchanged(&self) -> Result<Option<RangeReply>, Status> {
+        let range = RangeRequest {
+            start: self.next_key.clone(),
+            end: prefix_range(&self.prefix).1,
+            limit_bytes: RUNTIME_CHUNK_BYTES,
+            skip_count: true,
+            ..RangeRequest::default()
+        };
+        let reply = self.range(&range)?;
+
+        let covered = match reply.kvs.last() {
+            Some(last) if reply.more => range.start..next_key(&last.key),
+            _ => range.start..range.end,
+        };
+        let replica = self.registry.store.replica();
+        let is_unchanged = replica.is_unchanged(&covered, self.revision(), reply.revision);
+        Ok(is_unchanged.then_some(reply))
+    }
+
     fn read_candidates(&mut self) -> Result<RangeReply, Status> {
         let mut chunk = RangeReply::default();
         let mut bytes = 0;
@@ -316,7 +358,7 @@ impl Cursor {
             if *key < self.next_key || !key.starts_with(self.prefix.as_bytes()) {
                 continue;
             }
-            if bytes >= FIRST_CHUNK_BYTES {
+            if bytes >= RUNTIME_CHUNK_BYTES {
                 chunk.more = true;
                 break;
             }
