@@ -48,7 +48,19 @@ const UNUSED_POD_FIELDS: Skip<'static> = Skip(&[
             ("volumes", Skip::FIELD),
         ]),
     ),
-    ("status", Skip(&[("containerStatuses", Skip::FIELD)])),
+    (
+        "status",
+        Skip(&[
+            ("conditions", UNUSED_CONDITION_FIELDS),
+            ("containerStatuses", Skip::FIELD),
+            ("hostIPs", Skip::FIELD),
+            ("startTime", Skip::FIELD),
+        ]),
+    ),
+]);
+const UNUSED_CONDITION_FIELDS: Skip<'static> = Skip(&[
+    ("lastProbeTime", Skip::FIELD),
+    ("lastTransitionTime", Skip::FIELD),
 ]);
 const UNUSED_CONTAINER_FIELDS: Skip<'static> = Skip(&[
     ("env", Skip::FIELD),
@@ -226,6 +238,9 @@ async fn load(
 /// store revision at which it was created. The mesh uses that revision to order competing claims to a hostname by age.
 fn read(kind: &Kind, kv: &KeyValue) -> Option<Value> {
     if kind == POD {
+        if awaits_scheduler(kv) {
+            return None;
+        }
         return stored::object_without(kv, UNUSED_POD_FIELDS);
     }
     // Of a Deployment that no Gateway owns, the mesh needs to know only that it exists.
@@ -247,6 +262,14 @@ fn read(kind: &Kind, kv: &KeyValue) -> Option<Value> {
         meta::set_annotation(&mut value, CREATE_REVISION_ANNOTATION, &revision);
     }
     Some(value)
+}
+
+/// Returns true for a new pod without a node. It has no proxy and no endpoint, and the scheduler is about to update it,
+/// so the mesh need not decode this version.
+fn awaits_scheduler(pod: &KeyValue) -> bool {
+    pod.create_revision == pod.mod_revision
+        && std::str::from_utf8(&pod.value)
+            .is_ok_and(|json| !json.contains("\"nodeName\"") && !json.contains("\"PodScheduled\""))
 }
 
 /// Returns a function that identifies the client of an xDS stream. The stream must already have been accepted by
@@ -392,6 +415,27 @@ mod tests {
             .extra
             .insert(POD_NAME.to_owned(), vec![pod.to_owned()]);
         identity
+    }
+
+    #[test]
+    fn only_a_new_pod_that_awaits_the_scheduler_is_skipped() {
+        let is_read = |mod_revision, members: &str| {
+            let pod = KeyValue {
+                value: format!(r#"{{"metadata":{{"name":"web"}},{members}}}"#).into(),
+                create_revision: 1,
+                mod_revision,
+                key: POD.key("shop", "web").into(),
+                version: mod_revision,
+            };
+            read(POD, &pod).is_some()
+        };
+        assert!(!is_read(1, r#""spec":{}"#));
+        assert!(is_read(2, r#""spec":{}"#));
+        assert!(is_read(1, r#""spec":{"nodeName":"one"}"#));
+        assert!(is_read(
+            1,
+            r#""status":{"conditions":[{"type":"PodScheduled"}]}"#
+        ));
     }
 
     #[test]

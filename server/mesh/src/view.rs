@@ -314,7 +314,10 @@ impl View {
         slice: Option<discovery::EndpointSlice>,
         endpoints_changed: &mut BTreeSet<ObjectKey>,
     ) -> Invalidation {
-        let after = slice.as_ref().and_then(Slice::read).map(Arc::new);
+        let after = slice
+            .as_ref()
+            .and_then(Slice::read)
+            .map(|slice| Arc::new(self.share_pod_keys(slice)));
         let before = self.slices.get(key).cloned();
         if before == after {
             return Invalidation::default();
@@ -343,6 +346,20 @@ impl View {
             endpoints_changed.insert(slice.service.clone());
         }
         invalidation
+    }
+
+    /// Makes a slice's endpoints share the keys under which their pods are stored.
+    fn share_pod_keys(&self, mut slice: Slice) -> Slice {
+        for key in slice
+            .endpoints
+            .iter_mut()
+            .flat_map(|endpoint| &mut endpoint.pod)
+        {
+            if let Some((shared, _)) = self.pods.get_key_value(key) {
+                *key = shared.clone();
+            }
+        }
+        slice
     }
 
     /// Replaces a pod's labels with those of an adjacent pod if they are equal. A workload's pods have adjacent keys.
