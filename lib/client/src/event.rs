@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use trireme_model::{kinds, meta};
 
-use crate::{Client, PatchType};
+use crate::{Client, Error, PatchType};
 
 /// Capacity of the event queue. It bounds memory use while the API is unavailable.
 const QUEUE_CAPACITY: usize = 1024;
@@ -59,9 +59,25 @@ pub struct EventRecorder {
     queue: mpsc::Sender<(Event, Timestamp)>,
 }
 
+/// Creates the Event objects of an [`EventWriter`].
+pub trait EventSink: Send + Sync {
+    fn create_event(&self, event: Value) -> BoxFuture<'_, Result<(), Error>>;
+}
+
+impl EventSink for Client {
+    fn create_event(&self, event: Value) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            self.create(kinds::EVENT, meta::namespace(&event), &event)
+                .await?;
+            Ok(())
+        })
+    }
+}
+
 /// Writes queued events to the API.
 pub struct EventWriter {
     client: Client,
+    sink: Box<dyn EventSink>,
     host: String,
     queue: mpsc::Receiver<(Event, Timestamp)>,
     written: BoundedCache<WrittenEvent>,
@@ -93,6 +109,7 @@ struct BoundedCache<T> {
 pub fn events(client: Client, host: &str) -> (EventRecorder, EventWriter) {
     let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
     let writer = EventWriter {
+        sink: Box::new(client.clone()),
         client,
         host: host.to_owned(),
         queue,
@@ -122,6 +139,12 @@ impl EventRecorder {
 }
 
 impl EventWriter {
+    /// Creates new Events through `sink`. The client still updates the counts of repeated ones.
+    pub fn with_sink(mut self, sink: impl EventSink + 'static) -> EventWriter {
+        self.sink = Box::new(sink);
+        self
+    }
+
     /// Writes events until all recorders are dropped.
     pub async fn run(mut self) {
         // The time at which the events so far would have been written at the sustained rate.
@@ -157,18 +180,15 @@ impl EventWriter {
     }
 
     /// Creates Events concurrently. `new` maps the identity of each to the time in its name and to its object.
-    async fn create(&mut self, new: BTreeMap<String, (Timestamp, Value)>) {
+    async fn create(&mut self, mut new: BTreeMap<String, (Timestamp, Value)>) {
         let creations: Vec<_> = new
-            .values()
-            .map(|(_, object)| {
-                self.client
-                    .create(kinds::EVENT, meta::namespace(object), object)
-            })
+            .values_mut()
+            .map(|(_, object)| self.sink.create_event(object.take()))
             .collect();
         let results = join_all(creations).await;
-        for ((identity, (created_at, object)), result) in new.into_iter().zip(results) {
+        for ((identity, (created_at, _)), result) in new.into_iter().zip(results) {
             match result {
-                Ok(_) => {
+                Ok(()) => {
                     let written = WrittenEvent {
                         created_at,
                         count: 1,
@@ -177,7 +197,7 @@ impl EventWriter {
                 }
                 // Log at debug level only: creating an event is expected to fail in a terminating namespace.
                 Err(error) => {
-                    tracing::debug!(%error, reason = %object["reason"], "failed to create an event")
+                    tracing::debug!(%error, event = identity, "failed to create an event")
                 }
             }
         }

@@ -53,7 +53,7 @@ pub use cluster::{Backup, ca_bundle, join, renew};
 pub use config::ClientConfig;
 pub use connect::{Dialer, Stream, tcp_dialer};
 pub use error::Error;
-pub use event::{Event, EventRecorder, EventWriter, events};
+pub use event::{Event, EventRecorder, EventSink, EventWriter, events};
 pub use heartbeat::HeartbeatSender;
 pub use informer::{Change, Informer, InformerOptions};
 pub use members::persist_servers;

@@ -16,6 +16,7 @@ use trireme_server_xds::MeshSource;
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::control_loop::{ControlLoop, Standby};
 use crate::directory::{Directory, Identity, TOKEN_PUBLISHED, port_of};
+use crate::event::LocalSink;
 use crate::execute::{Executor, Pacer};
 use crate::heartbeats::HeartbeatService;
 use crate::node_options::NodeOptions;
@@ -186,6 +187,7 @@ async fn run_leader_tasks(
         recorder,
         deletion_pacer: Pacer::new(tokio::runtime::Handle::current()),
     });
+    let writer = writer.with_sink(LocalSink(executor.local.clone()));
     let control_loop = ControlLoop::new(
         executor.clone(),
         &configuration,
