@@ -24,7 +24,7 @@ pub(super) trait ChunkEncoder: Clone + Send + 'static {
     /// metadata.
     fn encode(&mut self, chunk: &Listing, is_last: bool) -> Result<Vec<u8>, Status>;
 
-    /// Encodes the next chunk in pieces of about one frame, which stay in the CPU cache and need no further copy.
+    /// Encodes the next chunk in pieces of about one frame, which stay in the CPU cache.
     fn encode_frames(&mut self, chunk: Listing, is_last: bool) -> Result<Vec<Bytes>, Status> {
         let mut pieces = chunk.split(FRAME_BYTES).into_iter().peekable();
         let mut frames = Vec::new();

@@ -20,9 +20,15 @@ use crate::filters::flowcontrol::Permit;
 use crate::request::offload::Offloader;
 use crate::request::respond::{Body, BodyError};
 
-/// Size of the frames in which a body is passed to hyper. The frames of a larger part are copies, so that the few
+/// Size of the frames in which a body is passed to hyper. The frames of a large part are copies, so that the few
 /// frames that a stalled connection holds do not keep its buffer alive.
-pub(super) const FRAME_BYTES: usize = 64 << 10;
+pub(super) const FRAME_BYTES: usize = (64 << 10) - FRAME_OFFSET;
+/// Unused bytes at the start of a frame's buffer. Large buffers start at page boundaries, and rustls copies a frame to a
+/// few bytes after one. On AMD Zen CPUs, glibc's `memcpy` is twenty times slower if the destination's offset in its page
+/// is just above the source's.
+const FRAME_OFFSET: usize = 256;
+/// A smaller part, such as a typical watch event, is sent without a copy.
+const MIN_COPIED_BYTES: usize = 16 << 10;
 /// A response is aborted if its client accepts no frame for the request timeout divided by this number.
 const STALL_TIMEOUT_DIVISOR: u32 = 2;
 /// Maximum time for sending a list. It bounds how long a slow client holds flow control seats, and equals the default
@@ -86,9 +92,9 @@ impl Streaming {
         while let Some(part) = parts.next().await {
             let part = part?;
             for frame in part.chunks(FRAME_BYTES) {
-                let sent = sender.send(match frame.len() == part.len() {
+                let sent = sender.send(match part.len() < MIN_COPIED_BYTES {
                     true => part.clone(),
-                    false => Bytes::copy_from_slice(frame),
+                    false => copy_frame(frame),
                 });
                 match timeout(self.stall_timeout, sent).await {
                     Ok(Ok(())) => {}
@@ -108,6 +114,11 @@ impl Streaming {
         }
         format!("the client did not {action} within {} s", limit.as_secs()).into()
     }
+}
+
+fn copy_frame(frame: &[u8]) -> Bytes {
+    let buffer = [&[0; FRAME_OFFSET], frame].concat();
+    Bytes::from(buffer).slice(FRAME_OFFSET..)
 }
 
 /// Spawns `produce`, and returns a body with the frames that it sends. The body ends normally only if `produce`

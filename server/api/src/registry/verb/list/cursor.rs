@@ -50,7 +50,7 @@ pub(crate) struct Cursor {
     /// Chunks that are returned from memory; see [`Cursor::replay`].
     replayed: VecDeque<Vec<Document>>,
     /// Lets a large list stay on the async runtime instead of moving to the executor for CPU-bound work. A list that
-    /// only copies stored objects would spend a fifth of its CPU time on passing them between cores.
+    /// only copies stored objects would spend about a tenth of its CPU time on passing them between cores.
     runtime_permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
