@@ -29,6 +29,7 @@ pub mod ingress;
 pub mod istio;
 pub mod json;
 pub mod kinds;
+pub mod manifest;
 pub mod meta;
 pub mod metallb;
 pub mod mirror_pod;

@@ -8,6 +8,7 @@ mod error;
 pub mod tree;
 mod walk;
 
+pub(crate) use document::parse_error;
 pub use document::{decode_text, parse_documents, parse_json, parse_yaml};
 pub use error::SchemaError;
 

@@ -11,9 +11,11 @@
 //!
 //! Invariant: parsing a [`Checked`] input takes time and memory linear in its length plus [`MAX_ALIAS_BYTES`].
 //!
-//! This crate does not write YAML. It leaves the reporting of syntax errors to the deserializer.
+//! The deserializer reads YAML 1.2, and is for configuration files. API objects are read and written by [`manifest`],
+//! which follows kubectl and has the same limits.
 
 mod libyaml;
+pub mod manifest;
 mod strings;
 
 use std::borrow::Cow;
@@ -194,7 +196,7 @@ impl Usage {
             let line = event.line;
             usage.add(event).map_err(|limit| usage.error(limit, line))
         })?;
-        Ok((usage, end))
+        Ok((usage, end.offset))
     }
 
     fn error(&self, limit: Limit, line: u64) -> LimitError {
@@ -205,8 +207,8 @@ impl Usage {
         }
     }
 
-    fn add(&mut self, event: Event) -> Result<(), Limit> {
-        if event.tag_bytes > MAX_TAG_BYTES {
+    fn add(&mut self, event: Event<'_>) -> Result<(), Limit> {
+        if event.tag.len() > MAX_TAG_BYTES {
             return Err(Limit::TagBytes);
         }
         let node = |bytes: usize, height| Size {
@@ -219,14 +221,16 @@ impl Usage {
                 self.anchors.clear();
                 self.sizes.clear();
             }
-            EventKind::Scalar { bytes } => {
+            EventKind::Scalar { value, .. } => {
                 let anchor = self.define(event.anchor, event.line);
-                self.complete(node(bytes + event.tag_bytes, 0), anchor)?;
+                self.complete(node(value.len() + event.tag.len(), 0), anchor)?;
             }
-            EventKind::CollectionStart if self.open.len() == MAX_DEPTH => return Err(Limit::Depth),
-            EventKind::CollectionStart => {
+            EventKind::SequenceStart | EventKind::MappingStart => {
+                if self.open.len() == MAX_DEPTH {
+                    return Err(Limit::Depth);
+                }
                 let anchor = self.define(event.anchor, event.line);
-                self.open.push((node(event.tag_bytes, 1), anchor));
+                self.open.push((node(event.tag.len(), 1), anchor));
             }
             EventKind::CollectionEnd => {
                 if let Some((size, anchor)) = self.open.pop() {
@@ -235,7 +239,7 @@ impl Usage {
             }
             EventKind::Alias => {
                 // An alias of an unknown anchor counts as an empty node. The deserializer reports the error later.
-                let size = match event.anchor.and_then(|name| self.anchors.get(&name)) {
+                let size = match event.anchor.and_then(|name| self.anchors.get(name)) {
                     Some(index) => self.sizes[*index].ok_or(Limit::RecursiveAlias)?,
                     None => node(0, 0),
                 };
@@ -249,15 +253,15 @@ impl Usage {
                 }
                 self.complete(size, None)?;
             }
-            EventKind::Other => {}
+            EventKind::DocumentEnd | EventKind::Other => {}
         }
         Ok(())
     }
 
     /// Registers an anchor and returns its index in `sizes`.
-    fn define(&mut self, anchor: Option<Vec<u8>>, line: u64) -> Option<usize> {
+    fn define(&mut self, anchor: Option<&[u8]>, line: u64) -> Option<usize> {
         let index = self.sizes.len();
-        if self.anchors.insert(anchor?, index).is_some() {
+        if self.anchors.insert(anchor?.to_vec(), index).is_some() {
             self.redefinition = Some(self.error(Limit::RedefinedAnchor, line));
         }
         self.sizes.push(None);

@@ -2,27 +2,46 @@
 //! parser events.
 
 use std::ffi::CStr;
-use std::marker::PhantomData;
 use std::mem::MaybeUninit;
 use std::ops::Range;
 
-pub struct Event {
-    pub kind: EventKind,
+pub struct Event<'a> {
+    pub kind: EventKind<'a>,
     /// The anchor that the node defines, or that the alias refers to.
-    pub anchor: Option<Vec<u8>>,
-    /// Length of the node's tag after `%TAG` expansion.
-    pub tag_bytes: usize,
+    pub anchor: Option<&'a [u8]>,
+    /// The node's tag after `%TAG` expansion. It is empty if the node has none.
+    pub tag: &'a [u8],
     /// Line number, starting at 1.
     pub line: u64,
+    /// The event's byte range in the input.
+    pub span: Range<usize>,
 }
 
-pub enum EventKind {
+pub enum EventKind<'a> {
     DocumentStart,
-    Scalar { bytes: usize },
+    DocumentEnd,
+    Scalar { value: &'a [u8], style: Style },
     Alias,
-    CollectionStart,
+    SequenceStart,
+    MappingStart,
     CollectionEnd,
     Other,
+}
+
+/// How a scalar is written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Style {
+    Plain,
+    DoubleQuoted,
+    Other,
+}
+
+/// Where and why the parser stopped.
+pub struct End {
+    /// The byte offset at which the last event ends.
+    pub offset: usize,
+    /// libyaml's message, with its position, if the input is not valid YAML.
+    pub syntax_error: Option<String>,
 }
 
 /// An anchor (`&name`) or an alias (`*name`), with the byte range of its name.
@@ -35,7 +54,7 @@ pub struct Parser<'a> {
     /// The libyaml parser. It is heap-allocated and only accessed through this pointer, because libyaml stores the
     /// parser's address.
     raw: *mut MaybeUninit<unsafe_libyaml::yaml_parser_t>,
-    input: PhantomData<&'a str>,
+    input: &'a str,
 }
 
 impl<'a> Parser<'a> {
@@ -57,39 +76,65 @@ impl<'a> Parser<'a> {
                 text.len() as u64,
             );
         }
-        Parser {
-            raw,
-            input: PhantomData,
+        Parser { raw, input: text }
+    }
+
+    /// Calls `visit` for each event, up to the end of the input or the first syntax error.
+    pub fn events<E>(self, mut visit: impl FnMut(Event<'_>) -> Result<(), E>) -> Result<End, E> {
+        let mut end = End {
+            offset: 0,
+            syntax_error: None,
+        };
+        loop {
+            let Some(event) = self.next_event() else {
+                end.syntax_error = Some(self.syntax_error());
+                return Ok(end);
+            };
+            end.offset = event.0.end_mark.index as usize;
+            if event.is_last() {
+                return Ok(end);
+            }
+            visit(event.view())?;
         }
     }
 
-    /// Calls `visit` for each event, up to the end of the input or the first syntax error. Returns the byte offset
-    /// at which the last event ends.
-    pub fn events<E>(self, mut visit: impl FnMut(Event) -> Result<(), E>) -> Result<usize, E> {
-        let mut end = 0;
-        loop {
-            let mut raw = MaybeUninit::<unsafe_libyaml::yaml_event_t>::uninit();
-            // SAFETY: the parser is initialized. A successful call initializes the event. The event is copied and then
-            // freed exactly once.
-            let (event, is_last) = unsafe {
-                if unsafe_libyaml::yaml_parser_parse(self.raw.cast(), raw.as_mut_ptr()).fail {
-                    return Ok(end);
-                }
-                let raw = raw.assume_init_mut();
-                end = raw.end_mark.index as usize;
-                let is_last = matches!(
-                    raw.type_,
-                    unsafe_libyaml::YAML_STREAM_END_EVENT | unsafe_libyaml::YAML_NO_EVENT
-                );
-                let event = copy(raw);
-                unsafe_libyaml::yaml_event_delete(raw);
-                (event, is_last)
-            };
-            if is_last {
-                return Ok(end);
+    /// Returns `None` at a syntax error.
+    fn next_event(&self) -> Option<RawEvent> {
+        let mut raw = MaybeUninit::<unsafe_libyaml::yaml_event_t>::uninit();
+        // SAFETY: the parser is initialized. A successful call initializes the event.
+        unsafe {
+            if unsafe_libyaml::yaml_parser_parse(self.raw.cast(), raw.as_mut_ptr()).fail {
+                return None;
             }
-            visit(event)?;
+            Some(RawEvent(raw.assume_init()))
         }
+    }
+
+    /// Describes the error at which the parser has stopped.
+    fn syntax_error(&self) -> String {
+        // SAFETY: the parser is initialized, and no call into libyaml is in progress.
+        let parser = unsafe { (*self.raw).assume_init_ref() };
+        // SAFETY: the problem is null or a static C string.
+        let problem = unsafe { c_string(parser.problem.cast()) };
+        // SAFETY: the context is null or a static C string.
+        let context = unsafe { c_string(parser.context.cast()) };
+        let problem = String::from_utf8_lossy(problem.unwrap_or(b"invalid YAML"));
+
+        // A forbidden character is reported with a byte offset instead of a position.
+        if parser.error == unsafe_libyaml::YAML_READER_ERROR {
+            let before = self.input.bytes().take(parser.problem_offset as usize);
+            let line = before.filter(|byte| *byte == b'\n').count() + 1;
+            return format!("{problem} at line {line}");
+        }
+
+        let mut message = format!("{problem} at {}", position(parser.problem_mark));
+        if let Some(context) = context {
+            message += &format!(", {}", String::from_utf8_lossy(context));
+            if parser.context_mark.index != parser.problem_mark.index {
+                message += &format!(" at {}", position(parser.context_mark));
+            }
+        }
+        message
     }
 
     /// Returns the anchors and aliases that start before the byte offset `end`.
@@ -135,40 +180,74 @@ impl Drop for Parser<'_> {
     }
 }
 
+fn position(mark: unsafe_libyaml::yaml_mark_t) -> String {
+    format!("line {} column {}", mark.line + 1, mark.column + 1)
+}
+
 /// # Safety
-/// `raw` must have been filled by `yaml_parser_parse`, and not been deleted.
-unsafe fn copy(raw: &unsafe_libyaml::yaml_event_t) -> Event {
-    let none = std::ptr::null_mut();
-    // SAFETY: the event's type selects the member of the union. Anchors and tags are null or C strings that the event owns.
-    unsafe {
-        let (kind, anchor, tag) = match raw.type_ {
-            unsafe_libyaml::YAML_DOCUMENT_START_EVENT => (EventKind::DocumentStart, none, none),
-            unsafe_libyaml::YAML_ALIAS_EVENT => (EventKind::Alias, raw.data.alias.anchor, none),
-            unsafe_libyaml::YAML_SCALAR_EVENT => {
-                let node = raw.data.scalar;
-                let bytes = node.length as usize;
-                (EventKind::Scalar { bytes }, node.anchor, node.tag)
+/// `text` must be null, or a C string that lives for `'a`.
+unsafe fn c_string<'a>(text: *const u8) -> Option<&'a [u8]> {
+    // SAFETY: the caller guarantees that a pointer other than null is a C string.
+    (!text.is_null()).then(|| unsafe { CStr::from_ptr(text.cast()) }.to_bytes())
+}
+
+/// An event that `yaml_parser_parse` has filled.
+struct RawEvent(unsafe_libyaml::yaml_event_t);
+
+impl RawEvent {
+    fn is_last(&self) -> bool {
+        matches!(
+            self.0.type_,
+            unsafe_libyaml::YAML_STREAM_END_EVENT | unsafe_libyaml::YAML_NO_EVENT
+        )
+    }
+
+    fn view(&self) -> Event<'_> {
+        let raw = &self.0;
+        let none = std::ptr::null_mut();
+        // SAFETY: the event's type selects the member of the union. Anchors and tags are null or C strings, and a
+        // scalar's value is an allocation of at least `length` bytes. The event owns all of them.
+        unsafe {
+            let (kind, anchor, tag) = match raw.type_ {
+                unsafe_libyaml::YAML_DOCUMENT_START_EVENT => (EventKind::DocumentStart, none, none),
+                unsafe_libyaml::YAML_DOCUMENT_END_EVENT => (EventKind::DocumentEnd, none, none),
+                unsafe_libyaml::YAML_ALIAS_EVENT => (EventKind::Alias, raw.data.alias.anchor, none),
+                unsafe_libyaml::YAML_SCALAR_EVENT => {
+                    let node = raw.data.scalar;
+                    let value = std::slice::from_raw_parts(node.value, node.length as usize);
+                    let style = match node.style {
+                        unsafe_libyaml::YAML_PLAIN_SCALAR_STYLE => Style::Plain,
+                        unsafe_libyaml::YAML_DOUBLE_QUOTED_SCALAR_STYLE => Style::DoubleQuoted,
+                        _ => Style::Other,
+                    };
+                    (EventKind::Scalar { value, style }, node.anchor, node.tag)
+                }
+                unsafe_libyaml::YAML_SEQUENCE_START_EVENT => {
+                    let node = raw.data.sequence_start;
+                    (EventKind::SequenceStart, node.anchor, node.tag)
+                }
+                unsafe_libyaml::YAML_MAPPING_START_EVENT => {
+                    let node = raw.data.mapping_start;
+                    (EventKind::MappingStart, node.anchor, node.tag)
+                }
+                unsafe_libyaml::YAML_SEQUENCE_END_EVENT
+                | unsafe_libyaml::YAML_MAPPING_END_EVENT => (EventKind::CollectionEnd, none, none),
+                _ => (EventKind::Other, none, none),
+            };
+            Event {
+                kind,
+                anchor: c_string(anchor),
+                tag: c_string(tag).unwrap_or_default(),
+                line: raw.start_mark.line + 1,
+                span: raw.start_mark.index as usize..raw.end_mark.index as usize,
             }
-            unsafe_libyaml::YAML_SEQUENCE_START_EVENT => {
-                let node = raw.data.sequence_start;
-                (EventKind::CollectionStart, node.anchor, node.tag)
-            }
-            unsafe_libyaml::YAML_MAPPING_START_EVENT => {
-                let node = raw.data.mapping_start;
-                (EventKind::CollectionStart, node.anchor, node.tag)
-            }
-            unsafe_libyaml::YAML_SEQUENCE_END_EVENT | unsafe_libyaml::YAML_MAPPING_END_EVENT => {
-                (EventKind::CollectionEnd, none, none)
-            }
-            _ => (EventKind::Other, none, none),
-        };
-        let bytes =
-            |text: *mut u8| (!text.is_null()).then(|| CStr::from_ptr(text.cast()).to_bytes());
-        Event {
-            kind,
-            anchor: bytes(anchor).map(<[u8]>::to_vec),
-            tag_bytes: bytes(tag).map_or(0, <[u8]>::len),
-            line: raw.start_mark.line + 1,
         }
+    }
+}
+
+impl Drop for RawEvent {
+    fn drop(&mut self) {
+        // SAFETY: the event is initialized, and nothing uses it after this.
+        unsafe { unsafe_libyaml::yaml_event_delete(&mut self.0) }
     }
 }

@@ -1,4 +1,6 @@
 //! JSON and YAML parsing with detection of duplicate keys.
+//!
+//! The YAML functions read YAML 1.2, and are for configuration files. For API objects, use [`crate::manifest`].
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -137,7 +139,7 @@ pub fn parse_documents(bytes: &[u8]) -> Vec<(usize, Result<(Value, Vec<String>),
     documents
 }
 
-fn parse_error(context: &str, error: &dyn std::fmt::Display) -> Status {
+pub(crate) fn parse_error(context: &str, error: &dyn std::fmt::Display) -> Status {
     Status::bad_request(format!(
         "the object provided is unrecognized: couldn't get version/kind; {context}: {error}"
     ))

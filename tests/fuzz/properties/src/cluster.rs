@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind, Kinds};
-use trireme_model::meta;
 use trireme_model::schema::FieldValidation;
 use trireme_model::selector::{FieldSelector, LabelSelector};
+use trireme_model::{manifest, meta};
 use trireme_rules::{defaults, patch, protobuf, schema, strategy, validate};
 
 /// Fuzzes the Kubernetes protobuf codec. If `bytes` decodes to an object that can be encoded, then decoding and
@@ -39,7 +39,7 @@ fn created(kind: &Kind, mut object: Value) -> Option<Value> {
 /// Parses the input as a JSON or YAML object of any kind. If the object is accepted and can be encoded as protobuf, the
 /// encoded object must decode successfully.
 pub fn objects(bytes: &[u8]) {
-    let Ok((object, _)) = schema::parse_json(bytes).or_else(|_| schema::parse_yaml(bytes)) else {
+    let Ok(object) = manifest::parse_body(bytes).map(|document| document.value) else {
         return;
     };
     let stored = kind_of(&object).and_then(|kind| created(&kind, object));

@@ -6,13 +6,30 @@ use trireme_model::complexity::{
 };
 use trireme_model::istio::mesh_config::MeshConfig;
 use trireme_model::quantity::Quantity;
-use trireme_model::schema::{parse_documents, parse_json, parse_yaml};
+use trireme_model::schema::{self, parse_documents, parse_json};
 use trireme_model::selector::{FieldSelector, LabelSelector};
-use trireme_model::{Value, kinds};
+use trireme_model::status::Status;
+use trireme_model::{Value, kinds, manifest};
 use trireme_rules::protobuf;
 
 use super::budget::capped;
 use super::{MAX_BODY_BYTES, assert_rejected, list, nested};
+
+fn parse_yaml(body: &[u8]) -> Result<(Value, Vec<String>), Status> {
+    manifest::parse_body(body).map(|document| (document.value, document.duplicates))
+}
+
+#[test]
+fn nested_anchors_and_merge_keys_do_not_copy_their_content() {
+    let large = "x".repeat(MAX_BODY_BYTES / 2);
+    let text = format!(
+        "{}{{a: {large}}}{}",
+        "&a {<<: ".repeat(100),
+        "}".repeat(100)
+    );
+    let (value, _) = capped(10, 32, || parse_yaml(text.as_bytes())).expect("within the limits");
+    assert_eq!(value["a"], large);
+}
 
 #[test]
 fn deep_yaml_is_rejected_before_it_is_loaded() {
@@ -84,9 +101,14 @@ fn alias_expansion_is_bounded() {
     }
     // The YAML anchor `&a` is defined twice. Each alias `*a` must resolve to the second definition, not to the large
     // node `&b` that is defined later.
-    let redefined = format!("- &a x\n- &a y\n{}- &b {large}\n", "- *a\n".repeat(20_000));
-    let (value, _) = capped(10, 32, || parse_yaml(redefined.as_bytes())).expect("small");
-    assert_eq!(value[2], "y");
+    let redefined = format!(
+        "- &a first\n- &a second\n{}- &b {large}\n",
+        "- *a\n".repeat(20_000)
+    );
+    for parse in [parse_yaml, schema::parse_yaml] {
+        let (value, _) = capped(10, 32, || parse(redefined.as_bytes())).expect("small");
+        assert_eq!(value[2], "second");
+    }
 }
 
 #[test]
