@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use trireme_model::kinds::POD;
+use trireme_model::manifest::{Document, Documents, parse_verbatim};
 use trireme_model::object_rules::ObjectRules;
 use trireme_model::schema::{self, FieldValidation};
 use trireme_model::typed::Typed;
@@ -22,7 +23,7 @@ const HASH_BYTES: usize = 16;
 pub struct Manifest {
     /// The static pod that the manifest file defines. Its UID changes whenever the file's content changes.
     pub pod: Pod,
-    /// Warnings about unknown or duplicate fields, which are ignored.
+    /// Warnings about unknown or duplicate fields, which are ignored, and about YAML that Kubernetes rejects.
     pub warnings: Vec<String>,
 }
 
@@ -54,8 +55,41 @@ pub fn read(
     now: Timestamp,
     rules: ObjectRules,
 ) -> Result<Manifest, ManifestError> {
-    let mut documents = schema::parse_documents(bytes);
-    let (mut object, duplicates) = match (documents.pop(), documents.len()) {
+    let error = match build_pod(parse_verbatim(bytes), path, node, now, rules) {
+        Ok(manifest) => return Ok(manifest),
+        Err(error) => error,
+    };
+
+    // Releases up to 0.2.0 read `value: yes` as a string. An upgrade must not stop a pod that relies on this.
+    let Ok(mut manifest) = build_pod(parse_yaml_1_2(bytes), path, node, now, rules) else {
+        return Err(error);
+    };
+    manifest.warnings.push(format!(
+        "the file was read as YAML 1.2, because it is invalid as Kubernetes reads it; quote strings such as yes, no and \
+         0755: {error}"
+    ));
+    Ok(manifest)
+}
+
+fn parse_yaml_1_2(bytes: &[u8]) -> Documents {
+    let document = |(value, duplicates)| Document { value, duplicates };
+    schema::parse_documents(bytes)
+        .into_iter()
+        .map(|(number, parsed)| (number, parsed.map(document)))
+        .collect()
+}
+
+fn build_pod(
+    mut documents: Documents,
+    path: &str,
+    node: &str,
+    now: Timestamp,
+    rules: ObjectRules,
+) -> Result<Manifest, ManifestError> {
+    let Document {
+        value: mut object,
+        duplicates,
+    } = match (documents.pop(), documents.len()) {
         (Some((_, found)), 0) => found.map_err(|status| ManifestError::Invalid(status.message))?,
         (None, _) => return Err(ManifestError::Empty),
         (_, more) => return Err(ManifestError::MultipleObjects(more + 1)),

@@ -75,6 +75,26 @@ fn uid_is_independent_of_encoding() {
 }
 
 #[test]
+fn scalars_and_merge_keys_are_read_as_by_the_kubelet() {
+    let yaml_1_1 = format!("{YAML}  <<: {{hostNetwork: yes, activeDeadlineSeconds: 010}}");
+    let explicit = format!("{YAML}  hostNetwork: true\n  activeDeadlineSeconds: 8");
+    let manifest = read(yaml_1_1.as_bytes()).expect("a valid manifest");
+    assert_eq!(
+        manifest.pod,
+        read(explicit.as_bytes()).expect("a valid manifest").pod
+    );
+    assert!(manifest.warnings.is_empty(), "{:?}", manifest.warnings);
+}
+
+#[test]
+fn a_file_that_is_valid_only_as_yaml_1_2_keeps_its_pod() {
+    let unquoted = read(YAML.replace("a: b", "a: no").as_bytes()).expect("a valid manifest");
+    let quoted = read(YAML.replace("a: b", "a: 'no'").as_bytes()).expect("a valid manifest");
+    assert_eq!(unquoted.pod, quoted.pod);
+    assert!(unquoted.warnings[0].contains("quote strings"));
+}
+
+#[test]
 fn invalid_manifests_are_reported() {
     let two = format!("{YAML}---\n{YAML}");
     let secret = format!("{YAML}  imagePullSecrets: [{{name: s}}]\n");

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::{HeaderMap, header};
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
-use trireme_model::{Value, complexity, schema};
+use trireme_model::{Value, complexity, manifest, schema};
 use trireme_rules::protobuf;
 
 use crate::request::offload;
@@ -89,8 +89,8 @@ pub(crate) fn decode_json(body: &[u8]) -> Result<Decoded, Status> {
 }
 
 pub(crate) fn decode_yaml(body: &[u8]) -> Result<Decoded, Status> {
-    let (object, duplicates) = schema::parse_yaml(body)?;
-    Decoded::new(object, duplicates)
+    let document = manifest::parse_body(body)?;
+    Decoded::new(document.value, document.duplicates)
 }
 
 fn decode_protobuf(body: &[u8]) -> Result<Decoded, Status> {

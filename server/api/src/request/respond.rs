@@ -187,7 +187,7 @@ pub(crate) fn document(encoding: Encoding, code: StatusCode, json: Vec<u8>) -> R
             let yaml = serde_json::from_slice::<Value>(&json)
                 .map_err(|error| error.to_string())
                 .and_then(|value| {
-                    serde_yaml_ng::to_string(&value).map_err(|error| error.to_string())
+                    trireme_yaml::manifest::to_string(&value).map_err(|error| error.to_string())
                 });
             match yaml {
                 Ok(yaml) => bytes(code, "application/yaml", yaml),

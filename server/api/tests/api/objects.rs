@@ -493,6 +493,26 @@ async fn both_event_apis_share_storage() {
     assert_eq!(listed["items"][0]["regarding"]["name"], "p");
 }
 
+/// The dashboard's editor sends a YAML response back as a request body.
+#[tokio::test]
+async fn a_yaml_response_keeps_its_meaning_as_a_request_body() {
+    let cluster = Cluster::start().await;
+    let data = json!({"a": "é", "on": "no", "b": "1_000", "c": "0755", "d": "<<", "e": "yes\n", "y": "true"});
+    let object = json!({"metadata": {"name": "a"}, "data": data}).to_string();
+    let accept_yaml = [("accept", "application/yaml")];
+    let created = cluster
+        .send(Some(admin()), "POST", CONFIG_MAPS, &accept_yaml, object)
+        .await;
+
+    let yaml = created.body.as_str().unwrap().to_owned();
+    let path = format!("{CONFIG_MAPS}/a");
+    let send_yaml = [("content-type", "application/yaml")];
+    let updated = cluster
+        .send(Some(admin()), "PUT", &path, &send_yaml, yaml)
+        .await;
+    assert_eq!(updated.body["data"], data, "{}", updated.body);
+}
+
 #[tokio::test]
 async fn yaml_and_table_responses_are_supported() {
     let cluster = Cluster::start().await;

@@ -4,7 +4,6 @@
 //! these lists and add the enclosing object once.
 
 use jiff::Timestamp;
-use serde::Serialize;
 use serde_json::{Map, Value};
 use trireme_model::status::Status;
 use trireme_rules::table::write;
@@ -175,12 +174,13 @@ impl ChunkEncoder for YamlEncoder {
 /// Encodes those of the named fields that `list` has, as entries of a YAML mapping.
 fn yaml_fields(list: &Value, names: &[&str]) -> Result<String, Status> {
     let field = |name: &&str| Some(((*name).to_owned(), list.get(name)?.clone()));
-    to_yaml(&names.iter().filter_map(field).collect::<Map<_, _>>())
+    let fields: Map<_, _> = names.iter().filter_map(field).collect();
+    to_yaml(&Value::Object(fields))
 }
 
 /// Encodes a value as YAML that more entries can follow.
-fn to_yaml(value: &impl Serialize) -> Result<String, Status> {
-    let mut yaml = serde_yaml_ng::to_string(value).map_err(|error| {
+fn to_yaml(value: &Value) -> Result<String, Status> {
+    let mut yaml = trireme_yaml::manifest::to_string(value).map_err(|error| {
         Status::internal(format!("failed to encode the response as YAML: {error}"))
     })?;
     // The encoder may add the document end marker `...` after a string that ends with a blank line.
