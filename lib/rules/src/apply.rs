@@ -16,7 +16,7 @@ mod tests;
 mod walk;
 
 use serde_json::{Map, Value, json};
-use trireme_model::kinds::Kind;
+use trireme_model::kinds::{JOB, Kind};
 use trireme_model::meta;
 use trireme_model::schema::FieldValidation;
 use trireme_model::schema::SchemaError;
@@ -26,6 +26,7 @@ use crate::kinds::KindRules;
 use crate::patch::shape::{self, Shape};
 use crate::schema;
 use crate::strategy::STATUS_WRITABLE_METADATA;
+pub use client_side::{has_client_side_manager, migrate_client_side};
 pub use managers::{ANCIENT_CHANGES, MAX_UPDATE_MANAGERS};
 use managers::{Manager, Managers, Ownership};
 use set::FieldSet;
@@ -170,7 +171,10 @@ pub fn apply_subresource(
             .0
             .insert(applier.clone(), ownership(time.unwrap_or_default()));
     }
-    if let Some(last) = &last {
+    if let Some(mut last) = last {
+        if kind == JOB {
+            last.set.difference(&generated_fields(kind, &applied));
+        }
         prune(&mut merged, &last.set, Some(&managers.union()), root);
     }
     keep_server_metadata(&mut merged, &base);
@@ -209,6 +213,20 @@ pub fn apply_subresource(
     }
     managers.write(&mut merged);
     Ok(merged)
+}
+
+/// Returns the fields, other than defaults, that the server adds when it creates an object from `applied`.
+///
+/// Unlike in Kubernetes, the manager that created the object owns them, and a migration from client-side apply passes them
+/// to the applier. A Job's selector and pod labels are immutable and are not generated again, so they must not be pruned.
+fn generated_fields(kind: &Kind, applied: &Value) -> FieldSet {
+    let mut defaulted = applied.clone();
+    crate::defaults::apply(kind, &mut defaulted);
+    let mut created = defaulted.clone();
+    kind.rules().prepare_create(&mut created);
+
+    let root = Some(Shape::Map(shape::root(kind)));
+    compare(&defaulted, &created, root).added
 }
 
 /// Merges a configuration into an object without tracking ownership, as MutatingAdmissionPolicies do.

@@ -5,6 +5,11 @@
 //! have not changed since the client-side apply. The server-side apply also updates the annotation, so that a later
 //! client-side apply knows which fields to remove. As in Kubernetes, both behaviors are limited to the field manager
 //! `kubectl`.
+//!
+//! Fields that the server-side apply omits still belong to the client-side manager afterwards. kubectl transfers them
+//! with further requests (client-go's `csaupgrade`). [`migrate_client_side`] gives the same result in one write.
+
+use std::collections::BTreeSet;
 
 use serde_json::Value;
 use trireme_model::kinds::Kind;
@@ -12,13 +17,17 @@ use trireme_model::meta;
 use trireme_model::schema::FieldValidation;
 use trireme_model::validate::ANNOTATIONS_MAX_BYTES;
 
-use super::set::FieldSet;
+use super::managers::{Manager, Managers, Operation, Ownership};
+use super::set::{FieldSet, field_element};
 use super::walk::{compare, field_set};
 use super::{Shape, ignore_server_fields, shape, writable_fields};
 use crate::schema;
 
 /// The default field manager of `kubectl apply --server-side`.
 pub(super) const KUBECTL: &str = "kubectl";
+
+/// The manager that keeps the annotation after a migration, so that a client-side apply remains possible.
+const ANNOTATION_MANAGER: &str = "kubectl-last-applied";
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
@@ -66,4 +75,79 @@ pub(super) fn update_last_applied(object: &mut Value, applied: &Value) {
         annotations.remove(LAST_APPLIED);
     }
     meta::set_annotations(object, &annotations);
+}
+
+/// Returns true if a client-side apply owns fields of the object.
+pub fn has_client_side_manager(object: &Value) -> bool {
+    !annotation_owners(&Managers::read(object), Operation::Update).is_empty()
+}
+
+/// Transfers the fields of client-side applies to `manager`, which has just applied `object`. Returns true if there were
+/// any. The caller then applies its configuration again, which removes the fields that the configuration omits.
+pub fn migrate_client_side(
+    kind: &Kind,
+    object: &mut Value,
+    manager: &str,
+    now: jiff::Timestamp,
+) -> bool {
+    let mut managers = Managers::read(object);
+    let client_side_names = annotation_owners(&managers, Operation::Update);
+    if client_side_names.is_empty() {
+        return false;
+    }
+
+    let ownership_of = |set| Ownership {
+        set,
+        api_version: kind.api_version(),
+        time: meta::timestamp(now),
+    };
+    let keeps_annotation = manager == KUBECTL && meta::annotation(object, LAST_APPLIED).is_some();
+    if keeps_annotation && annotation_owners(&managers, Operation::Apply).is_empty() {
+        let keeper = Manager::applier(ANNOTATION_MANAGER, "");
+        managers.0.insert(keeper, ownership_of(annotation_path()));
+    }
+
+    let applier = Manager::applier(manager, "");
+    let mut fields = managers
+        .0
+        .remove(&applier)
+        .map(|ownership| ownership.set)
+        .unwrap_or_default();
+    managers.0.retain(|owner, ownership| {
+        let is_client_side = owner.operation == Operation::Update
+            && owner.subresource.is_empty()
+            && client_side_names.contains(&owner.name);
+        // A path can name a different field in another API version, so such fields are left without an owner.
+        if is_client_side && ownership.api_version == kind.api_version() {
+            fields.union(&ownership.set);
+        }
+        !is_client_side
+    });
+    managers.0.insert(applier, ownership_of(fields));
+    managers.write(object);
+    true
+}
+
+/// Returns the names of the managers that own the annotation through `operation` on the main resource. An owner through
+/// an update is a client-side manager, whatever its name.
+fn annotation_owners(managers: &Managers, operation: Operation) -> BTreeSet<String> {
+    let annotation = annotation_path();
+    managers
+        .0
+        .iter()
+        .filter(|(manager, _)| manager.operation == operation && manager.subresource.is_empty())
+        .filter(|(_, ownership)| !ownership.set.intersection(&annotation).is_empty())
+        .map(|(manager, _)| manager.name.clone())
+        .collect()
+}
+
+/// Returns the set that contains only the `last-applied-configuration` annotation.
+fn annotation_path() -> FieldSet {
+    let mut path = FieldSet::leaf();
+    for name in [LAST_APPLIED, "annotations", "metadata"] {
+        let mut parent = FieldSet::default();
+        parent.insert(field_element(name), path);
+        path = parent;
+    }
+    path
 }

@@ -25,7 +25,7 @@ use crate::filters::flowcontrol::{self, FlowControl, Permit};
 use crate::metrics::ResourceLabels;
 use crate::registry::verb::create::CreateRequest;
 use crate::registry::verb::list::{ListRequest, parse_match};
-use crate::registry::verb::patch::{ApplyRequest, PatchRequest, PatchType};
+use crate::registry::verb::patch::{ApplyRequest, ClientSideFields, PatchRequest, PatchType};
 use crate::registry::verb::update::UpdateRequest;
 use crate::registry::verb::watch::WatchRequest;
 use crate::registry::verb::{self, Caller, Outcome, Selection};
@@ -701,6 +701,7 @@ impl ResourceRequest<'_> {
                     object: decoded.object,
                     duplicates: decoded.duplicates,
                     options,
+                    client_side_fields: ClientSideFields::Keep,
                 };
                 let outcome = verb::patch::server_side(&self.caller, request).await?;
                 let code = if outcome.created {

@@ -32,7 +32,7 @@ use crate::metrics::ResourceLabels;
 use crate::registry::verb;
 use crate::registry::verb::create::CreateRequest;
 use crate::registry::verb::list::VersionMatch;
-use crate::registry::verb::patch::{ApplyRequest, PatchRequest, PatchType};
+use crate::registry::verb::patch::{ApplyRequest, ClientSideFields, PatchRequest, PatchType};
 use crate::registry::verb::update::UpdateRequest;
 use crate::registry::verb::watch::{EventType, Item, WatchRequest, Watcher};
 use crate::registry::{auth_review, subresource};
@@ -244,7 +244,11 @@ async fn patch(call: &mut Call, request: v1::PatchRequest) -> Result<v1::Object,
     Ok(call.record_outcome(outcome))
 }
 
-async fn apply(call: &mut Call, request: v1::ApplyRequest) -> Result<v1::Object, Status> {
+async fn apply(
+    call: &mut Call,
+    request: v1::ApplyRequest,
+    client_side_fields: ClientSideFields,
+) -> Result<v1::Object, Status> {
     let target = call
         .object(&request.resource, &request.namespace, &request.name)
         .await?;
@@ -265,6 +269,7 @@ async fn apply(call: &mut Call, request: v1::ApplyRequest) -> Result<v1::Object,
         object: decoded.object,
         duplicates: decoded.duplicates,
         options,
+        client_side_fields,
     };
     let outcome = verb::patch::server_side(&call.caller(), request).await?;
     Ok(call.record_outcome(outcome))
@@ -513,7 +518,7 @@ impl Resources for Service {
         let (mut call, request) = self.call("apply", request);
         let arrival = call.enqueue(&request.resource, &request.namespace);
         let result = self
-            .run_with_limits(arrival, apply(&mut call, request))
+            .run_with_limits(arrival, apply(&mut call, request, ClientSideFields::Keep))
             .await;
         call.finish(result)
     }

@@ -126,11 +126,21 @@ fn patched(
     Ok(patched)
 }
 
+/// What a server-side apply does with the fields that a client-side `kubectl apply` owns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ClientSideFields {
+    /// Those that the configuration omits stay, as in kube-apiserver.
+    Keep,
+    /// The applier takes them over, and those that the configuration omits are removed.
+    Migrate,
+}
+
 pub(crate) struct ApplyRequest {
     pub target: Target,
     pub object: Value,
     pub duplicates: Vec<String>,
     pub options: WriteOptions,
+    pub client_side_fields: ClientSideFields,
 }
 
 /// Server-side apply. Creates the object if it does not exist.
@@ -143,6 +153,7 @@ pub(crate) async fn server_side(
         mut object,
         duplicates,
         options,
+        client_side_fields,
     } = request;
     caller.authorize("patch", &target, None).await?;
     if !object.is_object() {
@@ -168,12 +179,14 @@ pub(crate) async fn server_side(
 
     set_request_namespace(&target, &mut object)?;
     let edit = Edit::for_patch(caller, &target, &options, false);
+    let migrates =
+        client_side_fields == ClientSideFields::Migrate && target.subresource_name().is_empty();
     for attempt in 0..MAX_APPLY_ATTEMPTS {
         let result = guaranteed_update(caller.registry, &edit.write, |decisions, current| {
             let now = clock::now();
             let manager = &options.field_manager;
             let force = options.force;
-            let new = apply::apply_subresource(
+            let mut new = apply::apply_subresource(
                 kind,
                 Some(current),
                 &object,
@@ -182,6 +195,9 @@ pub(crate) async fn server_side(
                 force,
                 now,
             )?;
+            if migrates && apply::migrate_client_side(kind, &mut new, manager, now) {
+                new = apply::apply(kind, Some(&new), &object, manager, force, now)?;
+            }
             edit.propose(decisions, current, new, warnings.clone())
         })
         .await;

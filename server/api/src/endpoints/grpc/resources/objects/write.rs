@@ -9,6 +9,7 @@ use trireme_proto::{v1, v2};
 use super::{Call, Resolved, encoding, resolve};
 use crate::endpoints::grpc::MESSAGE_OVERHEAD_BYTES;
 use crate::endpoints::grpc::resources::{apply, create, delete, patch, update};
+use crate::registry::verb::patch::ClientSideFields;
 use crate::request::errors;
 
 #[derive(Clone)]
@@ -91,6 +92,12 @@ impl Write {
             validation,
             ..
         } = options.clone();
+        let client_side_fields = if options.migrate_client_side {
+            ClientSideFields::Migrate
+        } else {
+            ClientSideFields::Keep
+        };
+
         match operation {
             Operation::Create(_) => create(
                 call,
@@ -130,6 +137,7 @@ impl Write {
                     validation,
                     force,
                 },
+                client_side_fields,
             )
             .boxed(),
             Operation::Patch(it) => patch(
