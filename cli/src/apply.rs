@@ -6,9 +6,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use serde_json::Value;
+use trireme_client::manifests::{Selection, Traversal};
 use trireme_client::v2::operation_result::Effect;
-use trireme_client::{Error, manifests, v2};
-use trireme_model::{meta, schema};
+use trireme_client::{Error, v2};
+use trireme_model::{manifest, meta};
+use trireme_rules::apply::has_client_side_manager;
+use trireme_simulation_flags::DirectoryFlags;
 
 use crate::connect::{ClusterFlags, Connection};
 
@@ -39,6 +42,8 @@ pub struct Options {
     /// A manifest, a directory of manifests with its subdirectories, or - for standard input. May be repeated.
     #[arg(long, short, required = true, value_name = "PATH")]
     filename: Vec<PathBuf>,
+    #[command(flatten)]
+    directories: DirectoryFlags,
     /// Namespace of the objects that name none. The default is that of the kubeconfig context.
     #[arg(long, short)]
     namespace: Option<String>,
@@ -63,7 +68,7 @@ struct Manifest {
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let manifests = read_manifests(&options.filename)?;
+    let manifests = read_manifests(select_files(&options)?)?;
     let mut connection = options.cluster.connect()?;
     connection.config.deadline = TRANSACTION_TIMEOUT;
 
@@ -79,32 +84,52 @@ pub async fn run(options: Options) -> Result<()> {
     }
     for (manifest, result) in manifests.iter().zip(reply.results) {
         print_result(&manifest.object, result.effect(), options.dry_run);
+        if keeps_client_side_fields(&result) {
+            eprintln!(
+                "Warning: {}: the server did not take over the fields of `kubectl apply`, so removed fields remain; \
+                 upgrade the servers and run the command again",
+                manifest.location
+            );
+        }
     }
     Ok(())
 }
 
-/// Returns the objects in `paths`, in the order in which they are applied.
-fn read_manifests(paths: &[PathBuf]) -> Result<Vec<Manifest>> {
+fn select_files(options: &Options) -> Result<Selection> {
+    let traversal = Traversal::from_flag(options.directories.recursive);
+    let selection = Selection::new(&options.filename, traversal)?;
+    if let Some(kustomization) = selection.selected_kustomization() {
+        bail!("nothing was applied: {kustomization}");
+    }
+
+    for warning in &selection.warnings {
+        eprintln!("Warning: {warning}");
+    }
+    Ok(selection)
+}
+
+/// Returns the objects in the selected files, in the order in which they are applied.
+fn read_manifests(selection: Selection) -> Result<Vec<Manifest>> {
     let mut found = Vec::new();
     let mut total_bytes = 0;
 
-    for file in manifests::read_all(paths)? {
+    for file in selection.read() {
         let (name, text) = file?;
-        for (number, document) in schema::parse_documents(&text) {
+        for (number, document) in manifest::parse_file(&text) {
             let location = format!("{name}, document {number}");
-            let (document, duplicate_keys) = document.context(location.clone())?;
-            if let Some(duplicate) = duplicate_keys.first() {
-                bail!("{location}: {duplicate}");
+            let document = document.context(location.clone())?;
+            for warning in document.warnings(&location) {
+                eprintln!("Warning: {warning}");
             }
 
-            total_bytes += document.to_string().len();
+            total_bytes += document.value.to_string().len();
             ensure!(
                 total_bytes <= MAX_TRANSACTION_BYTES,
                 "the objects exceed the limit of {} MiB for a transaction",
                 MAX_TRANSACTION_BYTES >> 20
             );
 
-            for object in objects_in(document) {
+            for object in document.into_objects() {
                 let location = location.clone();
                 found.push(Manifest { location, object });
             }
@@ -114,14 +139,6 @@ fn read_manifests(paths: &[PathBuf]) -> Result<Vec<Manifest>> {
     ensure!(!found.is_empty(), "found no objects to apply");
     found.sort_by_key(|manifest| apply_order(&manifest.object));
     Ok(found)
-}
-
-/// Returns the items of a document that is a list, and otherwise the document itself.
-fn objects_in(document: Value) -> Vec<Value> {
-    match document["items"].as_array() {
-        Some(items) if meta::kind(&document).ends_with("List") => items.clone(),
-        _ => vec![document],
-    }
 }
 
 /// Returns the sort key that puts [`FIRST_KINDS`] before all other kinds.
@@ -149,6 +166,7 @@ fn build_transaction(
         field_manager: options.field_manager.clone(),
         force: options.force_conflicts,
         json: true,
+        migrate_client_side: true,
         ..Default::default()
     };
     Ok(v2::TransactRequest {
@@ -219,6 +237,18 @@ fn message_with_location(error: &Error, manifests: &[Manifest]) -> Option<String
     // The server's message starts with the operation's index, which the location replaces.
     let (_operation, cause) = status.message.split_once(": ")?;
     Some(format!("{}: {cause}", manifest.location))
+}
+
+/// Returns true if the server ignored `migrate_client_side`, as release 0.2.0 does, although the object needed it.
+fn keeps_client_side_fields(result: &v2::OperationResult) -> bool {
+    let content = result
+        .object
+        .as_ref()
+        .and_then(|object| object.content.as_ref());
+    let Some(v2::object::Content::Json(json)) = content else {
+        return false;
+    };
+    serde_json::from_slice(json).is_ok_and(|object| has_client_side_manager(&object))
 }
 
 fn print_result(object: &Value, effect: Effect, is_dry_run: bool) {

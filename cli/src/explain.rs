@@ -11,6 +11,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
+use trireme_client::manifests::Traversal;
+use trireme_simulation_flags::DirectoryFlags;
 
 use crate::connect::ClusterFlags;
 use crate::output::Format;
@@ -33,6 +35,8 @@ pub struct Options {
     /// Show where the pods in these manifests would be scheduled, without creating them; `-` means standard input
     #[arg(long, value_name = "FILE")]
     what_if: Option<PathBuf>,
+    #[command(flatten)]
+    directories: DirectoryFlags,
     /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
@@ -55,7 +59,8 @@ pub async fn run(options: Options) -> Result<()> {
     }
     if let Some(file) = &options.what_if {
         // Report errors in the file before contacting the cluster.
-        let manifests = manifests::read(file, namespace)?;
+        let traversal = Traversal::from_flag(options.directories.recursive.or(Some(false)));
+        let manifests = manifests::read(file, traversal, namespace)?;
         return what_if::run(&connection.client()?, manifests, namespace, output).await;
     }
     let subject = options.subject.unwrap_or_default();

@@ -66,7 +66,7 @@ pub fn run_live(flags: &Run) -> Result<bool> {
 /// Reads the manifests from the given files or, if there are none, from the live cluster.
 fn read_manifests(flags: &Simulate) -> Result<Manifests> {
     if !flags.filename.is_empty() {
-        return input::read_manifests(&flags.filename, flags.common.namespace.as_deref());
+        return input::read_manifests(flags);
     }
 
     let scope = if flags.all_namespaces {

@@ -1,16 +1,16 @@
 //! Parses and validates manifest files for `--what-if`. A file can contain multiple documents, and can use any text
 //! encoding that is common in editors.
 
-use std::io::Read;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use serde_json::Value;
+use trireme_client::manifests::{Selection, Traversal, name};
 use trireme_client::now;
 use trireme_controllers::scheduler::{affects_placement, has_pods};
 use trireme_model::kinds::{self, Kind, Kinds};
-use trireme_model::meta;
 use trireme_model::schema::FieldValidation;
+use trireme_model::{manifest, meta};
 use trireme_rules::{defaults, schema, strategy, validate};
 
 #[derive(Debug, Default)]
@@ -22,52 +22,29 @@ pub struct Manifests {
     pub others: Vec<String>,
 }
 
-/// Reads the manifests in `file`; `-` means standard input.
-pub fn read(file: &Path, namespace: &str) -> Result<Manifests> {
-    let is_stdin = file == Path::new("-");
-    let mut bytes = Vec::new();
-    let read = match is_stdin {
-        true => std::io::stdin().read_to_end(&mut bytes),
-        false => std::fs::File::open(file).and_then(|mut file| file.read_to_end(&mut bytes)),
-    };
-    let name = match is_stdin {
-        true => "standard input".to_owned(),
-        false => file.display().to_string(),
-    };
-    read.with_context(|| format!("failed to read {name}"))?;
-    parse(&name, &bytes, namespace)
+/// Reads the manifests in a file or a directory; `-` means standard input.
+pub fn read(path: &Path, traversal: Traversal, namespace: &str) -> Result<Manifests> {
+    let selection = Selection::new(&[path.to_owned()], traversal)?;
+    for warning in &selection.warnings {
+        eprintln!("Warning: {warning}");
+    }
+
+    let files = selection.read().collect::<Result<Vec<_>, _>>()?;
+    parse_files(&name(path), &files, namespace)
 }
 
-fn parse(file: &str, bytes: &[u8], namespace: &str) -> Result<Manifests> {
+/// Parses files, given their names and contents. `source` is the name of the file or directory that the user gave.
+fn parse_files(source: &str, files: &[(String, Vec<u8>)], namespace: &str) -> Result<Manifests> {
     let mut manifests = Manifests::default();
     let mut errors = Vec::new();
-    for (number, document) in schema::parse_documents(bytes) {
-        let location = format!("{file}, document {number}");
-        let (object, duplicates) = match document {
-            Ok(document) => document,
-            Err(status) => {
-                errors.push(format!("{location}: {status}"));
-                continue;
-            }
-        };
-
-        // Expand lists, as written by `kubectl get -o yaml`.
-        let items = object["items"].as_array().cloned();
-        let found = match items {
-            Some(items) if meta::kind(&object).ends_with("List") => items,
-            _ => vec![object],
-        };
-        for object in found {
-            let location = match (meta::kind(&object), meta::name(&object)) {
-                ("", _) => location.clone(),
-                (kind, name) => format!("{location} ({kind} {name})"),
-            };
-            if let Err(problems) = manifests.add(object, duplicates.clone(), namespace) {
-                errors.extend(
-                    problems
-                        .iter()
-                        .map(|problems| format!("{location}: {problems}")),
-                );
+    for (file, bytes) in files {
+        for (number, document) in manifest::parse_file(bytes) {
+            let location = format!("{file}, document {number}");
+            match document {
+                Ok(document) => {
+                    errors.extend(manifests.add_document(document, &location, namespace))
+                }
+                Err(status) => errors.push(format!("{location}: {status}")),
             }
         }
     }
@@ -76,18 +53,41 @@ fn parse(file: &str, bytes: &[u8], namespace: &str) -> Result<Manifests> {
         bail!("{}", errors.join("\n"));
     }
     if manifests.objects.is_empty() && manifests.others.is_empty() {
-        bail!("{file} contains no manifests");
+        bail!("{source} contains no manifests");
     }
     Ok(manifests)
 }
 
 impl Manifests {
-    fn add(
+    /// Adds a document's valid objects, and returns the errors of the others.
+    fn add_document(
         &mut self,
-        mut object: Value,
-        duplicates: Vec<String>,
+        document: manifest::Document,
+        location: &str,
         namespace: &str,
-    ) -> Result<(), Vec<String>> {
+    ) -> Vec<String> {
+        for warning in document.warnings(location) {
+            eprintln!("Warning: {warning}");
+        }
+
+        let mut errors = Vec::new();
+        for object in document.into_objects() {
+            let location = match (meta::kind(&object), meta::name(&object)) {
+                ("", _) => location.to_owned(),
+                (kind, name) => format!("{location} ({kind} {name})"),
+            };
+            if let Err(problems) = self.add(object, namespace) {
+                errors.extend(
+                    problems
+                        .iter()
+                        .map(|problem| format!("{location}: {problem}")),
+                );
+            }
+        }
+        errors
+    }
+
+    fn add(&mut self, mut object: Value, namespace: &str) -> Result<(), Vec<String>> {
         let version = meta::api_version(&object);
         let kind = meta::kind(&object);
         if version.is_empty() || kind.is_empty() {
@@ -103,7 +103,7 @@ impl Manifests {
             self.others.push(format!("{kind} {}", meta::name(&object)));
             return Ok(());
         };
-        schema::check_parsed(kind, &mut object, duplicates, FieldValidation::Strict)
+        schema::check(kind, &mut object, FieldValidation::Strict)
             .map_err(|status| vec![status.message])?;
         if kind.is_namespaced() && meta::namespace(&object).is_empty() {
             meta::set_namespace(&mut object, namespace);
@@ -135,6 +135,17 @@ mod tests {
 
     const POD: &str = "apiVersion: v1\r\nkind: Pod\r\nmetadata: {name: web}\r\n\
                        spec: {containers: [{name: main, image: web}]}\r\n";
+
+    fn parse(file: &str, bytes: &[u8], namespace: &str) -> Result<Manifests> {
+        parse_files(file, &[(file.to_owned(), bytes.to_vec())], namespace)
+    }
+
+    #[test]
+    fn scalars_are_read_as_by_kubectl() {
+        let text = POD.replace("spec: {", "spec: {hostNetwork: yes, ");
+        let manifests = parse("web.yaml", text.as_bytes(), "shop").unwrap();
+        assert_eq!(manifests.objects[0].1["spec"]["hostNetwork"], true);
+    }
 
     #[test]
     fn parses_crlf_and_utf16_manifests() {

@@ -1,8 +1,12 @@
 //! Reads the files that a command's `-f` flags name.
 
+mod selection;
+
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+
+pub use selection::{Selection, Traversal, Warning};
 
 /// A chart with many CRDs renders to about 10 MiB.
 const MAX_FILE_BYTES: u64 = 64 << 20;
@@ -15,7 +19,8 @@ pub enum ReadError {
     TooLarge(String, u64),
 }
 
-fn name(path: &Path) -> String {
+/// Returns the name of a path in messages.
+pub fn name(path: &Path) -> String {
     if path == "-" {
         "standard input".into()
     } else {
@@ -36,42 +41,10 @@ pub fn read(path: &Path, max_bytes: u64) -> Result<Vec<u8>, ReadError> {
     }
 }
 
-/// Returns the name and content of each file, and of each YAML and JSON file in the directories.
+/// Returns the name and content of each file, and of each YAML and JSON file in the directories and their
+/// subdirectories. [`Selection`] also offers kubectl's traversals, and warnings.
 pub fn read_all(
     paths: &[PathBuf],
 ) -> Result<impl Iterator<Item = Result<(String, Vec<u8>), ReadError>>, ReadError> {
-    let mut files = Vec::new();
-    for path in paths {
-        match path.is_dir() {
-            true => {
-                find_files(path, &mut files).map_err(|error| ReadError::Io(name(path), error))?
-            }
-            false => files.push(path.clone()),
-        }
-    }
-    Ok(files
-        .into_iter()
-        .map(|file| Ok((name(&file), read(&file, MAX_FILE_BYTES)?))))
-}
-
-/// Adds the manifests in a directory and its subdirectories. Links to directories are not followed.
-fn find_files(directory: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
-    let mut entries = std::fs::read_dir(directory)?.collect::<Result<Vec<_>, _>>()?;
-    entries.sort_by_key(std::fs::DirEntry::file_name);
-    for entry in entries
-        .iter()
-        .filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'))
-    {
-        let path = entry.path();
-        if entry.file_type()?.is_dir() {
-            find_files(&path, files)?;
-        } else if path.extension().is_some_and(|extension| {
-            ["yaml", "yml", "json"]
-                .iter()
-                .any(|known| extension.eq_ignore_ascii_case(known))
-        }) {
-            files.push(path);
-        }
-    }
-    Ok(())
+    Ok(Selection::new(paths, Traversal::Compatible)?.read())
 }

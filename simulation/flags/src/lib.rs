@@ -1,7 +1,7 @@
 //! The flags of `trireme simulate` and `trireme chaos run`.
 //!
 //! The simulator's binary runs these commands. The `trireme` binary shares their flags for its help, completions and
-//! manual pages, without depending on the simulator.
+//! manual pages, without depending on the simulator. Its own commands that read manifests use [`DirectoryFlags`] too.
 
 #![forbid(unsafe_code)]
 
@@ -14,6 +14,8 @@ pub struct Simulate {
     /// Manifest file or directory; `-` means standard input. Can be repeated
     #[arg(long, short, value_name = "PATH", required_unless_present_any = ["kubeconfig", "context"], conflicts_with_all = ["kubeconfig", "context"])]
     pub filename: Vec<PathBuf>,
+    #[command(flatten)]
+    pub directories: DirectoryFlags,
     /// Read all namespaces of the live cluster, except those of the system
     #[arg(long, short = 'A', conflicts_with = "filename")]
     pub all_namespaces: bool,
@@ -28,6 +30,24 @@ pub struct Simulate {
     pub only_faults: Option<Vec<usize>>,
     #[command(flatten)]
     pub common: Common,
+}
+
+// kubectl's flags for directories of manifests. Clap would show a doc comment as the description of the command.
+#[derive(Args, Debug)]
+pub struct DirectoryFlags {
+    /// Select a directory's files as kubectl does: with subdirectories for `-R`, and without for `--recursive=false`
+    #[arg(long, short = 'R', value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub recursive: Option<bool>,
+    /// Always rejected, with the command to run instead
+    #[arg(long, short, hide = true, value_name = "DIR", value_parser = reject_kustomization)]
+    pub kustomize: Option<String>,
+}
+
+fn reject_kustomization(directory: &str) -> Result<String, String> {
+    Err(format!(
+        "kustomizations are not built; pipe the output of `kubectl kustomize {directory}` to this command, with - as \
+         the file name"
+    ))
 }
 
 #[derive(Args, Debug)]

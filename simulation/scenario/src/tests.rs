@@ -15,7 +15,8 @@ spec:
 ";
 
 fn load(text: impl AsRef<[u8]>) -> Result<(Scenario, Manifests), InputError> {
-    let mut manifests = Manifests::new(Source::parse("app.yaml", MANIFESTS.as_bytes())?, None)?;
+    let mut manifests =
+        Manifests::new(Source::parse("app.yaml", MANIFESTS.as_bytes(), drop)?, None)?;
     Ok((
         Scenario::load("s.yaml", text.as_ref(), &mut manifests)?,
         manifests,
@@ -170,4 +171,17 @@ fn user_text_stays_text_in_the_page() {
     }
     .html();
     assert!(page.contains("alert(1)") && !page.contains("<script") && !page.contains("'\"><s"));
+}
+
+#[test]
+fn manifests_are_read_as_by_kubectl() {
+    let text =
+        b"{apiVersion: v1, kind: Pod, spec: {hostPID: no, hostPID: yes, <<: {priority: 010}}}";
+    let mut warnings = Vec::new();
+    let sources = Source::parse("app.yaml", text, |warning| warnings.push(warning)).unwrap();
+
+    let spec = &sources[0].object["spec"];
+    assert_eq!(spec["hostPID"], true);
+    assert_eq!(spec["priority"], 8);
+    assert!(warnings[0].contains("spec.hostPID"), "{warnings:?}");
 }

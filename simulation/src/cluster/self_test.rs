@@ -23,7 +23,11 @@ pub fn run(
     let (manifests, scenario) = match suite {
         Suite::Application => {
             let mut manifests = Manifests::new(
-                Source::parse("manifests.yaml", include_bytes!("self_test/manifests.yaml"))?,
+                Source::parse(
+                    "manifests.yaml",
+                    include_bytes!("self_test/manifests.yaml"),
+                    drop,
+                )?,
                 None,
             )?;
             let scenario = Scenario::load(

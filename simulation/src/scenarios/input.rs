@@ -1,10 +1,11 @@
 //! Reads manifest files and the scenario file.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::Result;
-use trireme_client::manifests::{read, read_all};
+use trireme_client::manifests::{Selection, Traversal, read};
 use trireme_scenario::{Manifests, Scenario, Source};
+use trireme_simulation_flags::Simulate;
 
 use super::job::Job;
 
@@ -12,14 +13,21 @@ use super::job::Job;
 pub const DEFAULT_SCENARIO_NAME: &str = "the default scenario";
 const MAX_SCENARIO_BYTES: u64 = 1 << 20;
 
-/// Reads the manifests in files and directories. `namespace` overrides the main namespace.
-pub fn read_manifests(paths: &[PathBuf], namespace: Option<&str>) -> Result<Manifests> {
-    let mut sources = Vec::new();
-    for file in read_all(paths)? {
-        let (name, bytes) = file?;
-        sources.extend(Source::parse(&name, &bytes)?);
+/// Reads the manifests in the files and directories that the flags name.
+pub fn read_manifests(flags: &Simulate) -> Result<Manifests> {
+    let warn = |warning: String| eprintln!("Warning: {warning}");
+    let traversal = Traversal::from_flag(flags.directories.recursive);
+    let selection = Selection::new(&flags.filename, traversal)?;
+    for warning in &selection.warnings {
+        warn(warning.to_string());
     }
-    Ok(Manifests::new(sources, namespace)?)
+
+    let mut sources = Vec::new();
+    for file in selection.read() {
+        let (name, bytes) = file?;
+        sources.extend(Source::parse(&name, &bytes, warn)?);
+    }
+    Ok(Manifests::new(sources, flags.common.namespace.as_deref())?)
 }
 
 /// Loads a scenario file for the manifests, or the default scenario if there is no file.

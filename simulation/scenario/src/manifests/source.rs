@@ -3,12 +3,11 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use trireme_model::kinds::Kinds;
-use trireme_model::meta;
 use trireme_model::schema::FieldValidation;
+use trireme_model::{manifest, meta};
 use trireme_rules::schema;
 
 use crate::error::{InputError, Problem};
-use crate::json::items;
 
 /// The kinds that are simulated, in the order of their creation. Pods precede their owners, which adopt them.
 #[rustfmt::skip]
@@ -32,17 +31,23 @@ pub struct Source {
 }
 
 impl Source {
-    /// Parses the documents of a file, expands lists, and rejects unknown fields in simulated kinds.
-    pub fn parse(file: &str, bytes: &[u8]) -> Result<Vec<Source>, InputError> {
+    /// Parses the documents of a file, expands lists, and rejects unknown fields in simulated kinds. Duplicate keys are
+    /// reported to `warn`.
+    pub fn parse(
+        file: &str,
+        bytes: &[u8],
+        mut warn: impl FnMut(String),
+    ) -> Result<Vec<Source>, InputError> {
         let mut sources = Vec::new();
-        for (number, document) in schema::parse_documents(bytes) {
+        for (number, document) in manifest::parse_file(bytes) {
             let location = format!("{file}, document {number}");
             let located = |problem| InputError::new(&location, problem);
 
-            let (document, duplicates) =
-                document.map_err(|error| located(Problem::Malformed(error.message)))?;
-            for mut object in expand_list(document) {
-                check_object(file, &mut object, &duplicates).map_err(located)?;
+            let document = document.map_err(|error| located(Problem::Malformed(error.message)))?;
+            document.warnings(&location).into_iter().for_each(&mut warn);
+
+            for mut object in document.into_objects() {
+                check_object(file, &mut object).map_err(located)?;
                 sources.push(Source {
                     location: location.clone(),
                     object,
@@ -53,17 +58,8 @@ impl Source {
     }
 }
 
-/// Returns the items of a list such as a `PodList`, or else the document itself.
-fn expand_list(document: Value) -> Vec<Value> {
-    if meta::kind(&document).ends_with("List") {
-        items(&document["items"]).to_vec()
-    } else {
-        vec![document]
-    }
-}
-
-/// Checks an object's type and, if it is simulated, its fields. `duplicates` are the parser's warnings about its keys.
-fn check_object(file: &str, object: &mut Value, duplicates: &[String]) -> Result<(), Problem> {
+/// Checks an object's type and, if it is simulated, its fields.
+fn check_object(file: &str, object: &mut Value) -> Result<(), Problem> {
     let api_version = meta::api_version(object);
     let kind_name = meta::kind(object);
     if kind_name.is_empty() && file.ends_with("Chart.yaml") {
@@ -80,7 +76,7 @@ fn check_object(file: &str, object: &mut Value, duplicates: &[String]) -> Result
             kind: kind_name.into(),
         }),
         Some(kind) if SIMULATED_KINDS.contains(&kind_name) => {
-            schema::check_parsed(kind, object, duplicates.to_vec(), FieldValidation::Strict)
+            schema::check(kind, object, FieldValidation::Strict)
                 .map_err(|error| Problem::Malformed(error.message))?;
             Ok(())
         }

@@ -1,7 +1,8 @@
 //! End-to-end tests of the `trireme` commands for cluster operators. They check that the commands select the cluster
-//! and user from the kubeconfig, and that RBAC applies to the commands.
+//! and user from the kubeconfig, that RBAC applies to the commands, and that they read manifests as kubectl does.
 
 mod kubeconfig;
+mod manifests;
 mod permissions;
 
 use std::io::ErrorKind;
