@@ -24,6 +24,7 @@ pub mod daemon;
 pub mod dra;
 pub mod flowcontrol;
 pub mod heartbeat;
+pub mod import_hold;
 pub mod indexes;
 pub mod ingress;
 pub mod istio;

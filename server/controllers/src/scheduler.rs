@@ -42,6 +42,7 @@ use std::sync::Arc;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::PodCondition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use trireme_model::import_hold;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::scheduler;
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
@@ -65,6 +66,7 @@ const MAX_PODS_PER_PLAN: usize = 2000;
 
 /// Condition message for a pod with scheduling gates.
 const GATED_MESSAGE: &str = "Scheduling is blocked due to non-empty scheduling gates";
+const HELD_MESSAGE: &str = "Scheduling is blocked until you run `trireme import --start`";
 
 /// Condition reason for a pod that fits on no node. The scheduler emits an event when it sets this reason. It emits no
 /// event for a pod that is blocked by scheduling gates.
@@ -135,7 +137,15 @@ fn is_gated(pod: &Pod) -> bool {
         .spec
         .as_deref()
         .and_then(|spec| spec.scheduling_gates.as_ref());
-    gates.is_some_and(|gates| !gates.is_empty())
+    gates.is_some_and(|gates| !gates.is_empty()) || import_hold::is_held(&pod.metadata)
+}
+
+fn gated_message(pod: &Pod) -> &'static str {
+    if import_hold::is_held(&pod.metadata) {
+        HELD_MESSAGE
+    } else {
+        GATED_MESSAGE
+    }
 }
 
 fn priority(pod: &Pod) -> i32 {
@@ -162,7 +172,7 @@ fn queue<'a>(view: &'a View, plan: &mut Plan) -> Vec<QueueItem<'a>> {
                 view,
                 pod,
                 "SchedulingGated",
-                GATED_MESSAGE.to_owned(),
+                gated_message(pod).to_owned(),
                 None,
                 plan,
             );

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use trireme_client::{Change, Client, Informer, InformerOptions};
 use trireme_model::typed::Typed;
-use trireme_model::{kinds, meta, mirror_pod};
+use trireme_model::{import_hold, kinds, meta, mirror_pod};
 use trireme_node_lifecycle::{EventRecord, EventType, Outcome, PodRuntime, admit, manifest};
 
 pub(crate) struct Dispatcher {
@@ -140,6 +140,10 @@ impl Dispatcher {
         if is_terminal(pod.status.as_ref()) && !deleting {
             return; // The pod has already terminated and has no state on this node, so no worker task is started for it.
         }
+        if import_hold::is_held(&pod.metadata) {
+            return;
+        }
+
         let mut runtime = self.new_runtime();
         // If the pod's checkpoint was lost, reuse the start time from the pod's status in the API server.
         let reported = pod

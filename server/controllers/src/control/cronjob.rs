@@ -10,6 +10,7 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use trireme_model::cron::{self, Schedule};
+use trireme_model::import_hold;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagation};
 
@@ -57,6 +58,10 @@ impl Controller for CronJobController {
         let Some(cron) = view.cron_job(key) else {
             return plan;
         };
+        if import_hold::is_held(&cron.metadata) {
+            return plan;
+        }
+
         let spec = &cron.spec;
         let own = cron.metadata.uid.as_deref().unwrap_or_default();
         let jobs: Vec<Arc<Job>> = view

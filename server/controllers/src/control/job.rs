@@ -15,6 +15,7 @@ use std::borrow::Cow;
 
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use trireme_model::import_hold;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Absent, Action, Intent, ObjectKey, Plan};
 
@@ -111,6 +112,10 @@ impl Controller for JobController {
                 tracked
                     .map(|pod| without_finalizer(NAME, intent_reason(), pod, TRACKING_FINALIZER)),
             );
+            return plan;
+        }
+
+        if import_hold::is_held(&job.metadata) {
             return plan;
         }
 

@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service, ServiceSpec};
+use trireme_model::import_hold;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::metallb::{self, ADDRESS_FROM_POOL, PORTS_ERROR};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
@@ -144,7 +145,7 @@ fn expose(view: &View, key: &ObjectKey, service: &Service) -> Exposure {
         conditions: Vec::new(),
         event: None,
     };
-    if !is_load_balancer(service) {
+    if !is_load_balancer(service) || import_hold::is_held(&service.metadata) {
         return exposure;
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{self as core, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
+use trireme_model::import_hold;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagation};
 
@@ -42,6 +43,9 @@ impl<'a> Parent<'a> {
 
     /// Returns the workload's pods, including matching orphans that it is about to adopt. Adds writes to `plan` that
     /// adopt those orphans, and that release pods that the selector no longer matches.
+    ///
+    /// When the workload's import hold has ended, this also deletes its placeholder pods. Their replacements pass the
+    /// admission webhooks that did not run during the hold.
     pub fn claim_pods<'v>(
         &self,
         view: &'v View,
@@ -57,6 +61,12 @@ impl<'a> Parent<'a> {
         for pod in view.pods_of(uid).chain(view.orphan_pods(self.namespace())) {
             let object = &pod.metadata;
             match claim(owner, self.is_terminating(), selector, object) {
+                Claim::Owned
+                    if import_hold::is_placeholder(object) && !import_hold::is_held(owner) =>
+                {
+                    plan.push(self.delete("the workload's import hold has ended".to_owned(), pod));
+                    pods.push(pod);
+                }
                 Claim::Owned => pods.push(pod),
                 Claim::Adopt if !adopts(pod) => {}
                 Claim::Adopt => {
@@ -75,7 +85,18 @@ impl<'a> Parent<'a> {
     /// Builds an unnamed pod from the template.
     pub fn pod(&self, template: Option<&PodTemplateSpec>) -> Pod {
         let template = template.cloned().unwrap_or_default();
-        let metadata = template.metadata.unwrap_or_default();
+        let mut metadata = template.metadata.unwrap_or_default();
+        // Only the workload decides whether its pods are held, or a template could make it replace them forever.
+        if import_hold::is_held(self.metadata) {
+            let annotations = metadata.annotations.get_or_insert_default();
+            annotations.insert(
+                import_hold::ANNOTATION.to_owned(),
+                import_hold::PLACEHOLDER.to_owned(),
+            );
+        } else if let Some(annotations) = &mut metadata.annotations {
+            annotations.remove(import_hold::ANNOTATION);
+        }
+
         Pod::from(core::Pod {
             metadata: ObjectMeta {
                 namespace: Some(self.namespace().to_owned()),

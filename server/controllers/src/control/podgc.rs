@@ -9,12 +9,13 @@ use std::sync::Arc;
 
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Node;
+use trireme_model::import_hold;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Absent, Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::{Controller, disruption_condition};
 use crate::encoding::object_value;
-use crate::pod::{Pod, is_finished, is_terminating, node_of};
+use crate::pod::{Pod, is_finished, is_terminating, node_of, phase_of};
 use crate::view::{Object, View};
 
 const NAME: &str = "pod-garbage-collector";
@@ -112,7 +113,11 @@ impl Controller for PodGcController {
                         plan.requeue(wait);
                         return plan;
                     }
-                    for pod in view.pods_on(&key.name).take(MAX_DELETIONS) {
+                    // An imported pod waits for its node to join.
+                    let orphaned = view
+                        .pods_on(&key.name)
+                        .filter(|pod| !is_awaiting_start(pod));
+                    for pod in orphaned.take(MAX_DELETIONS) {
                         let node_lost = Absent {
                             kind: kinds::NODE.clone(),
                             namespace: String::new(),
@@ -145,6 +150,10 @@ impl Controller for PodGcController {
         }
         plan
     }
+}
+
+fn is_awaiting_start(pod: &Pod) -> bool {
+    import_hold::is_held(&pod.metadata) && phase_of(pod) != "Running"
 }
 
 fn is_out_of_service(node: &Arc<Node>) -> bool {

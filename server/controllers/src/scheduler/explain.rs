@@ -14,7 +14,7 @@ use super::node_state::NodeState;
 use super::rejection::Rejection;
 use super::round::{Decision, Round};
 use super::score::{self, PLUGINS};
-use super::{GATED_MESSAGE, filter, is_gated, queue, scheduler_name_of, suggestions};
+use super::{filter, gated_message, is_gated, queue, scheduler_name_of, suggestions};
 use crate::node_affinity;
 use crate::pod::{Pod, is_finished, is_terminating, node_of};
 use crate::view::{Object, View};
@@ -192,7 +192,7 @@ fn skip_reason(view: &View, pod: &Pod) -> Option<(String, Vec<String>)> {
             gate.name
         )
     });
-    is_gated(pod).then(|| (GATED_MESSAGE.to_owned(), help.collect()))
+    is_gated(pod).then(|| (gated_message(pod).to_owned(), help.collect()))
 }
 
 fn nodes(cluster: &mut Cluster<'_>, pod: &Arc<Pod>) -> Option<Vec<NodeExplanation>> {
