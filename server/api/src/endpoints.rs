@@ -2,6 +2,7 @@
 //! registry, and encode the result. They also serve non-resource paths, and proxy requests to nodes, pods and Services.
 
 pub(crate) mod grpc;
+mod import;
 mod list_body;
 mod nonresource;
 mod proxy;

@@ -7,6 +7,7 @@ mod claim_status_authorization;
 mod crd;
 mod dra;
 mod host_ownership;
+pub(crate) mod import;
 mod ingress_class;
 mod ingress_class_history;
 mod ingress_warnings;

@@ -1,7 +1,7 @@
 //! Non-resource endpoints: health, version, discovery, OpenAPI and metrics.
 
 use bytes::Bytes;
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use serde_json::{Value, json};
 use trireme_metrics::{Encoder, Labels, MetricType};
 use trireme_model::daemon::Maintenance;
@@ -13,9 +13,11 @@ use trireme_rules::{discovery, openapi};
 
 use super::Handler;
 use crate::aggregation::discovery as others;
+use crate::request::identity::Identity;
 use crate::request::offload;
+use crate::request::params::Params;
 use crate::request::respond::{self, Body, Encoding, media_ranges};
-use crate::request::route::{self, Route};
+use crate::request::route::{self, RequestInfo, Route};
 
 /// The Kubernetes API version that this server implements.
 const MAJOR: &str = "1";
@@ -44,7 +46,33 @@ fn is_expensive(kinds: &Kinds, route: &Route) -> bool {
     }
 }
 
-pub(crate) async fn serve(
+/// Authorizes and serves a non-resource path.
+pub(super) async fn authorize_and_serve(
+    handler: &Handler,
+    identity: &Identity,
+    kinds: &Kinds,
+    route: Route,
+    request: &Request<Bytes>,
+) -> Result<Response<Body>, Status> {
+    let is_public = matches!(route, Route::Health { .. } | Route::Version);
+    if !is_public {
+        let attributes = RequestInfo::non_resource(request).attributes();
+        handler
+            .registry
+            .authorizer
+            .check(identity, &attributes)
+            .await?;
+    }
+    if !matches!(*request.method(), Method::GET | Method::HEAD)
+        && !matches!(route, Route::Maintenance)
+    {
+        return Err(Status::method_not_allowed_here());
+    }
+    Params::parse(request.uri().query()).check_timeout()?;
+    serve(handler, kinds, route, request).await
+}
+
+async fn serve(
     handler: &Handler,
     kinds: &Kinds,
     route: Route,
@@ -202,7 +230,7 @@ pub(crate) async fn serve(
             }
             Ok(response)
         }
-        Route::Resource { .. } => Err(Status::internal(
+        Route::Resource { .. } | Route::Import(_) => Err(Status::internal(
             "a resource route reached the non-resource handler",
         )),
     }

@@ -19,7 +19,9 @@ use super::Handler;
 use crate::aggregation;
 use crate::auth::authenticate;
 use crate::endpoints::streaming::Streaming;
-use crate::endpoints::{list_body, nonresource, proxy, stream_proxy, transform, watch_body};
+use crate::endpoints::{
+    import, list_body, nonresource, proxy, stream_proxy, transform, watch_body,
+};
 use crate::filters::audit;
 use crate::filters::flowcontrol::{self, FlowControl, Permit};
 use crate::metrics::ResourceLabels;
@@ -259,7 +261,11 @@ async fn dispatch(
                 1,
             )
             .await?;
-        return serve_nonresource(handler, &identity, &kinds, route, &request).await;
+        if let Route::Import(step) = route {
+            record.verb = "create";
+            return Box::pin(import::serve(&caller, step, &request)).await;
+        }
+        return nonresource::authorize_and_serve(handler, &identity, &kinds, route, &request).await;
     };
     if identity.is_anonymous() {
         // Anonymous clients can only get individual objects that RBAC makes public, such as the cluster's discovery
@@ -295,32 +301,6 @@ async fn dispatch(
         respond::warn(&mut response, &[deprecation_warning]);
     }
     Ok(response)
-}
-
-/// Authorizes and serves a non-resource path.
-async fn serve_nonresource(
-    handler: &Handler,
-    identity: &Identity,
-    kinds: &Kinds,
-    route: Route,
-    request: &Request<Bytes>,
-) -> Result<Response<Body>, Status> {
-    let is_public = matches!(route, Route::Health { .. } | Route::Version);
-    if !is_public {
-        let attributes = RequestInfo::non_resource(request).attributes();
-        handler
-            .registry
-            .authorizer
-            .check(identity, &attributes)
-            .await?;
-    }
-    if !matches!(*request.method(), Method::GET | Method::HEAD)
-        && !matches!(route, Route::Maintenance)
-    {
-        return Err(Status::method_not_allowed_here());
-    }
-    Params::parse(request.uri().query()).check_timeout()?;
-    nonresource::serve(handler, kinds, route, request).await
 }
 
 /// Returns true for kinds whose delete response is the object rather than a Status, as in Kubernetes. For these kinds,

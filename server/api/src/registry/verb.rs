@@ -7,6 +7,7 @@ pub(crate) mod delete;
 pub(crate) mod delete_collection;
 pub(crate) mod get;
 pub(crate) mod guaranteed_update;
+pub(crate) mod import;
 pub(crate) mod list;
 pub(crate) mod patch;
 pub(crate) mod update;

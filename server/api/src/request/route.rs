@@ -84,6 +84,13 @@ impl Target {
     }
 }
 
+/// The endpoints below `/import/`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ImportStep {
+    Inspect,
+    Write,
+}
+
 #[derive(Debug)]
 pub(crate) enum Route {
     /// `/healthz`, `/livez`, `/readyz` and their subpaths.
@@ -92,6 +99,7 @@ pub(crate) enum Route {
     },
     Version,
     Maintenance,
+    Import(ImportStep),
     Metrics,
     /// The results of the health checks, as metrics.
     HealthMetrics,
@@ -178,6 +186,8 @@ pub(crate) fn parse(kinds: &Kinds, path: &str) -> Result<Route, Status> {
         ["readyz", check @ ..] if is_health_check(check) => Ok(Route::Health { ready: true }),
         ["version"] => Ok(Route::Version),
         ["maintenance", _] => Ok(Route::Maintenance),
+        ["import", "inspect"] => Ok(Route::Import(ImportStep::Inspect)),
+        ["import", "write"] => Ok(Route::Import(ImportStep::Write)),
         ["metrics"] => Ok(Route::Metrics),
         ["metrics", "slis"] => Ok(Route::HealthMetrics),
         [".well-known", "openid-configuration"] => Ok(Route::TokenDiscovery),
