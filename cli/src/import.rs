@@ -1,31 +1,40 @@
 //! `trireme import`: copies the objects of a Kubernetes cluster into this one. `trireme-import` decides what is copied.
 
+mod datastore;
 mod discovery;
+mod execute;
+mod plan;
 mod results;
 mod source;
+mod start;
+mod step;
 mod target;
+mod zip;
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use serde_json::Value;
+use trireme_import::{Filter, Pattern};
 
 use crate::connect::{ClusterFlags, Connection};
 use crate::output::Format;
 use crate::rest::RestClient;
 use results::{Outcome, Results};
+use source::Source;
+use step::Policy;
+use target::Target;
 
 /// Enough for a page of the largest objects.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Read the source cluster from this etcd snapshot
+    /// Read the source cluster from this etcd snapshot or k3s `state.db`, which can be a zip or gzip file
     #[arg(
         long,
         value_name = "FILE",
-        required_unless_present = "kubeconfig",
+        required_unless_present_any = ["kubeconfig", "start"],
         conflicts_with = "kubeconfig"
     )]
     etcd_snapshot: Option<PathBuf>,
@@ -44,6 +53,17 @@ pub struct Options {
     /// Data directory of a server of the Trireme cluster, or of `trireme up`
     #[arg(long)]
     data: Option<PathBuf>,
+    /// Leave out the objects that match `KIND`, `KIND/NAME` or `KIND/NAMESPACE/NAME`, in which `*` matches any text
+    #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
+    exclude: Vec<Pattern>,
+    /// Take the matching objects even if they are excluded, or skipped by default
+    #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
+    include: Vec<Pattern>,
+    #[command(flatten)]
+    policy: Policy,
+    /// Start the workloads that earlier imports have put on hold
+    #[arg(long, conflicts_with_all = ["etcd_snapshot", "encryption_config", "kubeconfig", "context"])]
+    start: bool,
     /// List what would be imported, skipped or rejected, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -53,20 +73,40 @@ pub struct Options {
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let target = connect_to_target(&options).await?;
+    let connection = connect_to_target(&options).await?;
+    let mut target = Target::connect(rest_client(&connection)).await?;
     let mut results = Results::new(options.output);
+    let filter = Filter {
+        include: options.include.clone(),
+        exclude: options.exclude.clone(),
+    };
 
-    let objects = read_source(&options, &target, &mut results).await?;
-    target::import(rest_client(&target), objects, options.dry_run, &mut results)
-        .await
-        .context("the import was interrupted; run the same command again to continue")?;
+    let summary = if options.start {
+        start::start(&mut target, &filter, options.dry_run, &mut results).await?;
+        results.start_summary()
+    } else {
+        let source = read_source(&options, &connection, &mut results).await?;
+        results.add(
+            Outcome::Skipped,
+            "Event",
+            "events describe the source's past, and expire",
+        );
+        let items = plan::select(source, &filter, &mut results)?;
+        import(&options, &mut target, items, &mut results).await?;
+        results.summary()
+    };
 
     let mode = if options.dry_run {
         " (dry run: nothing was changed)"
     } else {
         ""
     };
-    eprintln!("{}{mode}", results.summary());
+    eprintln!("{summary}{mode}");
+    if !options.start && !options.dry_run {
+        eprintln!(
+            "Imported workloads are on hold. Stop them in the source, and then run `trireme import --start`."
+        );
+    }
 
     let rejected = results.count(Outcome::Rejected);
     ensure!(
@@ -74,6 +114,25 @@ pub async fn run(options: Options) -> Result<()> {
         "{rejected} object(s) were rejected; fix the causes and run the command again"
     );
     Ok(())
+}
+
+async fn import(
+    options: &Options,
+    target: &mut Target<'_>,
+    items: Vec<step::Item>,
+    results: &mut Results,
+) -> Result<()> {
+    let steps = plan::plan(target, &options.policy, items).await?;
+    if options.dry_run {
+        for step in &steps {
+            execute::report(step, results);
+        }
+        return Ok(());
+    }
+
+    execute::execute(target, &options.policy, steps, results)
+        .await
+        .context("the import was interrupted; run the same command again to continue")
 }
 
 /// Selects the target, and verifies that it is a Trireme cluster. The default kubeconfig may well be that of the
@@ -93,12 +152,12 @@ async fn connect_to_target(options: &Options) -> Result<Connection> {
     Ok(target)
 }
 
-/// Returns the objects to import, from the snapshot or from the running source cluster.
+/// Returns the objects of the snapshot or of the running source cluster.
 async fn read_source(
     options: &Options,
     target: &Connection,
     results: &mut Results,
-) -> Result<Vec<Value>> {
+) -> Result<Source> {
     if let Some(snapshot) = &options.etcd_snapshot {
         return source::read_snapshot(snapshot, options.encryption_config.as_deref(), results);
     }

@@ -49,10 +49,6 @@ impl Rejection {
         self.status == StatusCode::CONFLICT
     }
 
-    pub fn is_forbidden(&self) -> bool {
-        self.status == StatusCode::FORBIDDEN
-    }
-
     fn is_transient(&self) -> bool {
         matches!(
             self.status,
@@ -153,10 +149,6 @@ impl<'a> RestClient<'a> {
         self.call(Method::POST, path, Some(object)).await
     }
 
-    pub async fn merge_patch(&mut self, path: &str, patch: &Value) -> Result<Reply> {
-        self.call(Method::PATCH, path, Some(patch)).await
-    }
-
     /// Sends a JSON request, and retries it while the server is unreachable or overloaded. A write that is retried may
     /// already have had its effect.
     ///
@@ -191,13 +183,8 @@ impl<'a> RestClient<'a> {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Reply> {
-        let content_type = match method {
-            Method::PATCH => "application/merge-patch+json",
-            _ => "application/json",
-        };
-
         let request = self.request(method, path).await?;
-        let request = json_request(request, content_type, body)?;
+        let request = json_request(request, "application/json", body)?;
         let response = self.send(request).await?;
         decode_reply(&response)
     }

@@ -1,4 +1,4 @@
-//! API discovery, for the source and the target alike.
+//! API discovery and listing, for the source and the target alike.
 
 use std::collections::BTreeMap;
 
@@ -7,35 +7,16 @@ use serde_json::Value;
 
 use crate::rest::{Rejection, RestClient, escape, items};
 
-/// The resources of one API version, by kind.
-pub type Resources = BTreeMap<String, Resource>;
+const PAGE_OBJECTS: u32 = 100;
 
-/// A resource whose objects can be listed and created.
-#[derive(Clone)]
-pub struct Resource {
-    /// The path of the API version, such as `/apis/apps/v1`.
-    version_path: String,
-    plural: String,
-    pub has_status_subresource: bool,
-}
+/// The paths of the collections of one API version, by kind.
+pub type Resources = BTreeMap<String, String>;
 
-impl Resource {
-    /// Returns the path of the objects in `namespace`, or of all objects if `namespace` is empty.
-    pub fn collection_path(&self, namespace: &str) -> String {
-        let Resource {
-            version_path,
-            plural,
-            ..
-        } = self;
-        if namespace.is_empty() {
-            format!("{version_path}/{plural}")
-        } else {
-            format!("{version_path}/namespaces/{}/{plural}", escape(namespace))
-        }
-    }
-
-    pub fn object_path(&self, namespace: &str, name: &str) -> String {
-        format!("{}/{}", self.collection_path(namespace), escape(name))
+/// Returns the path of an API version, such as `/apis/apps/v1`.
+pub fn version_path(api_version: &str) -> String {
+    match api_version.split_once('/') {
+        Some((group, version)) => format!("/apis/{}/{}", escape(group), escape(version)),
+        None => format!("/api/{}", escape(api_version)),
     }
 }
 
@@ -44,10 +25,7 @@ pub async fn discover(
     client: &mut RestClient<'_>,
     api_version: &str,
 ) -> Result<Result<Resources, Rejection>> {
-    let version_path = match api_version.split_once('/') {
-        Some((group, version)) => format!("/apis/{}/{}", escape(group), escape(version)),
-        None => format!("/api/{}", escape(api_version)),
-    };
+    let version_path = version_path(api_version);
     let reply = client.get(&version_path).await?;
     Ok(reply.map(|list| parse_resource_list(&version_path, &list)))
 }
@@ -63,14 +41,7 @@ fn parse_resource_list(version_path: &str, list: &Value) -> Resources {
             && let Some(name) = entry["name"].as_str()
             && let Some(kind) = entry["kind"].as_str()
         {
-            let plural = escape(name);
-            let status_name = format!("{plural}/status");
-            let resource = Resource {
-                version_path: version_path.to_owned(),
-                plural,
-                has_status_subresource: entries.iter().any(|other| other["name"] == status_name),
-            };
-            resources.insert(kind.to_owned(), resource);
+            resources.insert(kind.to_owned(), format!("{version_path}/{}", escape(name)));
         }
     }
     resources
@@ -80,4 +51,31 @@ fn supports_verb(entry: &Value, verb: &str) -> bool {
     items(&entry["verbs"])
         .iter()
         .any(|supported| supported == verb)
+}
+
+/// Lists a collection page by page, and passes each object to `visit`. Fails if the server is unreachable.
+pub async fn list(
+    client: &mut RestClient<'_>,
+    path: &str,
+    visit: &mut dyn FnMut(Value),
+) -> Result<Result<(), Rejection>> {
+    let mut continue_token = String::new();
+    loop {
+        let page_path = format!("{path}?limit={PAGE_OBJECTS}&continue={continue_token}");
+        let page = match client.get(&page_path).await? {
+            Ok(page) => page,
+            Err(rejection) => return Ok(Err(rejection)),
+        };
+
+        for item in items(&page["items"]) {
+            if item.is_object() {
+                visit(item.clone());
+            }
+        }
+
+        continue_token = escape(page["metadata"]["continue"].as_str().unwrap_or_default());
+        if continue_token.is_empty() {
+            return Ok(Ok(()));
+        }
+    }
 }

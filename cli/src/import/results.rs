@@ -11,12 +11,16 @@ use crate::output::Format;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
     Imported,
-    /// The target already has an object with that name.
+    /// The target keeps its object with that name.
     Exists,
     /// The object is deliberately left out.
     Skipped,
     /// The object could not be read from the source, or the target did not accept it.
     Rejected,
+    /// `--start` has removed the object's hold.
+    Started,
+    /// `--start` has left the object on hold.
+    Held,
 }
 
 impl Outcome {
@@ -26,6 +30,8 @@ impl Outcome {
             Outcome::Exists => "exists",
             Outcome::Skipped => "skipped",
             Outcome::Rejected => "rejected",
+            Outcome::Started => "started",
+            Outcome::Held => "held",
         }
     }
 }
@@ -65,6 +71,15 @@ impl Results {
 
     pub fn count(&self, outcome: Outcome) -> usize {
         self.counts.get(&outcome).copied().unwrap_or(0)
+    }
+
+    pub fn start_summary(&self) -> String {
+        format!(
+            "{} started, {} still held, {} rejected",
+            self.count(Outcome::Started),
+            self.count(Outcome::Held),
+            self.count(Outcome::Rejected)
+        )
     }
 
     pub fn summary(&self) -> String {

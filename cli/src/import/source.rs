@@ -1,4 +1,4 @@
-//! Reads all objects of the source, before anything is written. Reports the objects that are skipped.
+//! Reads all objects of the source, before anything is written. Reports the objects that cannot be read.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -7,38 +7,49 @@ use std::path::Path;
 
 use anyhow::{Context, Result, anyhow};
 use serde_json::Value;
-use trireme_import::{Keys, SkipReason};
+use trireme_import::Keys;
 use trireme_model::meta;
 
-use super::discovery::discover;
-use super::results::{Outcome, Results, describe};
-use crate::rest::{Rejection, RestClient, escape, items};
+use super::datastore;
+use super::discovery::{discover, list};
+use super::results::{Outcome, Results};
+use crate::rest::{Rejection, RestClient, items};
 
-const PAGE_OBJECTS: u32 = 100;
+const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
 const MAX_ENCRYPTION_CONFIG_BYTES: u64 = 1 << 20;
 const CRDS_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const API_SERVICES_PATH: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 
-/// Returns the objects to import from an etcd snapshot.
+#[derive(Default)]
+pub struct Source {
+    pub objects: Vec<Value>,
+    /// The UIDs of the objects that are encrypted at rest. The API of a running cluster does not reveal them.
+    pub encrypted_uids: BTreeSet<String>,
+}
+
+/// Returns the objects of an etcd snapshot or of k3s's SQLite database.
 pub fn read_snapshot(
     snapshot: &Path,
     encryption_config: Option<&Path>,
     results: &mut Results,
-) -> Result<Vec<Value>> {
+) -> Result<Source> {
     let read_error = |path: &Path| format!("failed to read {}", path.display());
     let keys = match encryption_config {
         Some(path) => read_keys(path).with_context(|| read_error(path))?,
         None => Keys::default(),
     };
-    let stored_values = File::open(snapshot)
-        .map_err(trireme_import::Error::Io)
-        .and_then(trireme_import::read_snapshot)
-        .with_context(|| read_error(snapshot))?;
+    let stored_values = datastore::read(snapshot).with_context(|| read_error(snapshot))?;
 
-    let mut objects = Vec::new();
+    let mut source = Source::default();
     for (key, value) in stored_values {
+        let is_encrypted = value.starts_with(ENCRYPTED_PREFIX);
         match trireme_import::decode(&key, value, &keys) {
-            Ok(object) => objects.extend(unless_skipped(object, results)),
+            Ok(object) => {
+                if is_encrypted {
+                    source.encrypted_uids.insert(meta::uid(&object).to_owned());
+                }
+                source.objects.push(object);
+            }
             Err(error) => {
                 let name = key.trim_start_matches("/registry/");
                 results.add(Outcome::Rejected, name, &error.to_string());
@@ -46,8 +57,7 @@ pub fn read_snapshot(
         }
     }
 
-    skip_dependents(&mut objects, results);
-    Ok(objects)
+    Ok(source)
 }
 
 fn read_keys(path: &Path) -> Result<Keys, trireme_import::Error> {
@@ -58,11 +68,8 @@ fn read_keys(path: &Path) -> Result<Keys, trireme_import::Error> {
     Keys::parse(&bytes)
 }
 
-/// Returns the objects to import from a running cluster.
-pub async fn read_cluster(
-    client: &mut RestClient<'_>,
-    results: &mut Results,
-) -> Result<Vec<Value>> {
+/// Returns the objects of a running cluster.
+pub async fn read_cluster(client: &mut RestClient<'_>, results: &mut Results) -> Result<Source> {
     let mut objects = Vec::new();
     // Several versions of a group can serve the same objects. The first version that serves a kind is used.
     let mut listed_kinds = BTreeSet::new();
@@ -71,17 +78,16 @@ pub async fn read_cluster(
         let group = version.group();
         let resources = discover(client, &version.api_version).await?;
 
-        for (kind, resource) in resources.map_err(unreadable_source)? {
+        for (kind, path) in resources.map_err(unreadable_source)? {
             if !version.includes(&kind) || !listed_kinds.insert((group.to_owned(), kind.clone())) {
                 continue;
             }
 
-            let path = resource.collection_path("");
             let listed = list(client, &path, &mut |mut object| {
                 // The items of a built-in kind's list have no type fields.
                 object["apiVersion"] = version.api_version.as_str().into();
                 object["kind"] = kind.as_str().into();
-                objects.extend(unless_skipped(object, results));
+                objects.push(object);
             })
             .await?;
 
@@ -95,8 +101,10 @@ pub async fn read_cluster(
         }
     }
 
-    skip_dependents(&mut objects, results);
-    Ok(objects)
+    Ok(Source {
+        objects,
+        ..Source::default()
+    })
 }
 
 /// An API version in which objects are read from the source.
@@ -133,7 +141,7 @@ async fn versions_to_read(
     client: &mut RestClient<'_>,
     results: &mut Results,
 ) -> Result<Vec<SourceVersion>> {
-    // Custom resources are read in their storage version, because the target cannot call conversion webhooks yet.
+    // Custom resources are read in their storage version, because the target stores them without conversion.
     let mut versions = crd_storage_versions(client).await?;
     versions.push(SourceVersion::with_all_kinds("v1"));
 
@@ -189,87 +197,10 @@ async fn aggregated_groups(client: &mut RestClient<'_>) -> Result<BTreeSet<Strin
     Ok(groups)
 }
 
-/// Lists a collection page by page, and passes each object to `visit`. Fails if the server is unreachable.
-async fn list(
-    client: &mut RestClient<'_>,
-    path: &str,
-    visit: &mut dyn FnMut(Value),
-) -> Result<Result<(), Rejection>> {
-    let mut continue_token = String::new();
-    loop {
-        let page_path = format!("{path}?limit={PAGE_OBJECTS}&continue={continue_token}");
-        let page = match client.get(&page_path).await? {
-            Ok(page) => page,
-            Err(rejection) => return Ok(Err(rejection)),
-        };
-
-        for item in items(&page["items"]) {
-            if item.is_object() {
-                visit(item.clone());
-            }
-        }
-
-        continue_token = escape(text(&page["metadata"]["continue"]));
-        if continue_token.is_empty() {
-            return Ok(Ok(()));
-        }
-    }
-}
-
 fn unreadable_source(rejection: Rejection) -> anyhow::Error {
     anyhow!("failed to read the source, which needs an administrator's kubeconfig: {rejection}")
 }
 
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
-}
-
-/// Returns `object` if it should be imported. Otherwise reports it as skipped.
-fn unless_skipped(object: Value, results: &mut Results) -> Option<Value> {
-    let Some(reason) = trireme_import::skip_reason(&object) else {
-        return Some(object);
-    };
-    results.add(Outcome::Skipped, &describe(&object), &reason.to_string());
-    None
-}
-
-/// Removes the objects that are skipped because of another object: the Endpoints of a Service with a selector, and the
-/// objects in a namespace that is not imported.
-fn skip_dependents(objects: &mut Vec<Value>, results: &mut Results) {
-    let mut services_with_selector = BTreeSet::new();
-    let mut namespaces = BTreeSet::new();
-    for object in objects.iter() {
-        match (meta::api_version(object), meta::kind(object)) {
-            ("v1", "Service") if object["spec"]["selector"].is_object() => {
-                services_with_selector.insert(namespace_and_name(object));
-            }
-            ("v1", "Namespace") => {
-                namespaces.insert(meta::name(object).to_owned());
-            }
-            _ => {}
-        }
-    }
-
-    objects.retain(|object| {
-        let namespace = meta::namespace(object);
-        let is_generated = meta::kind(object) == "Endpoints"
-            && services_with_selector.contains(&namespace_and_name(object));
-
-        let reason = if is_generated {
-            SkipReason::Generated.to_string()
-        } else if !namespace.is_empty() && !namespaces.contains(namespace) {
-            "its namespace is not imported".to_owned()
-        } else {
-            return true;
-        };
-        results.add(Outcome::Skipped, &describe(object), &reason);
-        false
-    });
-}
-
-fn namespace_and_name(object: &Value) -> (String, String) {
-    (
-        meta::namespace(object).to_owned(),
-        meta::name(object).to_owned(),
-    )
 }

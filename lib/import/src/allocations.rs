@@ -3,8 +3,8 @@
 use serde_json::Value;
 use trireme_model::meta;
 
+use crate::change::Change;
 use crate::object::{is_kubernetes, remove_fields};
-use crate::preparation::Change;
 
 /// The fields that determine the cluster IPs of a Service.
 const CLUSTER_IP_FIELDS: [&str; 4] = [

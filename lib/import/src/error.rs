@@ -49,8 +49,13 @@ pub enum ForeignFile {
     #[error(", but a compressed file; unpack it first")]
     Compressed,
     /// An SQLite database, such as the default datastore of K3s.
-    #[error(", but an SQLite database; import from the running cluster with --kubeconfig")]
+    #[error(", but an SQLite database")]
     Sqlite,
+    /// An SQLite database that does not have kine's table.
+    #[error(
+        ", but an SQLite database without k3s's table `kine`; check that its -wal file is next to it"
+    )]
+    OtherSqlite,
     /// A bbolt database that does not have etcd's bucket.
     #[error(", but another bbolt database")]
     OtherDatabase,
@@ -62,6 +67,12 @@ pub enum ForeignFile {
 /// The inconsistency that was found in a damaged snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
+    /// The header of an SQLite database has an impossible page size.
+    #[error("its header is invalid")]
+    InvalidHeader,
+    /// The header of an SQLite write-ahead log is incomplete or corrupt, or has another page size than the database.
+    #[error("the header of its -wal file is invalid")]
+    InvalidWal,
     /// Neither of the two meta pages matches its checksum.
     #[error("no meta page is valid")]
     NoValidMetaPage,
@@ -83,7 +94,7 @@ pub enum Damage {
     /// Two key-value pairs of a leaf page share bytes.
     #[error("two elements overlap")]
     OverlappingElements,
-    /// A value in etcd's bucket is not an `mvccpb.KeyValue`.
+    /// A value in etcd's bucket is not an `mvccpb.KeyValue`, or a row of kine's table cannot be decoded.
     #[error("a revision is malformed")]
     MalformedRevision,
     /// The file ends within the SHA-256 hash that follows the database.

@@ -1,132 +1,194 @@
-//! The changes that an object needs before it can be created in another cluster.
-
-use std::fmt;
+//! The changes that an object needs before it can be stored in another cluster.
 
 use serde_json::{Value, json};
-use trireme_model::meta;
+use trireme_model::kinds::{self, Kind, Kinds};
+use trireme_model::{import_hold, meta, volumes};
 
-use crate::object::{is_kubernetes, remove_fields};
+use crate::change::Change;
+use crate::object::{built_in_kind, group, has_finished, items, remove_fields};
 
-/// The metadata that is valid only in the source. It includes the owner references, because their UIDs change.
-const SOURCE_METADATA: [&str; 6] = [
-    "uid",
+/// The kinds that can have the import hold. Controllers precede their dependents.
+pub const HELD_KINDS: [&Kind; 10] = [
+    kinds::SERVICE,
+    kinds::DEPLOYMENT,
+    kinds::STATEFUL_SET,
+    kinds::DAEMON_SET,
+    kinds::CRON_JOB,
+    kinds::REPLICATION_CONTROLLER,
+    kinds::REPLICA_SET,
+    kinds::CONTROLLER_REVISION,
+    kinds::JOB,
+    kinds::POD,
+];
+
+/// The metadata that is not written with the object. Owner references follow when the owners exist, because the garbage
+/// collector would delete the object before that.
+const REMOVED_METADATA: [&str; 5] = [
     "resourceVersion",
-    "generation",
-    "creationTimestamp",
     "selfLink",
     "ownerReferences",
+    "deletionTimestamp",
+    "deletionGracePeriodSeconds",
 ];
-/// The labels in which the API server records the UID of a Job.
-const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
-/// The annotations that mark a PersistentVolumeClaim as bound.
-const CLAIM_BINDING_ANNOTATIONS: [&str; 2] = [
-    "pv.kubernetes.io/bind-completed",
-    "pv.kubernetes.io/bound-by-controller",
-];
+/// The annotation that marks a PersistentVolumeClaim as bound.
+const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+const LOAD_BALANCER_FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 
-/// A difference between an imported object and its original that the user should know about.
+/// Removes the fields that are valid only in the source, and puts workloads on hold.
 ///
-/// `Display` prints a phrase that is written to follow the object's name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
-    /// A Job loses its progress.
-    JobRestarts,
-    /// The target issues a new token for a service account token Secret.
-    NewToken,
-    /// The reclaim policy of a PersistentVolume becomes `Retain`.
-    VolumeRetained,
-    /// The target allocates new cluster IPs for a Service.
-    NewClusterIp,
-    /// The target allocates a new health check node port for a Service.
-    NewHealthCheckNodePort,
-    /// The target allocates a new node port for one port of a Service.
-    NewNodePort,
-}
-
-impl fmt::Display for Change {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Change::JobRestarts => "starts from the beginning",
-            Change::NewToken => "gets a new token",
-            Change::VolumeRetained => {
-                "its reclaim policy is now Retain, because the source may still use the data"
-            }
-            Change::NewClusterIp => {
-                "gets a new address, because its own is taken or outside the Service CIDR"
-            }
-            Change::NewHealthCheckNodePort => "gets a new health check node port",
-            Change::NewNodePort => {
-                "gets a new node port, because its own is taken or outside the range"
-            }
-        })
+/// Returns the changes that the user should know about.
+pub fn prepare(object: &mut Value) -> Vec<Change> {
+    let mut changes = Vec::new();
+    match built_in_kind(object) {
+        "Pod" => changes.extend(prepare_pod(object)),
+        "Job" if !has_finished(object) => changes.push(prepare_unfinished_job(object)),
+        "Secret" if object["type"] == "kubernetes.io/service-account-token" => {
+            changes.push(remove_token(object))
+        }
+        "Service" if is_load_balancer(object) => changes.push(detach_load_balancer(object)),
+        "PersistentVolume" => changes.extend(prepare_volume(object)),
+        // The target binds the claim to its volume again.
+        "PersistentVolumeClaim" => {
+            remove_fields(object, "/metadata/annotations", &[BIND_COMPLETED])
+        }
+        "VolumeSnapshotContent" if object["spec"]["deletionPolicy"] == "Delete" => {
+            object["spec"]["deletionPolicy"] = json!("Retain");
+            changes.push(Change::SnapshotRetained);
+        }
+        _ if group(object) == "metallb.io" && meta::kind(object) == "IPAddressPool" => {
+            changes.push(Change::SharedAddressPool)
+        }
+        _ => {}
     }
+
+    if meta::deletion_timestamp(object).is_some() {
+        changes.push(Change::DeletionCancelled);
+    }
+    if needs_hold(object) {
+        meta::set_annotation(object, import_hold::ANNOTATION, import_hold::IMPORTED);
+        changes.push(Change::Held);
+    }
+    remove_fields(object, "/metadata", &REMOVED_METADATA);
+    remove_observed_status(object);
+    changes
 }
 
-/// Removes the fields that are valid only in the source, such as UIDs, owner references and the node of a pod.
-///
-/// Returns the change that the user should know about, if any.
-pub fn prepare(object: &mut Value) -> Option<Change> {
-    remove_fields(object, "/metadata", &SOURCE_METADATA);
-    if !is_kubernetes(object) {
+/// Moves a StorageClass from local-path-provisioner to Trireme's provisioner. Other objects are not changed.
+pub fn use_built_in_provisioner(object: &mut Value) -> Option<Change> {
+    if built_in_kind(object) != "StorageClass" || object["provisioner"] != "rancher.io/local-path" {
         return None;
     }
+    object["provisioner"] = volumes::LOCAL_PATH.into();
+    Some(Change::BuiltInProvisioner)
+}
 
-    match meta::kind(object) {
-        "Pod" => {
-            remove_fields(object, "/spec", &["nodeName", "ephemeralContainers"]);
-            None
-        }
-        "Job" if object["spec"]["manualSelector"] != true => {
-            remove_generated_selector(object);
-            Some(Change::JobRestarts)
-        }
-        "Secret" if object["type"] == "kubernetes.io/service-account-token" => {
-            remove_token(object);
-            Some(Change::NewToken)
-        }
-        "PersistentVolumeClaim" => {
-            prepare_claim(object);
-            None
-        }
-        "PersistentVolume" => prepare_volume(object),
-        _ => None,
+fn needs_hold(object: &Value) -> bool {
+    match built_in_kind(object) {
+        "Service" => is_load_balancer(object),
+        "Job" => !has_finished(object),
+        // A revision only inherits the annotation from a held workload.
+        "ControllerRevision" => false,
+        kind => HELD_KINDS
+            .iter()
+            .any(|held| held.is_named_by(meta::api_version(object), kind)),
     }
 }
 
-/// Removes the selector and the labels that the source generated from a Job's UID.
-fn remove_generated_selector(job: &mut Value) {
-    remove_fields(job, "/spec", &["selector"]);
-    remove_fields(job, "/metadata/labels", &JOB_UID_LABELS);
-    remove_fields(job, "/spec/template/metadata/labels", &JOB_UID_LABELS);
+/// Removes the status that the target's controllers observe again, and keeps the status that records history.
+fn remove_observed_status(object: &mut Value) {
+    let is_built_in = Kinds::built_in()
+        .find_kind(meta::api_version(object), meta::kind(object))
+        .is_some();
+    match built_in_kind(object) {
+        _ if !is_built_in => {}
+        "CustomResourceDefinition" | "Job" | "CronJob" => {}
+        "Pod" if has_finished(object) => {}
+        "PersistentVolume" if is_released(object) => {}
+        "Deployment" | "DaemonSet" | "StatefulSet" => {
+            if let Some(Value::Object(status)) = object.get_mut("status") {
+                status.retain(|field, _| {
+                    matches!(field.as_str(), "collisionCount" | "currentRevision")
+                });
+            }
+        }
+        _ => remove_fields(object, "", &["status"]),
+    }
+}
+
+fn prepare_pod(pod: &mut Value) -> Vec<Change> {
+    let mut changes = Vec::new();
+    if meta::controller_of(pod).is_some() {
+        remove_fields(pod, "/spec", &["nodeName"]);
+        changes.push(Change::PodKeepsRevision);
+    }
+    if pod.pointer("/spec/ephemeralContainers/0").is_some() {
+        remove_fields(pod, "/spec", &["ephemeralContainers"]);
+        remove_fields(pod, "/status", &["ephemeralContainerStatuses"]);
+        changes.push(Change::EphemeralContainersRemoved);
+    }
+    if meta::annotation(pod, "sidecar.istio.io/status").is_some() && !has_finished(pod) {
+        changes.push(Change::SourceSidecar);
+    }
+    changes
+}
+
+/// Keeps the progress of a Job, and removes what refers to its pods in the source.
+fn prepare_unfinished_job(job: &mut Value) -> Change {
+    for counter in ["succeeded", "failed"] {
+        let counted = job
+            .pointer(&format!("/status/{counter}"))
+            .and_then(Value::as_u64);
+        let uncounted = job
+            .pointer(&format!("/status/uncountedTerminatedPods/{counter}"))
+            .map_or(0, |uids| items(uids).len() as u64);
+        if uncounted > 0 {
+            job["status"][counter] = counted.unwrap_or(0).saturating_add(uncounted).into();
+        }
+    }
+
+    let pod_fields = [
+        "active",
+        "ready",
+        "terminating",
+        "uncountedTerminatedPods",
+        "startTime",
+    ];
+    remove_fields(job, "/status", &pod_fields);
+    Change::JobResumes
 }
 
 /// Removes the source's credentials from a service account token Secret, so that the target fills in its own.
-fn remove_token(secret: &mut Value) {
+fn remove_token(secret: &mut Value) -> Change {
     remove_fields(secret, "/data", &["token", "ca.crt"]);
     remove_fields(
         secret,
         "/metadata/annotations",
         &["kubernetes.io/service-account.uid"],
     );
+    Change::NewToken
 }
 
-/// Lets the target bind a claim to its volume again.
-fn prepare_claim(claim: &mut Value) {
-    remove_fields(claim, "/metadata/annotations", &CLAIM_BINDING_ANNOTATIONS);
+fn is_load_balancer(service: &Value) -> bool {
+    service["spec"]["type"] == "LoadBalancer"
+}
 
-    // The target's default StorageClass would not match the volume.
-    let spec = &claim["spec"];
-    if spec["volumeName"].is_string() && spec["storageClassName"].is_null() {
-        claim["spec"]["storageClassName"] = json!("");
-    }
+/// Removes the finalizer of the source's load balancer, which would block the deletion of the Service forever.
+fn detach_load_balancer(service: &mut Value) -> Change {
+    let mut finalizers = meta::finalizers(service);
+    finalizers.retain(|finalizer| finalizer != LOAD_BALANCER_FINALIZER);
+    meta::set_finalizers(service, &finalizers);
+    Change::NewLoadBalancer
+}
+
+fn is_released(volume: &Value) -> bool {
+    let phase = &volume["status"]["phase"];
+    phase == "Released" || phase == "Failed"
 }
 
 /// Lets the target bind a volume to its claim again, and prevents the target from deleting the volume's data.
 fn prepare_volume(volume: &mut Value) -> Option<Change> {
     // A released volume keeps its claim's UID, so that no new claim of that name gets its data.
-    let phase = &volume["status"]["phase"];
-    let is_released = phase == "Released" || phase == "Failed";
-    if !is_released {
+    if !is_released(volume) {
         remove_fields(volume, "/spec/claimRef", &["uid", "resourceVersion"]);
     }
 

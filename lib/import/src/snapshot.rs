@@ -47,16 +47,12 @@ pub fn read_snapshot(mut file: impl Read + Seek) -> Result<BTreeMap<String, Vec<
         state.apply(revision, change)
     })?;
     verify_hash(file, length)?;
-
-    if state.objects.is_empty() {
-        return Err(Error::NotKubernetes);
-    }
-    Ok(state.objects)
+    state.into_objects()
 }
 
 /// The objects that exist after the revisions that have been read so far.
 #[derive(Default)]
-struct State {
+pub(crate) struct State {
     objects: BTreeMap<String, Vec<u8>>,
     /// The total size of the keys and values in `objects`.
     bytes: usize,
@@ -67,13 +63,28 @@ impl State {
     fn apply(&mut self, revision: &[u8], change: &[u8]) -> Result<(), Error> {
         let KeyValue { key, value } =
             KeyValue::decode(change).map_err(|_| Damage::MalformedRevision)?;
-        let key = String::from_utf8_lossy(&key).into_owned();
+        let is_put = revision.len() == PUT_REVISION_BYTES;
+        self.set(&key, is_put.then_some(value))
+    }
+
+    /// Returns the objects by their etcd keys. Fails if there are none.
+    pub fn into_objects(self) -> Result<BTreeMap<String, Vec<u8>>, Error> {
+        if self.objects.is_empty() {
+            return Err(Error::NotKubernetes);
+        }
+        Ok(self.objects)
+    }
+
+    /// Sets the value of a key, or deletes the key.
+    pub fn set(&mut self, key: &[u8], value: Option<Vec<u8>>) -> Result<(), Error> {
+        let key = String::from_utf8_lossy(key).into_owned();
 
         if let Some(previous) = self.objects.remove(&key) {
             self.bytes -= key.len() + previous.len();
         }
-        let is_put = revision.len() == PUT_REVISION_BYTES;
-        if is_put && is_object_key(&key) {
+        if let Some(value) = value
+            && is_object_key(&key)
+        {
             self.bytes += key.len() + value.len();
             self.objects.insert(key, value);
         }
@@ -97,7 +108,7 @@ fn is_object_key(key: &str) -> bool {
 }
 
 /// Verifies the SHA-256 hash with which a snapshot ends. The `db` file of a member has no hash.
-fn verify_hash(mut file: impl Read + Seek, length: u64) -> Result<(), Error> {
+pub(crate) fn verify_hash(mut file: impl Read + Seek, length: u64) -> Result<(), Error> {
     match length % DATABASE_ALIGNMENT_BYTES {
         0 => return Ok(()),
         SHA256_BYTES => {}

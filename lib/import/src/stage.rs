@@ -12,16 +12,17 @@ pub enum Stage {
     Definitions,
     /// Namespaces, which must exist before the objects in them.
     Namespaces,
-    /// The objects that admission reads when it admits other objects, such as ServiceAccounts and PriorityClasses.
+    /// The objects that controllers read when other objects appear, such as ServiceAccounts and volumes. Services are
+    /// among them, so that no generated Service takes their addresses.
     Prerequisites,
     /// All objects that belong to no other stage, including custom resources.
     Others,
-    /// ReplicaSets, ControllerRevisions and Jobs. They precede their owners, which would otherwise create new ones.
+    /// ReplicaSets, ControllerRevisions, Jobs and pods. They precede their owners, which would otherwise create new ones.
     Revisions,
-    /// Pods and their controllers. They come late, so that an operator starts after its custom resources exist.
+    /// The controllers of pods.
     Workloads,
-    /// Quotas, admission webhooks and policies, and APIServices. They come last, because they could reject objects that
-    /// the source has accepted, or call pods that do not run yet.
+    /// Quotas, admission webhooks and policies, and APIServices. They come last, because they could call pods that do not
+    /// run yet.
     Policies,
 }
 
@@ -36,14 +37,11 @@ impl Stage {
             "CustomResourceDefinition" => Stage::Definitions,
             "Namespace" => Stage::Namespaces,
             "ServiceAccount" | "PriorityClass" | "RuntimeClass" | "StorageClass"
-            | "PersistentVolume" => Stage::Prerequisites,
-            "ReplicaSet" | "ControllerRevision" | "Job" => Stage::Revisions,
-            "Deployment"
-            | "StatefulSet"
-            | "DaemonSet"
-            | "CronJob"
-            | "ReplicationController"
-            | "Pod" => Stage::Workloads,
+            | "PersistentVolume" | "Service" => Stage::Prerequisites,
+            "ReplicaSet" | "ControllerRevision" | "Job" | "Pod" => Stage::Revisions,
+            "Deployment" | "StatefulSet" | "DaemonSet" | "CronJob" | "ReplicationController" => {
+                Stage::Workloads
+            }
             "ResourceQuota" | "APIService" => Stage::Policies,
             _ if group(object) == "admissionregistration.k8s.io" => Stage::Policies,
             _ => Stage::Others,

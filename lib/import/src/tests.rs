@@ -24,7 +24,7 @@ fn damage_is_reported_with_its_cause() {
         assert!(error(&SNAPSHOT[..length]).contains("truncated"), "{length}");
     }
     assert!(error(&[SNAPSHOT, &[0; 32]].concat()).contains("checksum does not match"));
-    assert!(error(b"SQLite format 3").contains("--kubeconfig"));
+    assert!(error(b"SQLite format 3").contains("an SQLite database"));
     assert!(error(b"").contains("not an etcd snapshot"));
     // Make the branch page its own first child.
     let mut cyclic = SNAPSHOT.to_vec();
@@ -41,9 +41,19 @@ fn an_add_on_is_skipped_and_a_namesake_is_not() {
             "rbac.authorization.k8s.io/v1",
             "ClusterRole",
             "",
-            "system:coredns",
-            true,
+            "k3s-admins",
+            false,
         ),
+        ("batch/v1", "CronJob", "kube-system", "k3s-backup", false),
+        (
+            "apps/v1",
+            "Deployment",
+            "kube-system",
+            "coredns-exporter",
+            false,
+        ),
+        ("v1", "Secret", "metallb-system", "bgp-password", false),
+        ("v1", "ConfigMap", "calico-system", "notes", false),
         ("v1", "PersistentVolume", "", "local-path-data", false),
         ("v1", "Namespace", "", "k3s-apps", false),
         (
@@ -73,4 +83,59 @@ fn only_the_rejected_allocation_of_a_service_is_released() {
     // Nothing is left to release, so the import does not try again.
     assert_eq!(release("spec.ipFamilyPolicy"), None);
     assert_eq!(service["spec"], json!({"ports": [{"nodePort": 30000}, {}]}));
+}
+
+#[test]
+fn patterns_match_kinds_namespaces_and_names() {
+    let object = json!({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"namespace": "shop", "name": "db-backup"}});
+    let matches = |text: &str| text.parse::<Pattern>().unwrap().matches(&object);
+
+    for text in [
+        "*",
+        "cronjob",
+        "CronJob.batch/db-backup",
+        "*/shop/*",
+        "*.batch/d*-*p",
+    ] {
+        assert!(matches(text), "{text}");
+    }
+    for text in [
+        "Job",
+        "CronJob.apps",
+        "*/shop",
+        "*/other/*",
+        "*/db-backup*p",
+    ] {
+        assert!(!matches(text), "{text}");
+    }
+    for text in ["", "Job/", "a/b/c/d"] {
+        assert!(text.parse::<Pattern>().is_err(), "{text}");
+    }
+}
+
+#[test]
+fn an_included_workload_brings_its_namespace_and_revisions() {
+    let owners = json!([{"uid": "web", "controller": true}]);
+    let objects = [
+        json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}),
+        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"namespace": "shop", "name": "web", "uid": "web"}}),
+        json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"namespace": "shop", "name": "web-1", "ownerReferences": owners}}),
+        json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"namespace": "shop", "name": "password"}}),
+    ];
+    let patterns = |text: &str| vec![text.parse().unwrap()];
+    let excluded = Some(SkipReason::Excluded);
+
+    let only_web = Filter {
+        include: patterns("Deployment/web"),
+        exclude: patterns("*"),
+    };
+    assert_eq!(select(&objects, &only_web), [None, None, None, excluded]);
+    let without_web = Filter {
+        include: Vec::new(),
+        exclude: patterns("Deployment/web"),
+    };
+    assert_eq!(
+        select(&objects, &without_web),
+        [None, excluded, Some(SkipReason::ControllerSkipped), None]
+    );
 }

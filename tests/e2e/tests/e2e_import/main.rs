@@ -1,4 +1,5 @@
-//! `trireme import` from a real kube-apiserver with its controllers, and from a snapshot of its etcd.
+//! `trireme import` from a real kube-apiserver with its controllers, and from a snapshot of its etcd. The tests that need
+//! no nodes are Python scripts in this directory.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -11,7 +12,8 @@ use e2e::{ChildGuard, Cluster, Kubectl, eventually};
 use serde_json::json;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const SNAPSHOT: &str = "--etcd-snapshot snapshot.db --encryption-config encryption.yaml";
+const SNAPSHOT: &str =
+    "--etcd-snapshot snapshot.db --encryption-config encryption.yaml --allow-unencrypted";
 
 fn run(kubectl: &Kubectl, arguments: &str) -> Result<String> {
     kubectl.ok(&["-n", "shop"]
@@ -158,6 +160,11 @@ fn check_import(directory: &Path, source: &str) -> Result<()> {
         "rejected  secrets/shop/password: encrypted",
     )?;
     import(
+        "--etcd-snapshot snapshot.db --encryption-config encryption.yaml --dry-run",
+        false,
+        "rejected  ConfigMap shop/settings: loses its encryption",
+    )?;
+    import(
         &format!("{source} --dry-run"),
         true,
         "imported  Service shop/outside: gets a new",
@@ -179,6 +186,26 @@ fn check_import(directory: &Path, source: &str) -> Result<()> {
         "skipped   ConfigMap kube-system/coredns: Trireme replaces",
     )?;
     import(source, true, "\n0 imported")?;
+
+    // The node handles its pods in order, so it has seen the imported pod when a later one is ready.
+    run(
+        &kubectl,
+        "run later --image trireme.local/hello --image-pull-policy IfNotPresent",
+    )?;
+    expect(&kubectl, "pod/later", "{.status.phase}", "Running")?;
+    expect(
+        &kubectl,
+        "pod/db-0",
+        "{.status.conditions[0].reason}",
+        "SchedulingGated",
+    )?;
+    expect(
+        &kubectl,
+        "pod/pinned job/report",
+        "{.items[*].status.startTime}",
+        "",
+    )?;
+    import("--start", true, "started   Pod shop/pinned")?;
 
     let uid = |object| {
         run(
@@ -215,6 +242,7 @@ fn check_import(directory: &Path, source: &str) -> Result<()> {
             "{.items[*].metadata.ownerReferences[*].uid}",
             &uid("deploy/web")?,
         ),
+        ("pod/pinned", "{.status.phase}", "Running"),
         ("job/report", "{.status.active}", "1"),
         ("hpa/web", "{.spec.metrics[0].resource.name}", "memory"),
         (
@@ -230,9 +258,8 @@ fn check_import(directory: &Path, source: &str) -> Result<()> {
     cluster.down()
 }
 
-#[test]
-#[ignore = "needs the binaries of Kubernetes; scripts/test.sh long runs it"]
-fn a_kubernetes_cluster_moves_in() -> Result<()> {
+/// Returns the directory with the binaries of Kubernetes, or reports the test as skipped.
+fn kubernetes_programs() -> Option<PathBuf> {
     let programs = std::env::var_os("TRIREME_KUBERNETES")
         .map_or_else(|| e2e::kubectl::peers().join("kubernetes"), PathBuf::from);
     if !programs.join("kube-apiserver").exists() {
@@ -240,8 +267,59 @@ fn a_kubernetes_cluster_moves_in() -> Result<()> {
             "{} has no kube-apiserver; set TRIREME_KUBERNETES",
             programs.display()
         ));
-        return Ok(());
+        return None;
     }
+    Some(programs)
+}
+
+/// Returns the command for a script in this directory, with kubectl and Helm in its `PATH`.
+fn script(name: &str) -> Result<Command> {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/e2e_import");
+    let tools = e2e::kubectl::peers().join("kubectl-1.37");
+    let mut command = Command::new("python3");
+    command
+        .arg("-B")
+        .arg(directory.join(name))
+        .env("TRIREME", trireme()?)
+        .env(
+            "PATH",
+            format!("{}:{}", tools.display(), std::env::var("PATH")?),
+        );
+    Ok(command)
+}
+
+fn run_script(command: &mut Command) -> Result<()> {
+    let status = e2e::isolation::in_private_network(|| Ok(command.status()?))?;
+    ensure!(status.success(), "the script failed: {status}");
+    Ok(())
+}
+
+#[test]
+fn an_import_changes_nothing_silently() -> Result<()> {
+    run_script(&mut script("rules.py")?)
+}
+
+#[test]
+#[ignore = "needs the binaries of Kubernetes; scripts/test.sh long runs it"]
+fn generated_clusters_behave_like_their_sources() -> Result<()> {
+    let Some(programs) = kubernetes_programs() else {
+        return Ok(());
+    };
+    // The default covers each format of the source once.
+    let clusters = std::env::var("TRIREME_IMPORT_CLUSTERS").unwrap_or_else(|_| "5".to_owned());
+    run_script(
+        script("equivalence.py")?
+            .args(["0", &clusters])
+            .env("TRIREME_KUBERNETES", programs),
+    )
+}
+
+#[test]
+#[ignore = "needs the binaries of Kubernetes; scripts/test.sh long runs it"]
+fn a_kubernetes_cluster_moves_in() -> Result<()> {
+    let Some(programs) = kubernetes_programs() else {
+        return Ok(());
+    };
     let scratch = tempfile::tempdir()?;
     let _source = start_source(&programs, scratch.path())?;
     let snapshot = std::fs::read(scratch.path().join("snapshot.db"))?;

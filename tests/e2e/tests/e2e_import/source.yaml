@@ -73,3 +73,10 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: data, namespace: shop}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+{apiVersion: v1, kind: Node, metadata: {name: node-1}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: pinned, namespace: shop}
+spec: {nodeName: node-1, tolerations: [{operator: Exists}], containers: [{name: web, image: trireme.local/hello}]}

@@ -15,16 +15,24 @@ static KEYS: LazyLock<Keys> = LazyLock::new(|| {
 
 /// A snapshot's state is no larger than the file.
 pub fn snapshot(bytes: &[u8]) {
-    if let Ok(state) = trireme_import::read_snapshot(std::io::Cursor::new(bytes)) {
+    if let Ok(summary) =
+        trireme_import::key_space::read(std::io::Cursor::new(bytes), &mut |_| Ok(()))
+    {
+        assert!(summary.keys <= bytes.len());
+    }
+
+    let etcd = trireme_import::read_snapshot(std::io::Cursor::new(bytes));
+    let kine = trireme_import::read_kine(std::io::Cursor::new(bytes), None);
+    if let Ok(state) = etcd.or(kine) {
         assert!(state.values().map(Vec::len).sum::<usize>() <= bytes.len());
     }
 }
 
-/// Whatever decodes can be classified and prepared, and then has no UID.
+/// Whatever decodes can be classified and prepared, and then has no resource version.
 pub fn value(bytes: &[u8]) {
     if let Ok(mut object) = trireme_import::decode("/registry/a/b", bytes.to_vec(), &KEYS) {
         trireme_import::skip_reason(&object);
         trireme_import::prepare(&mut object);
-        assert!(object["metadata"]["uid"].is_null());
+        assert!(object["metadata"]["resourceVersion"].is_null());
     }
 }

@@ -1,0 +1,62 @@
+//! The differences between an imported object and its original.
+
+use std::fmt;
+
+/// A difference between an imported object and its original that the user should know about.
+///
+/// `Display` prints a phrase that is written to follow the object's name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// The object gets the import hold.
+    Held,
+    /// The object loses its deletion timestamp.
+    DeletionCancelled,
+    /// An unfinished Job loses its running pods and its start time.
+    JobResumes,
+    /// A StatefulSet's pod is imported without its node.
+    PodKeepsRevision,
+    /// A pod loses its ephemeral containers.
+    EphemeralContainersRemoved,
+    /// A pod has the sidecar that the source has injected.
+    SourceSidecar,
+    /// The target issues a new token for a service account token Secret.
+    NewToken,
+    /// The reclaim policy of a PersistentVolume becomes `Retain`.
+    VolumeRetained,
+    /// The deletion policy of a VolumeSnapshotContent becomes `Retain`.
+    SnapshotRetained,
+    /// A StorageClass of local-path-provisioner gets Trireme's provisioner.
+    BuiltInProvisioner,
+    /// A Service loses its load balancer's address and finalizer.
+    NewLoadBalancer,
+    /// The target starts to use an address pool that the source may still use.
+    SharedAddressPool,
+    /// The target allocates new cluster IPs for a Service.
+    NewClusterIp,
+    /// The target allocates a new health check node port for a Service.
+    NewHealthCheckNodePort,
+    /// The target allocates a new node port for one port of a Service.
+    NewNodePort,
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Change::Held => "held until --start",
+            Change::DeletionCancelled => "its pending deletion is cancelled, because it would take effect at once in the target",
+            Change::JobResumes => "keeps its completions, but its running pods and its deadline start again",
+            Change::PodKeepsRevision => "is scheduled again with its revision, which its StatefulSet would not use for a new pod",
+            Change::EphemeralContainersRemoved => "loses its ephemeral containers, which a new pod cannot have",
+            Change::SourceSidecar => "has the source's Istio sidecar; create it again to get the target's",
+            Change::NewToken => "gets a new token, because the target has its own signing key",
+            Change::VolumeRetained => "its reclaim policy is now Retain, because the source may still use the data",
+            Change::SnapshotRetained => "its deletion policy is now Retain, because the source may still use the snapshot",
+            Change::BuiltInProvisioner => "its provisioner is now Trireme's, which replaces local-path-provisioner",
+            Change::NewLoadBalancer => "loses the address and the finalizer of the source's load balancer",
+            Change::SharedAddressPool => "the target's gateways can take its addresses at once; exclude it while the source uses them",
+            Change::NewClusterIp => "gets a new address, because its own is taken or outside the Service CIDR",
+            Change::NewHealthCheckNodePort => "gets a new health check node port, because its own is taken or outside the range",
+            Change::NewNodePort => "gets a new node port, because its own is taken or outside the range",
+        })
+    }
+}
