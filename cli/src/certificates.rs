@@ -1,7 +1,7 @@
 //! `trireme certificates`: lists certificates with their renewal and expiry dates.
 
 mod ca_rotation;
-mod etcd_client;
+pub mod etcd_client;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};

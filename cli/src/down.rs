@@ -130,6 +130,11 @@ pub fn remove(data: &Path) -> Result<()> {
 
     let _ = std::fs::remove_dir(data.join("logs"));
     unshare(data)?;
+    if state.etcd_port.is_some() {
+        for file in crate::local_cluster::state::ETCD_CLIENT_FILES {
+            remove_file(&data.join(file))?;
+        }
+    }
     for file in ["kubeconfig", "up.json"] {
         remove_file(&data.join(file))?;
     }

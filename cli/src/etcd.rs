@@ -5,6 +5,9 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use trireme_daemon::EtcdOptions;
 
+/// etcd's client port.
+pub const DEFAULT_PORT: u16 = 2379;
+
 #[derive(Args, Debug)]
 pub struct EtcdFlags {
     /// Serve the etcd v3 API on this port, usually 2379. Its keys are separate from the cluster's objects.
@@ -13,6 +16,9 @@ pub struct EtcdFlags {
     /// Size of the etcd keys and their history at which the NOSPACE alarm is raised. Use the same value on all servers.
     #[arg(long, value_name = "MIB", env = "TRIREME_ETCD_QUOTA_MIB", default_value_t = 2048, value_parser = value_parser!(u32).range(1..))]
     etcd_quota_mib: u32,
+    /// Maximum number of comparisons, and of operations in each branch, of an etcd transaction. At most 10240.
+    #[arg(long, value_name = "COUNT", env = "TRIREME_ETCD_MAX_TXN_OPS", default_value_t = 128, value_parser = value_parser!(u16).range(2..=10_240))]
+    etcd_max_txn_ops: u16,
     /// Compact the history of etcd keys that is older than this. By default, only clients compact.
     #[arg(long, value_name = "SECONDS", env = "TRIREME_ETCD_HISTORY_RETENTION_SECONDS", value_parser = value_parser!(u32).range(1..))]
     etcd_history_retention_seconds: Option<u32>,
@@ -28,6 +34,7 @@ impl EtcdFlags {
         Some(EtcdOptions {
             port: self.etcd_port?,
             quota_bytes: u64::from(self.etcd_quota_mib) << 20,
+            max_txn_operations: self.etcd_max_txn_ops.into(),
             progress_interval: seconds(self.etcd_watch_progress_seconds),
             retention: self.etcd_history_retention_seconds.map(seconds),
         })

@@ -40,6 +40,8 @@ const EXAMPLES: &[Example] = &[
     ("apply", "Apply all manifests of a release, or none", "--atomic -f release/"),
     ("import", "List what a snapshot would bring into this cluster", "--etcd-snapshot snapshot.db --encryption-config encryption.yaml --dry-run"),
     ("import", "Copy the objects of a running cluster", "--kubeconfig old.yaml --target-kubeconfig new.yaml"),
+    ("import", "Start the imported workloads", "--start"),
+    ("etcd import", "Load the data of an etcd cluster", "snapshot.db"),
     ("recover", "Show what recovery would do on this stopped server", ""),
     ("recover", "Make this server the only member after a permanent loss of quorum", "--force-new-cluster"),
     ("store list", "List the stores that were set aside", ""),

@@ -31,6 +31,7 @@ mod dashboard;
 mod disaster_recovery;
 mod down;
 mod etcd;
+mod etcd_import;
 mod examples;
 mod explain;
 mod hello;
@@ -120,6 +121,8 @@ enum Command {
     Backup(backup::Options),
     /// Copy the objects of a kubeadm or k3s cluster into this cluster
     Import(import::Options),
+    /// Move the data of an etcd cluster into the etcd API
+    Etcd(etcd_import::Options),
     /// Apply manifests atomically: all objects or none
     Apply(apply::Options),
     /// Recover the cluster from one server after a permanent loss of quorum
@@ -375,6 +378,7 @@ async fn dispatch(command: Command, shutdown: CancellationToken) -> Result<()> {
         Command::Backup(options) => backup::run(options).await,
         Command::Apply(options) => apply::run(options).await,
         Command::Import(options) => import::run(options).await,
+        Command::Etcd(options) => etcd_import::run(options).await,
         Command::Recover(options) => disaster_recovery::run(&options).await,
         Command::Store(options) => store::run(options),
         Command::Mesh(options) => mesh::run(options).await,

@@ -9,6 +9,9 @@ use trireme_identity::{CertificateAuthority, Subject};
 
 use crate::local_cluster::state::State;
 
+/// The default lifetime of a certificate.
+pub const DEFAULT_DAYS: u32 = 365;
+
 #[derive(Args, Debug)]
 pub struct Options {
     /// The etcd user as whom the client acts once etcd's authentication is enabled.
@@ -17,7 +20,7 @@ pub struct Options {
     #[arg(long, default_value = ".")]
     directory: PathBuf,
     /// Lifetime of the certificate.
-    #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
+    #[arg(long, default_value_t = DEFAULT_DAYS, value_parser = clap::value_parser!(u32).range(1..=3650))]
     days: u32,
 }
 
@@ -30,20 +33,30 @@ pub fn run(options: Options, data: &Path) -> Result<()> {
     } = options;
     validate_user(&user)?;
 
-    let ca = load_ca(data)?.with_lifetime(super::DAY * days);
+    let [ca, certificate, key] = issue(data, &user, days)?;
     ensure!(
         !directory.join("ca-key.pem").exists(),
         "{} holds a CA; choose another --directory",
         directory.display()
     );
+
+    write_pem(&directory, "ca", &ca)?;
+    write_pem(&directory, &user, &certificate)?;
+    write_pem(&directory, &format!("{user}-key"), &key)
+}
+
+/// Issues a certificate with the CA in `data`. Returns the CA bundle, the certificate and its key, as PEM.
+pub fn issue(data: &Path, user: &str, days: u32) -> Result<[String; 3]> {
+    let ca = load_ca(data)?.with_lifetime(super::DAY * days);
     let issued = ca.issue(&Subject {
         common_name: format!("{ETCD_USER_PREFIX}{user}"),
         ..Subject::default()
     })?;
-
-    write_pem(&directory, "ca", ca.certificate_pem())?;
-    write_pem(&directory, &user, &issued.certificate_pem)?;
-    write_pem(&directory, &format!("{user}-key"), &issued.key_pem)
+    Ok([
+        ca.certificate_pem().to_owned(),
+        issued.certificate_pem,
+        issued.key_pem,
+    ])
 }
 
 /// The user becomes part of file names, so it must be safe in a path and must not collide with the other files.

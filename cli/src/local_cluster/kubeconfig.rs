@@ -98,7 +98,7 @@ fn write(file: &Path, document: &Value) -> Result<()> {
 }
 
 /// Makes the user who called `sudo` the owner of the kubeconfig, so that kubectl needs no `sudo`.
-fn chown_to_sudo_user(kubeconfig: &Path) -> Result<()> {
+pub fn chown_to_sudo_user(kubeconfig: &Path) -> Result<()> {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
     let Some((user, group)) = number("SUDO_UID").zip(number("SUDO_GID")) else {
         return Ok(());

@@ -68,6 +68,7 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<
         registries: None,
         audit: None,
         disabled: Vec::new(),
+        etcd_port: None,
         resolv_conf: None,
         authentication_config: None,
         authorization_config: None,

@@ -113,6 +113,7 @@ mod tests {
             registries: None,
             audit: None,
             disabled: Vec::new(),
+            etcd_port: None,
             resolv_conf: None,
             authentication_config: None,
             authorization_config: None,

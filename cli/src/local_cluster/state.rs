@@ -15,6 +15,8 @@ use super::record;
 use crate::audit::Audit;
 
 const FILE: &str = "up.json";
+/// The files in the data directory for `etcdctl`: the CA bundle, the client certificate and its key.
+pub const ETCD_CLIENT_FILES: [&str; 3] = ["etcd-ca.pem", "etcd-root.pem", "etcd-root-key.pem"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -85,6 +87,9 @@ pub struct State {
     /// The names of the disabled components.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disabled: Vec<String>,
+    /// The port of the etcd API, if `--etcd` has enabled it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub etcd_port: Option<u16>,
 }
 
 /// Locks the cluster in `data` against other `up` and `down` commands until the guard is dropped.

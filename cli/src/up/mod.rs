@@ -3,6 +3,7 @@
 //! Each simulated machine is a network namespace with one process in it. The process is an ordinary `trireme server` or
 //! `trireme node`, and joins the cluster in the same way as on a real machine.
 
+mod etcd;
 mod gateway;
 mod pending;
 pub mod ready;
@@ -50,6 +51,9 @@ pub struct Options {
     /// Path to an AuthorizationConfiguration file that lists the authorizers; passed to every server
     #[arg(long, value_name = "FILE")]
     authorization_config: Option<PathBuf>,
+    /// Serve the etcd API on port 2379 of every server, and print an etcdctl command for it
+    #[arg(long)]
+    etcd: bool,
     /// Do not deploy the sample application
     #[arg(long)]
     no_sample: bool,
@@ -204,6 +208,9 @@ fn merge_options(options: &Options, state: &mut State) -> Result<Vec<String>> {
         }
     }
 
+    if options.etcd {
+        warnings.extend(etcd::enable(state)?);
+    }
     if let Some(components) = &options.disable {
         state.disabled = components.iter().map(Component::to_string).collect();
     }
@@ -308,6 +315,12 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         "the cluster is ready after {seconds:.1} s; logs are in {}",
         data.join("logs").display()
     );
+    if let Some(port) = state.etcd_port {
+        println!(
+            "\nTo use the etcd API:\n\n  {}",
+            etcd::prepare_client(data, state, port)?
+        );
+    }
     print_next_steps(data, state, options.no_sample);
     Ok(())
 }
@@ -373,6 +386,9 @@ fn start_machine(
         Role::Server => {
             for component in &state.disabled {
                 arguments.push(format!("--disable={component}"));
+            }
+            if let Some(port) = state.etcd_port {
+                arguments.push(format!("--etcd-port={port}"));
             }
             if let Some(audit) = &state.audit {
                 arguments.extend(audit.arguments(name));

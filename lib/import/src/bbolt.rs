@@ -1,4 +1,4 @@
-//! Reads one bucket of a bbolt database, the file format of etcd's backend.
+//! Reads the buckets of a bbolt database, the file format of etcd's backend.
 //!
 //! The file is an array of pages. The first two are meta pages, of which the valid one with the higher transaction ID
 //! points to the root bucket. A bucket is a B+ tree of branch and leaf pages, and the values of the root bucket are the
@@ -93,6 +93,7 @@ impl<R: Read + Seek> Database<R> {
 
     /// Visits the key-value pairs of the bucket `name` in key order.
     pub fn visit_bucket(&mut self, name: &[u8], visit: Visitor) -> Result<(), Error> {
+        self.unread_bytes = self.file.length;
         let bucket = self.find_bucket(name)?;
         let root = match integer(&bucket, BUCKET_ROOT_PAGE)? {
             INLINE_BUCKET => bucket.get(HEADER_BYTES..).unwrap_or_default().to_vec(),

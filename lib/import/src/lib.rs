@@ -21,6 +21,7 @@ mod comparison;
 mod encryption;
 mod error;
 mod filter;
+pub mod key_space;
 mod kine;
 mod object;
 mod preparation;

@@ -18,6 +18,15 @@ impl From<Operation> for RequestOp {
     }
 }
 
+impl State {
+    /// Returns true if an import has begun and not finished. The key space must then be neither read nor written.
+    pub fn is_importing(&self) -> bool {
+        self.latest_import
+            .as_ref()
+            .is_some_and(|import| import.phase() != ImportPhase::Finished)
+    }
+}
+
 impl Compare {
     /// Returns the comparison that a field of `key` has the given value.
     pub fn equals(key: prost::bytes::Bytes, operand: compare::Operand) -> Compare {
@@ -38,7 +47,26 @@ impl Compare {
     }
 }
 
+impl RangeRequest {
+    /// Returns true if the response lists the keys in ascending order.
+    pub fn is_in_key_order(&self) -> bool {
+        self.sort_order() != SortOrder::Descend && self.sort_target() == SortTarget::Key
+    }
+}
+
 impl TxnRequest {
+    /// Returns the operations that run for the given result of the comparisons.
+    pub fn branch(&self, succeeded: bool) -> impl Iterator<Item = &Operation> {
+        let operations = if succeeded {
+            &self.success
+        } else {
+            &self.failure
+        };
+        operations
+            .iter()
+            .filter_map(|entry| entry.operation.as_ref())
+    }
+
     /// Returns the operations of both branches.
     pub fn operations(&self) -> impl Iterator<Item = &Operation> {
         self.success

@@ -12,7 +12,7 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use trireme_api::{ETCD_USER_PREFIX, MASTERS};
-use trireme_etcd::{Config, Server};
+use trireme_etcd::{Config, Identity, Server};
 use trireme_identity::Subject;
 use trireme_raft::Replica;
 
@@ -34,6 +34,8 @@ pub struct EtcdOptions {
     pub port: u16,
     /// The size of the etcd keys and their history at which the NOSPACE alarm is raised.
     pub quota_bytes: u64,
+    /// The limit for the comparisons and for each branch of a transaction.
+    pub max_txn_operations: usize,
     /// The interval between the progress notifications of an idle watch.
     pub progress_interval: Duration,
     /// The age at which the server compacts the history. If it is `None`, only clients compact.
@@ -88,6 +90,7 @@ fn server_config(options: &EtcdOptions, credentials: &Credentials) -> Result<Con
         cluster_id: u64::from_str_radix(&cluster_id_hex, 16)?,
         client_url: format!("https://{etcd_address}"),
         quota_bytes: options.quota_bytes,
+        max_txn_operations: options.max_txn_operations,
         progress_interval: options.progress_interval,
         retention: options.retention,
     })
@@ -179,22 +182,28 @@ async fn serve(server: Arc<Server>, stream: TcpStream, acceptor: TlsAcceptor) ->
         .peer_certificates()
         .and_then(|chain| Subject::of(chain.first()?))
         .context("no client certificate")?;
-    let user = etcd_user(&subject).map(str::to_owned);
+    let identity = etcd_identity(&subject);
 
     if session.alpn_protocol() == Some(b"h2") {
-        server.serve_http2(Box::new(stream), user).await;
+        server.serve_http2(Box::new(stream), identity).await;
     } else {
-        server.serve_http1(Box::new(stream), user).await;
+        server.serve_http1(Box::new(stream), identity).await;
     }
     Ok(())
 }
 
 /// Returns the etcd user that a client certificate identifies. The same CA signs the certificates of nodes and of
 /// Kubernetes users, so only those that were issued for etcd, and those of administrators, identify a user.
-fn etcd_user(subject: &Subject) -> Option<&str> {
+fn etcd_identity(subject: &Subject) -> Option<Identity> {
     if let Some(user) = subject.common_name.strip_prefix(ETCD_USER_PREFIX) {
-        return Some(user);
+        return Some(Identity {
+            user: user.to_owned(),
+            is_administrator: false,
+        });
     }
     let is_administrator = subject.organization.as_deref() == Some(MASTERS);
-    is_administrator.then_some(&subject.common_name)
+    is_administrator.then(|| Identity {
+        user: subject.common_name.clone(),
+        is_administrator,
+    })
 }

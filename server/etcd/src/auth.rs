@@ -9,6 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
 use bcrypt::HashParts;
+use bytes::Bytes;
 use ring::hmac;
 use trireme_proto_etcd::{self as pb, Request};
 use trireme_state::etcd::{Code, Error};
@@ -80,6 +81,11 @@ fn issue_token(user: &pb::User) -> String {
     let claims = [&expiry.to_be_bytes(), user.name.as_bytes()].concat();
     let signature = hmac::sign(&signing_key(user), &claims);
     BASE64_URL_SAFE_NO_PAD.encode([signature.as_ref(), &claims].concat())
+}
+
+/// Returns a random key for signing the tokens of one user.
+pub fn new_token_key() -> Bytes {
+    rand::random::<[u8; TOKEN_KEY_BYTES]>().to_vec().into()
 }
 
 fn signing_key(user: &pb::User) -> hmac::Key {
@@ -170,7 +176,7 @@ async fn user_record(limits: &Limits, request: pb::PasswordRequest) -> Result<pb
     Ok(pb::User {
         name,
         password: hash.format_for_version(bcrypt::Version::TwoA),
-        token_key: rand::random::<[u8; TOKEN_KEY_BYTES]>().to_vec().into(),
+        token_key: new_token_key(),
         ..Default::default()
     })
 }

@@ -57,7 +57,8 @@ async fn maintain(session: &Session) {
     let server = &session.server;
     let mut is_advertised = false;
     loop {
-        if server.is_finalized() && server.has_leader() {
+        let is_importing = server.replica.etcd_state().is_importing();
+        if server.is_finalized() && server.has_leader() && !is_importing {
             if !is_advertised {
                 let advertise = Request::Advertise(server.config.client_url.clone());
                 is_advertised = session.execute(advertise).await.is_ok();

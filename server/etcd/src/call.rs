@@ -14,7 +14,7 @@ use trireme_state::etcd::Error;
 
 use crate::handlers::{self, Responses};
 use crate::message::MessageStream;
-use crate::method::Route;
+use crate::method::{Method, Route};
 use crate::server::Server;
 use crate::{Result, auth};
 
@@ -25,11 +25,30 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(1500);
 /// The headers with which gRPC and gateway clients require a leader (`clientv3.WithRequireLeader`).
 const REQUIRE_LEADER_HEADERS: [&str; 2] = ["hasleader", "grpc-metadata-hasleader"];
 
-/// Runs a call, and returns its framed responses. `certificate_user` is the user that the client's certificate names.
+/// The client that a certificate identifies.
+pub struct Identity {
+    /// The etcd user as whom the client acts unless it sends a token.
+    pub user: String,
+    /// True for an administrator of the cluster, as opposed to etcd's root user. Only an administrator can import.
+    pub is_administrator: bool,
+}
+
+/// Runs a call, and returns its framed responses.
 pub async fn run(
     server: &Arc<Server>,
     route: &Route,
-    certificate_user: Option<&str>,
+    identity: Option<&Identity>,
+    headers: &Headers,
+    requests: MessageStream,
+) -> Result<MessageStream> {
+    let call = server.calls.start(route);
+    call.observe(admit_and_handle(server, route, identity, headers, requests).await)
+}
+
+async fn admit_and_handle(
+    server: &Arc<Server>,
+    route: &Route,
+    identity: Option<&Identity>,
     headers: &Headers,
     mut requests: MessageStream,
 ) -> Result<MessageStream> {
@@ -43,7 +62,8 @@ pub async fn run(
         upload.await.unwrap_or(Err(Error::TIMEOUT))?
     };
 
-    let certificate_user = certificate_user.ok_or(Error::FOREIGN_CERTIFICATE)?;
+    let identity = identity.ok_or(Error::FOREIGN_CERTIFICATE)?;
+    let generation = check_import(server, route, identity).await?;
     server.check_finalized().await?;
     let requires_leader = requires_leader(headers);
     if requires_leader && !server.has_leader() {
@@ -51,7 +71,7 @@ pub async fn run(
     }
 
     let token = token(headers).filter(|_| route.uses_token());
-    let session = auth::open_session(server, certificate_user, token).await?;
+    let session = auth::open_session(server, &identity.user, token).await?;
 
     match handlers::handle(session, route.method, request, requests).await? {
         Responses::Unary(response) => {
@@ -63,12 +83,32 @@ pub async fn run(
             responses,
             call_permit,
             requires_leader,
+            generation,
         )),
     }
 }
 
+/// Rejects imports by guests, and other calls during an import. Returns the generation of the key space.
+async fn check_import(server: &Server, route: &Route, identity: &Identity) -> Result<u64> {
+    let mut state = server.replica.etcd_state();
+    match route.method {
+        Method::Import if !identity.is_administrator => return Err(Error::IMPORT_FORBIDDEN),
+        Method::Import | Method::Status => {}
+        _ if state.is_importing() => {
+            // This replica may not have applied the end of the import yet.
+            server.read_barrier().await?;
+            state = server.replica.etcd_state();
+            if state.is_importing() {
+                return Err(Error::IMPORTING);
+            }
+        }
+        _ => {}
+    }
+    Ok(state.generation)
+}
+
 /// Reads the requests of a call that must have exactly one.
-async fn read_single_request(requests: &mut MessageStream) -> Result<Bytes> {
+pub async fn read_single_request(requests: &mut MessageStream) -> Result<Bytes> {
     let request = requests.next().await.unwrap_or(Err(Error::MALFORMED))?;
     match requests.next().await {
         None => Ok(request),
@@ -89,13 +129,23 @@ fn token(headers: &Headers) -> Option<&[u8]> {
 }
 
 /// Keeps the permit of a call for as long as its response stream is open. If the client requires a leader, the stream fails
-/// when the leader is lost.
+/// when the leader is lost. It also fails when an import ends the `generation` in which it was authorized.
 fn supervise_stream(
     server: Arc<Server>,
     responses: MessageStream,
     call_permit: OwnedSemaphorePermit,
     requires_leader: bool,
+    generation: u64,
 ) -> MessageStream {
+    let source = server.clone();
+    let responses = responses.map(move |response| {
+        if source.generation() == generation {
+            response
+        } else {
+            Err(Error::KEY_SPACE_REPLACED)
+        }
+    });
+
     let leader_loss = stream::once(async move {
         let _call_permit = call_permit;
         if requires_leader {

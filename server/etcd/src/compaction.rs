@@ -33,8 +33,12 @@ pub async fn defragment(session: &Session) -> Result<RpcResponse> {
 /// Deletes all history that has been compacted so far.
 pub async fn delete_compacted_history(session: &Session) -> Result<()> {
     let replica = &session.server.replica;
-    let compacted = replica.etcd_state().compacted;
-    while replica.etcd_state().swept < compacted {
+    let pb::State {
+        compacted,
+        generation,
+        ..
+    } = replica.etcd_state();
+    while replica.etcd_state().swept < compacted && session.server.generation() == generation {
         session.execute(Request::Sweep(pb::Empty {})).await?;
     }
     Ok(())
@@ -49,11 +53,15 @@ pub async fn compact_periodically(session: &Session) {
     };
 
     loop {
-        let revision = server.revision();
+        let pb::State {
+            revision,
+            generation,
+            ..
+        } = server.replica.etcd_state();
         sleep(retention).await;
 
         let compacted = server.replica.etcd_state().compacted;
-        if revision <= compacted.max(FIRST_REVISION) {
+        if revision <= compacted.max(FIRST_REVISION) || server.generation() != generation {
             continue;
         }
         let request = pb::CompactionRequest {

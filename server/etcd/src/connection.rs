@@ -16,6 +16,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use trireme_http_codec::h1::{BodyError, Transport};
 use trireme_http_codec::{Body, Drain, h2};
 
+use crate::call::Identity;
 use crate::router;
 use crate::server::Server;
 
@@ -35,11 +36,11 @@ const HEADER_LIMITS: h2::Limits = h2::Limits {
 impl Server {
     /// Serves an HTTP/2 connection until it closes.
     ///
-    /// `user` is the etcd user that the client's certificate names. A client without one can only get `/version` and `/health`.
+    /// `identity` comes from the client's certificate. A client without one can only use `/version` and the health checks.
     pub fn serve_http2(
         self: Arc<Self>,
         stream: trireme_http_codec::Stream,
-        user: Option<String>,
+        identity: Option<Identity>,
     ) -> LocalBoxFuture<'static, ()> {
         let config = http2_config();
         Box::pin(async move {
@@ -47,7 +48,7 @@ impl Server {
             let handler = |head: h2::Request, body| {
                 Box::pin(router::respond(
                     &self,
-                    user.as_deref(),
+                    identity.as_ref(),
                     head.method,
                     head.path,
                     head.headers,
@@ -61,14 +62,14 @@ impl Server {
         })
     }
 
-    /// Serves an HTTP/1.1 connection until it closes. `user` has the same meaning as for [`Server::serve_http2`].
+    /// Serves an HTTP/1.1 connection until it closes. `identity` has the same meaning as for [`Server::serve_http2`].
     pub fn serve_http1(
         self: Arc<Self>,
         stream: trireme_http_codec::Stream,
-        user: Option<String>,
+        identity: Option<Identity>,
     ) -> LocalBoxFuture<'static, ()> {
         Box::pin(async move {
-            let service = service_fn(|request| respond_http1(&self, user.as_deref(), request));
+            let service = service_fn(|request| respond_http1(&self, identity.as_ref(), request));
             let connection = hyper::server::conn::http1::Builder::new()
                 .timer(TokioTimer::new())
                 .header_read_timeout(IDLE_TIMEOUT)
@@ -100,7 +101,7 @@ fn http2_config() -> h2::server::ServerConfig {
 /// Converts a request from hyper's types, and its response back to them.
 async fn respond_http1(
     server: &Arc<Server>,
-    user: Option<&str>,
+    identity: Option<&Identity>,
     request: http::Request<Incoming>,
 ) -> Result<http::Response<Body>, Infallible> {
     let (head, body) = request.into_parts();
@@ -109,7 +110,7 @@ async fn respond_http1(
     let headers = (&head.headers).into();
     let body = Body::Boxed(Box::pin(body.map_err(|_| BodyError::Cancelled)));
 
-    let response = router::respond(server, user, head.method, target, headers, body).await;
+    let response = router::respond(server, identity, head.method, target, headers, body).await;
 
     let mut converted = http::Response::new(response.body);
     *converted.status_mut() = response.status;

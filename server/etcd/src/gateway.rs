@@ -10,7 +10,7 @@ use http::StatusCode;
 use http_body::Frame;
 use serde_json::{Value, json};
 use trireme_http_codec::{Body, Response};
-use trireme_proto_etcd::json::{take_message, write_message};
+use trireme_proto_etcd::json::{ChunkedJson, take_message, write_message};
 use trireme_state::etcd::{Code, Error};
 
 use crate::Result;
@@ -24,6 +24,8 @@ use crate::server::Server;
 const MAX_BODY_BYTES: usize = MAX_MESSAGE_BYTES * 3 / 2;
 /// The limit for a request in a stream. It is low because an incomplete request is parsed again with each chunk.
 const MAX_STREAMED_REQUEST_BYTES: usize = 64 << 10;
+/// A response above [`MAX_MESSAGE_BYTES`] is converted in chunks of this size, as the client reads them.
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// Returns the route of a gateway path. As in etcd, `/v3beta/` is an alias of `/v3/`, and `kv/lease/` of `lease/`.
 pub fn route(path: &str) -> Option<&'static Route> {
@@ -103,6 +105,7 @@ impl RequestReader {
         let request =
             take_message(self.route.request_type, &mut self.buffer).map_err(invalid_argument)?;
         request
+            .inspect(|request| self.server.calls.count_received(request.len()))
             .map(|request| self.server.limits.track_buffer(request))
             .transpose()
     }
@@ -137,14 +140,18 @@ pub async fn respond(
         Err(error) => return error_response(route, &error),
     };
 
+    if !route.streams_responses() {
+        return match encoder.unary_body().await {
+            Ok(body) => http_response(StatusCode::OK, JSON_CONTENT_TYPE, body),
+            Err(error) => error_response(route, &error),
+        };
+    }
+
     // The first message decides the HTTP status.
     let first = match encoder.next_document().await {
         Ok(document) => document.unwrap_or_default(),
         Err(error) => return error_response(route, &error),
     };
-    if !route.streams_responses() {
-        return http_response(StatusCode::OK, JSON_CONTENT_TYPE, Body::Full(first));
-    }
 
     let documents = stream::try_unfold(encoder, |mut encoder| async move {
         let document = encoder.next_document().await?;
@@ -165,6 +172,31 @@ struct ResponseEncoder {
 }
 
 impl ResponseEncoder {
+    /// Returns the only response of a call as JSON. The JSON of a large response is never in memory as a whole.
+    async fn unary_body(&mut self) -> Result<Body> {
+        let frame = self.messages.next().await.unwrap_or(Err(Error::STOPPED))?;
+        if frame.len() <= MAX_MESSAGE_BYTES {
+            let document = to_json(self.route, &frame)?;
+            return self.server.limits.track_buffer(document).map(Body::Full);
+        }
+
+        let json = ChunkedJson::new(
+            self.route.response_type,
+            frame.slice(PREFIX_BYTES..),
+            CHUNK_BYTES,
+        )
+        .map_err(invalid_argument)?;
+        let chunks = stream::unfold(json, |mut json| async move {
+            tokio::task::yield_now().await;
+            let chunk = json.next_chunk().unwrap_or_else(|error| {
+                tracing::error!(%error, "failed to convert an etcd response to JSON");
+                None
+            })?;
+            Some((Frame::data(Bytes::from(chunk)), json))
+        });
+        Ok(streaming_body(chunks))
+    }
+
     /// Returns the next response as JSON, or `None` at the end. A large response is converted on a blocking thread.
     async fn next_document(&mut self) -> Result<Option<Bytes>> {
         let Some(frame) = self.messages.next().await.transpose()? else {

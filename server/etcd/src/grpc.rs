@@ -62,6 +62,7 @@ impl RequestReader {
 
         let length = parse_prefix(self.read_exact(PREFIX_BYTES).await?)?;
         let message = self.read_exact(length).await?;
+        self.server.calls.count_received(length);
         Ok(Some((message, self)))
     }
 

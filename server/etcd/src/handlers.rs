@@ -7,7 +7,7 @@ use trireme_proto_etcd::{self as pb, Request};
 use crate::message::{MessageStream, RpcResponse, decode};
 use crate::method::Method;
 use crate::session::Session;
-use crate::{Result, auth, compaction, election, lease, maintenance, snapshot, watch};
+use crate::{Result, auth, compaction, election, import, lease, maintenance, snapshot, watch};
 
 /// The output of a handler.
 pub enum Responses {
@@ -75,6 +75,7 @@ pub async fn handle(
         Method::Authenticate => {
             return unary(auth::authenticate(&session.server, decode(request)?)).await;
         }
+        Method::Import => return unary(import::run_step(&session.server, decode(request)?)).await,
         Method::UserAdd => return unary(auth::add_user(&session, decode(request)?)).await,
         Method::UserChangePassword => {
             return unary(auth::change_password(&session, decode(request)?)).await;

@@ -11,6 +11,8 @@ pub enum Unhealthy {
     Alarm(&'static str),
     #[error("RAFT NO LEADER")]
     NoLeader,
+    #[error("{}", Error::IMPORTING)]
+    Importing,
     /// The cluster version does not include the etcd API, or could not be read.
     #[error(transparent)]
     NotFinalized(Error),
@@ -26,6 +28,10 @@ pub async fn check(server: &Server, query: &str) -> Result<(), Unhealthy> {
     let requires_quorum = !has_parameter(query, "serializable", "true");
     if requires_quorum && server.read_barrier().await.is_err() {
         return Err(Unhealthy::NoLeader);
+    }
+
+    if requires_quorum && server.replica.etcd_state().is_importing() {
+        return Err(Unhealthy::Importing);
     }
 
     server
@@ -44,7 +50,8 @@ fn first_alarm(server: &Server, query: &str) -> Option<&'static str> {
         .find(|alarm| !has_parameter(query, "exclude", alarm))
 }
 
-fn has_parameter(query: &str, name: &str, value: &str) -> bool {
+/// Returns true if a query string has the parameter `name=value`.
+pub fn has_parameter(query: &str, name: &str, value: &str) -> bool {
     query
         .split('&')
         .any(|parameter| parameter.split_once('=') == Some((name, value)))

@@ -1,4 +1,4 @@
-//! The etcd v3 API: its gRPC services, its JSON gateway, `/version` and `/health`.
+//! The etcd v3 API: its gRPC services, its JSON gateway, `/version`, its health checks and its metrics.
 //!
 //! The inputs are a Raft replica and connections whose client is already authenticated. Writes become Raft commands, and
 //! reads run on the local replica. [`trireme_state::etcd`] decides the result of both.
@@ -10,8 +10,9 @@
 //!
 //! 1. `connection` serves HTTP, and `router` selects the protocol: `grpc` or the JSON `gateway`.
 //! 2. `call` admits and authenticates the call, and `handlers` selects the handler of its `method`.
-//! 3. The services implement the methods: `auth`, `compaction`, `election`, `lease`, `maintenance`, `snapshot` and `watch`.
-//! 4. `session` runs a single read or write on behalf of a user.
+//! 3. The services implement the methods: `auth`, `compaction`, `election`, `import`, `lease`, `maintenance`, `snapshot`
+//!    and `watch`.
+//! 4. `session` runs a single `read` or write on behalf of a user.
 //! 5. `server` owns the shared state: the replica, the `limits`, the `write` queue and the lease `deadlines`.
 
 #![forbid(unsafe_code)]
@@ -22,19 +23,25 @@ mod background;
 mod bbolt;
 mod body;
 mod call;
+mod call_metrics;
 mod compaction;
 mod connection;
 mod deadlines;
 mod election;
 mod gateway;
 mod grpc;
+mod grpc_health;
 mod handlers;
 mod health;
+mod import;
 mod lease;
 mod limits;
 mod maintenance;
 mod message;
 mod method;
+mod metrics;
+mod probes;
+mod read;
 mod router;
 mod server;
 mod session;
@@ -44,6 +51,7 @@ mod write;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use call::Identity;
 pub use server::{Config, Server};
 
 /// A result whose error is sent to the client as a gRPC status.

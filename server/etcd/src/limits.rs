@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout};
-use trireme_proto_etcd::{Operation, Request, TxnRequest};
 use trireme_state::etcd::Error;
+use trireme_state::etcd::admission::{Charge, SLOT_COST, SLOTS, WriteClass};
 
 use crate::{Result, locked};
 
@@ -17,18 +17,16 @@ pub const MAX_REQUEST_BYTES: usize = 1536 << 10;
 pub const MAX_MESSAGE_BYTES: usize = 2 << 20;
 /// etcd's timeout for a request.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
-/// A server's writes in the log share this many slots, so a write of the cluster waits for at most one such batch.
-const WRITE_SLOTS: usize = 512;
-/// A write takes one slot per operation, and one more for each multiple of this size.
-const BYTES_PER_SLOT: usize = 2 << 10;
 /// Expensive writes are paced to this cost per second, which is about a tenth of the Raft thread's time.
 const COST_PER_SECOND: f64 = (128 << 20) as f64;
-/// The slots already cover this cost of an ordinary write.
-const FREE_COST: u64 = 64 << 10;
 /// Lease renewals may run this far ahead of the pacing, so that an expensive write does not make leases expire.
 const RENEWAL_LEAD: Duration = Duration::from_secs(1);
 /// The memory of all large requests and unsent responses together.
 const MAX_MEMORY_BYTES: usize = 1 << 30;
+/// The part of that memory for which large reads queue. A read that needs more runs alone.
+const MAX_LARGE_READ_BYTES: usize = 512 << 20;
+/// The time for which a large read waits for memory. Several of the largest responses can be sent in it.
+const LARGE_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Smaller messages are limited only by the number of calls.
 const MIN_TRACKED_BYTES: usize = 8 << 10;
 /// The number of calls in progress, including open streams.
@@ -50,6 +48,7 @@ pub struct Limits {
     renewal_slots: Arc<Semaphore>,
     scan_slots: Arc<Semaphore>,
     memory_bytes: Arc<Semaphore>,
+    large_read_bytes: Arc<Semaphore>,
     /// The time until which writes wait because of the cost of earlier ones.
     writes_paused_until: Mutex<Instant>,
 }
@@ -63,10 +62,11 @@ impl Limits {
             watches: semaphore(MAX_WATCHES),
             snapshots: semaphore(MAX_SNAPSHOTS),
             blocking_tasks: semaphore(MAX_BLOCKING_TASKS),
-            write_slots: semaphore(WRITE_SLOTS),
-            renewal_slots: semaphore(WRITE_SLOTS),
-            scan_slots: semaphore(WRITE_SLOTS),
+            write_slots: semaphore(SLOTS),
+            renewal_slots: semaphore(SLOTS),
+            scan_slots: semaphore(SLOTS),
             memory_bytes: semaphore(MAX_MEMORY_BYTES),
+            large_read_bytes: semaphore(MAX_LARGE_READ_BYTES),
             writes_paused_until: Mutex::new(Instant::now()),
         }
     }
@@ -88,28 +88,40 @@ impl Limits {
 
     /// Returns true if any client has a watch.
     pub fn has_watches(&self) -> bool {
-        self.watches.available_permits() < MAX_WATCHES
+        self.watch_count() > 0
+    }
+
+    /// Returns the number of watches of all clients.
+    pub fn watch_count(&self) -> usize {
+        MAX_WATCHES - self.watches.available_permits()
     }
 
     /// Waits until a write may be proposed, and returns its slots. The caller keeps them until the write has been applied.
+    ///
+    /// The stored values can change during the wait, so `update_charge` is called after it. If the charge has risen above
+    /// what is available, the write waits again.
     pub async fn admit_write(
         &self,
-        request: &Request,
-        operation_count: usize,
+        mut charge: Charge,
+        update_charge: impl Fn(Charge) -> Charge,
     ) -> Result<OwnedSemaphorePermit> {
-        let class = WriteClass::of(request);
+        let semaphore = match charge.class {
+            WriteClass::Renewal => &self.renewal_slots,
+            WriteClass::Bounded => &self.write_slots,
+            WriteClass::Scan => &self.scan_slots,
+        };
         let admission = async {
-            let slots = match class {
-                WriteClass::Renewal => acquire(&self.renewal_slots, 1),
-                WriteClass::Bounded => {
-                    let slot_count = operation_count + request.encoded_len() / BYTES_PER_SLOT;
-                    acquire(&self.write_slots, slot_count.min(WRITE_SLOTS))
+            loop {
+                let mut slots = acquire(semaphore, charge.slots).await?;
+                self.wait_for_pacing(charge.class).await;
+
+                charge = update_charge(charge);
+                let missing = charge.slots.saturating_sub(slots.num_permits());
+                if let Some(more) = try_acquire(semaphore, missing as u32) {
+                    slots.merge(more);
+                    return Ok(slots);
                 }
-                WriteClass::Scan => acquire(&self.scan_slots, WRITE_SLOTS),
-            };
-            let slots = slots.await?;
-            self.wait_for_pacing(class).await;
-            Ok(slots)
+            }
         };
         timeout(REQUEST_TIMEOUT, admission)
             .await
@@ -129,8 +141,8 @@ impl Limits {
 
     /// Delays later writes in proportion to the cost of an applied one.
     pub fn charge_write(&self, cost: u64) {
-        if cost > FREE_COST {
-            let pause = Duration::from_secs_f64((cost - FREE_COST) as f64 / COST_PER_SECOND);
+        if cost > SLOT_COST {
+            let pause = Duration::from_secs_f64((cost - SLOT_COST) as f64 / COST_PER_SECOND);
             let mut paused_until = locked(&self.writes_paused_until);
             *paused_until = Instant::now().max(*paused_until) + pause;
         }
@@ -148,10 +160,28 @@ impl Limits {
         }
     }
 
+    /// Waits until the memory for a large read is available, and reserves it.
+    pub async fn admit_large_read(&self, bytes: usize) -> Result<Reservation> {
+        let queued = acquire(&self.large_read_bytes, bytes.min(MAX_LARGE_READ_BYTES));
+        let share = timeout(LARGE_READ_TIMEOUT, queued)
+            .await
+            .unwrap_or(Err(Error::TOO_MANY_REQUESTS))?;
+        // Waiting here would make all smaller messages fail in the meantime.
+        let memory = try_acquire(&self.memory_bytes, bytes.min(MAX_MEMORY_BYTES) as u32);
+        Ok(Reservation {
+            memory: memory.ok_or(Error::TOO_MANY_REQUESTS)?,
+            large_read: Some(share),
+        })
+    }
+
     /// Counts a buffer against the memory limit for as long as any part of it is in use.
     pub fn track_buffer(&self, bytes: Vec<u8>) -> Result<Bytes> {
         Ok(match self.reserve_memory(bytes.len())? {
-            Some(_memory) => Bytes::from_owner(TrackedBuffer { bytes, _memory }),
+            Some(memory) => Reservation {
+                memory,
+                large_read: None,
+            }
+            .attach(bytes),
             None => bytes.into(),
         })
     }
@@ -170,51 +200,31 @@ impl Limits {
     }
 }
 
-/// A class of writes. Each class has its own slots, so that it does not queue behind the others.
-#[derive(Clone, Copy)]
-enum WriteClass {
-    /// A lease renewal.
-    Renewal,
-    /// A write to single keys, whose cost follows from its size.
-    Bounded,
-    /// A write whose cost is unknown in advance. It takes all slots of its class, so such writes run one at a time.
-    Scan,
+/// Memory that counts against the limits until it is dropped.
+pub struct Reservation {
+    memory: OwnedSemaphorePermit,
+    /// The share of [`MAX_LARGE_READ_BYTES`], if the memory is for a large read.
+    large_read: Option<OwnedSemaphorePermit>,
 }
 
-impl WriteClass {
-    fn of(request: &Request) -> WriteClass {
-        match request {
-            Request::LeaseRenew(_) => WriteClass::Renewal,
-            Request::Put(_) | Request::LeaseGrant(_) => WriteClass::Bounded,
-            Request::DeleteRange(delete) if delete.range_end.is_empty() => WriteClass::Bounded,
-            Request::Txn(txn) if !txn_scans(txn) => WriteClass::Bounded,
-            _ => WriteClass::Scan,
+impl Reservation {
+    /// Keeps as much of the reservation as `bytes` needs, for as long as any part of that buffer is in use.
+    pub fn attach(mut self, bytes: Vec<u8>) -> Bytes {
+        for permit in std::iter::once(&mut self.memory).chain(&mut self.large_read) {
+            let excess = permit.num_permits().saturating_sub(bytes.len());
+            drop(permit.split(excess));
         }
-    }
-}
-
-/// Returns true if a transaction accesses a range of keys or a past revision.
-fn txn_scans(txn: &TxnRequest) -> bool {
-    let compares_range = txn
-        .compare
-        .iter()
-        .any(|compare| !compare.range_end.is_empty());
-    compares_range || txn.operations().any(operation_scans)
-}
-
-fn operation_scans(operation: &Operation) -> bool {
-    match operation {
-        Operation::RequestRange(range) => !range.range_end.is_empty() || range.revision > 0,
-        Operation::RequestDeleteRange(delete) => !delete.range_end.is_empty(),
-        Operation::RequestPut(_) => false,
-        Operation::RequestTxn(nested) => txn_scans(nested),
+        Bytes::from_owner(TrackedBuffer {
+            bytes,
+            _memory: self,
+        })
     }
 }
 
 /// A buffer that counts against [`MAX_MEMORY_BYTES`] until it is dropped.
 struct TrackedBuffer {
     bytes: Vec<u8>,
-    _memory: OwnedSemaphorePermit,
+    _memory: Reservation,
 }
 
 impl AsRef<[u8]> for TrackedBuffer {

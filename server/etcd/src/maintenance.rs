@@ -30,6 +30,9 @@ pub fn status(server: &Server) -> RpcResponse {
     if raft.leader.is_none() {
         errors.push(Error::NO_LEADER.to_string());
     }
+    if state.is_importing() {
+        errors.push(Error::IMPORTING.to_string());
+    }
     for member in &state.alarms {
         let alarm = member.alarm().as_str_name();
         errors.push(format!("memberID:{} alarm:{alarm} ", member.member_id));

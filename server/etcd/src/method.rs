@@ -91,6 +91,9 @@ routes! {
         RoleGrantPermission "auth/role/grant" GrantPermissionRequest -> HeaderResponse,
         RoleRevokePermission "auth/role/revoke" RevokePermissionRequest -> HeaderResponse,
     }
+    "trireme.etcd.Migration" {
+        Import "trireme/import" ImportRequest -> ImportResponse,
+    }
 }
 
 impl Route {
@@ -108,7 +111,7 @@ impl Route {
     pub fn uses_token(&self) -> bool {
         !matches!(
             self.method,
-            Method::Authenticate | Method::MemberList | Method::Status
+            Method::Authenticate | Method::MemberList | Method::Status | Method::Import
         )
     }
 }

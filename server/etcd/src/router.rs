@@ -1,4 +1,4 @@
-//! Routes HTTP requests to gRPC, the JSON gateway, `/version` and `/health`.
+//! Routes HTTP requests to gRPC, the JSON gateway, `/version`, the health checks and `/metrics`.
 
 use std::sync::Arc;
 
@@ -9,14 +9,15 @@ use serde_json::json;
 use trireme_http_codec::{Body, Headers, Response};
 
 use crate::body::json_response;
+use crate::call::Identity;
 use crate::maintenance::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::server::Server;
-use crate::{call, gateway, grpc, health};
+use crate::{call, gateway, grpc, grpc_health, health, metrics, probes};
 
-/// Responds to a request of either HTTP version. `user` is the user that the client's certificate names.
+/// Responds to a request of either HTTP version.
 pub async fn respond(
     server: &Arc<Server>,
-    user: Option<&str>,
+    identity: Option<&Identity>,
     method: Method,
     target: PathAndQuery,
     headers: Headers,
@@ -25,12 +26,15 @@ pub async fn respond(
     let path = target.path();
 
     if is_grpc(&headers) {
+        let requests = grpc::requests(server.clone(), body);
+        if let Some(method) = grpc_health::Method::of(path) {
+            return grpc::respond(Box::pin(grpc_health::handle(server, method, requests)).await);
+        }
         let route = match grpc::route(path) {
             Ok(route) => route,
             Err(error) => return grpc::respond(Err(error)),
         };
-        let requests = grpc::requests(server.clone(), body);
-        let result = call::run(server, route, user, &headers, requests).await;
+        let result = call::run(server, route, identity, &headers, requests).await;
         return grpc::respond(result);
     }
 
@@ -39,13 +43,23 @@ pub async fn respond(
             return status_response(StatusCode::METHOD_NOT_ALLOWED);
         }
         let requests = gateway::requests(server.clone(), route, body);
-        let result = call::run(server, route, user, &headers, requests).await;
+        let result = call::run(server, route, identity, &headers, requests).await;
         return gateway::respond(server.clone(), route, result).await;
     }
 
+    let query = target.query().unwrap_or_default();
+    if let Some(checks) = probes::checks(path) {
+        if method != Method::GET {
+            return status_response(StatusCode::METHOD_NOT_ALLOWED);
+        }
+        return probes::respond(server, checks, query).await;
+    }
+
     match path {
+        "/metrics" if identity.is_none() => status_response(StatusCode::FORBIDDEN),
+        "/metrics" => Box::pin(metrics::respond(server)).await,
         "/version" => version_response(),
-        "/health" => health_response(server, target.query().unwrap_or_default()).await,
+        "/health" => health_response(server, query).await,
         _ => status_response(StatusCode::NOT_FOUND),
     }
 }

@@ -12,6 +12,7 @@ use trireme_proto_etcd as pb;
 use trireme_raft::{Leadership, ReadError, Replica};
 use trireme_state::etcd::{self, Error, Space, Store};
 
+use crate::call_metrics::CallMetrics;
 use crate::deadlines::LeaseDeadlines;
 use crate::limits::Limits;
 use crate::message::{self, RpcResponse};
@@ -26,10 +27,19 @@ pub struct Config {
     pub client_url: String,
     /// The size limit of the etcd key space, like etcd's `--quota-backend-bytes`.
     pub quota_bytes: u64,
+    /// The limit for the comparisons and for each branch of a transaction, like etcd's `--max-txn-ops`.
+    pub max_txn_operations: usize,
     /// The interval between the progress notifications of an idle watch.
     pub progress_interval: Duration,
     /// If set, history older than this is compacted automatically.
     pub retention: Option<Duration>,
+}
+
+/// The cached number of keys, for the metrics.
+#[derive(Clone, Copy)]
+pub(crate) struct KeyCount {
+    pub keys: u64,
+    pub valid_until: Instant,
 }
 
 /// The etcd API of one replica.
@@ -41,6 +51,8 @@ pub struct Server {
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) limits: Limits,
     pub(crate) writes: WriteQueue,
+    pub(crate) calls: Arc<CallMetrics>,
+    pub(crate) key_count: Mutex<Option<KeyCount>>,
     pub(crate) lease_deadlines: Mutex<LeaseDeadlines>,
     /// The time at which a client last made this server transfer its leadership.
     pub(crate) last_leader_transfer: Mutex<Option<Instant>>,
@@ -60,6 +72,8 @@ impl Server {
             replica,
             limits: Limits::new(),
             writes: WriteQueue::new(),
+            calls: Arc::new(CallMetrics::new()),
+            key_count: Mutex::default(),
             lease_deadlines: Mutex::default(),
             last_leader_transfer: Mutex::default(),
             watch_created: Notify::new(),
@@ -71,6 +85,11 @@ impl Server {
     /// Returns the revision of the etcd key space that the local replica has applied.
     pub(crate) fn revision(&self) -> i64 {
         self.replica.etcd_state().revision
+    }
+
+    /// Returns a number that changes whenever an import replaces the key space.
+    pub(crate) fn generation(&self) -> u64 {
+        self.replica.etcd_state().generation
     }
 
     /// Returns true if the replica knows a leader and has not lost contact with the quorum.
@@ -123,7 +142,7 @@ impl Server {
             let space = Space::with_limit(view, max_cost);
             result = etcd::state(view)
                 .map_err(Error::from)
-                .and_then(|state| read(&mut Store::new(&space, state)));
+                .and_then(|state| read(&mut Store::for_reads(&space, state)?));
             if space.is_exhausted() {
                 result = Err(Error::TOO_EXPENSIVE);
             }
@@ -145,6 +164,7 @@ impl Server {
         // The replica cannot list the changed leases, so all must be read again.
         match self.read(|store| store.all_leases()) {
             Ok(leases) => deadlines.replace_all(leases),
+            Err(error) if error == Error::IMPORTING => deadlines.replace_all(Vec::new()),
             Err(error) => tracing::error!(%error, "failed to read the etcd leases"),
         }
     }
@@ -159,6 +179,9 @@ impl Server {
                 raft_term: self.leadership.borrow().term,
             }),
         };
+        if let Some(memory) = response.memory {
+            return Ok(memory.attach(message::frame_in_place(&header, response.body.into())));
+        }
         let frame = message::frame(&header, &response.body);
         self.limits.track_buffer(frame)
     }

@@ -3,15 +3,13 @@
 use std::sync::Arc;
 
 use trireme_proto_etcd::{self as pb, Operation, Request};
-use trireme_state::etcd::{self, Error, Store};
+use trireme_state::etcd::admission::{self, Charge};
+use trireme_state::etcd::{self, Error};
 
-use crate::Result;
 use crate::limits::MAX_REQUEST_BYTES;
 use crate::message::RpcResponse;
 use crate::server::Server;
-
-/// A read that exceeds this cost, which is about 1,000 keys, starts again on a blocking thread.
-const MAX_INLINE_READ_COST: u64 = 4 << 20;
+use crate::{Result, read};
 
 /// A server, and the user on whose behalf it runs requests.
 #[derive(Clone)]
@@ -30,20 +28,46 @@ impl Session {
     /// Validates and runs a request: a read on the local replica, and a write through the Raft log.
     pub async fn execute(&self, request: Request) -> Result<RpcResponse> {
         let server = &self.server;
-        let operation_count = etcd::validate(&request)?;
+        let operation_count = etcd::validate(&request, server.config.max_txn_operations)?;
 
         if request.is_read_only() {
             if !is_serializable(&request) {
                 server.read_barrier().await?;
             }
-            return read_locally(server, self.command(request)).await;
+            return read::execute(server, self.command(request)).await;
         }
 
         if request.encoded_len() > MAX_REQUEST_BYTES {
             return Err(Error::REQUEST_TOO_LARGE);
         }
-        let slots = server.limits.admit_write(&request, operation_count).await?;
-        server.writes.submit(self.command(request), slots).await
+        self.write(request, operation_count).await
+    }
+
+    async fn write(&self, request: Request, operation_count: usize) -> Result<RpcResponse> {
+        let server = &self.server;
+        let minimum = Charge::minimum(&request, operation_count);
+        let add_stored_values = |mut charge: Charge| {
+            server
+                .replica
+                .with_state(&mut |view| charge = charge.with_stored_values(view, &request));
+            charge
+        };
+        let slots = server
+            .limits
+            .admit_write(minimum, add_stored_values)
+            .await?;
+
+        let command = match &self.user {
+            Some(user) if needs_preauthorization(server, user, &request) => {
+                Box::pin(preauthorize(server, user, &request)).await?;
+                pb::Command {
+                    user: None,
+                    ..self.command(request)
+                }
+            }
+            _ => self.command(request),
+        };
+        server.writes.submit(command, slots).await
     }
 
     /// Returns an error if authentication is enabled and the user does not have the root role.
@@ -64,22 +88,32 @@ impl Session {
     }
 }
 
-/// Runs a read-only command on the current thread, or on a blocking thread if it turns out to be expensive.
-async fn read_locally(server: &Arc<Server>, command: pb::Command) -> Result<RpcResponse> {
-    let read = move |store: &mut Store| {
-        Ok(RpcResponse {
-            body: store.execute(&command)?.into(),
-            revision: store.state.revision,
-        })
-    };
+/// Authorizes a write on this server instead of in the state machine.
+async fn preauthorize(server: &Arc<Server>, user: &str, request: &Request) -> Result<()> {
+    // The check must see every change of permissions and of leases that was acknowledged before now.
+    server.read_barrier().await?;
 
-    match server.read_with_cost_limit(MAX_INLINE_READ_COST, &read) {
+    match server.read_with_cost_limit(read::MAX_INLINE_COST, |store| {
+        store.preauthorize(user, request)
+    }) {
         Err(error) if error == Error::TOO_EXPENSIVE => {
-            let reader = server.clone();
-            server.limits.run_blocking(move || reader.read(read)).await
+            let user = user.to_owned();
+            let request = request.clone();
+            read::blocking(server, move |store| store.preauthorize(&user, &request)).await
         }
         result => result,
     }
+}
+
+fn needs_preauthorization(server: &Server, user: &str, request: &Request) -> bool {
+    let state = server.replica.etcd_state();
+    let mut is_needed = false;
+    if state.auth_enabled {
+        server.replica.with_state(&mut |view| {
+            is_needed = admission::needs_preauthorization(view, state.clone(), user, request);
+        });
+    }
+    is_needed
 }
 
 /// Returns true if the client accepts a stale result, so that the read needs no read barrier.

@@ -88,6 +88,8 @@ struct WatchStream {
     highest_sent_revision: Revision,
     progress_ticks: Interval,
     outbox: Outbox,
+    /// The generation of the key space to which the revisions of the watches belong.
+    generation: u64,
 }
 
 impl WatchStream {
@@ -97,6 +99,7 @@ impl WatchStream {
         progress_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         WatchStream {
+            generation: session.server.generation(),
             outbox: Outbox::new(session.server.clone()),
             session,
             requests: requests.fuse(),
@@ -313,6 +316,9 @@ impl WatchStream {
         let page = watcher.take_page(self.requested_progress.unwrap_or(Revision::MAX));
         // Read the state after the page, so that the permissions are at least as recent as the events.
         let state = self.session.server.replica.etcd_state();
+        if state.generation != self.generation {
+            return Err(Error::KEY_SPACE_REPLACED);
+        }
         let page = match page {
             Ok(page) => page,
             Err(error) => return self.handle_page_error(watch_id, error, &state),

@@ -43,6 +43,7 @@ pub struct WriteQueue {
     sender: mpsc::Sender<PendingWrite>,
     /// The receiving end, until [`WriteQueue::propose_all`] takes it.
     batcher: Mutex<Option<Batcher<PendingWrite>>>,
+    writes_in_flight: AtomicUsize,
 }
 
 impl WriteQueue {
@@ -52,7 +53,13 @@ impl WriteQueue {
         WriteQueue {
             sender,
             batcher: Mutex::new(Some(batcher)),
+            writes_in_flight: AtomicUsize::new(0),
         }
+    }
+
+    /// Returns the number of writes that have been proposed and not yet applied.
+    pub fn in_flight(&self) -> usize {
+        self.writes_in_flight.load(Ordering::Relaxed)
     }
 
     /// Queues a command, and waits for its result. After [`Error::TIMEOUT`], the command may or may not be applied.
@@ -85,7 +92,7 @@ impl WriteQueue {
         let Some(batcher) = self.take_batcher() else {
             return;
         };
-        let writes_in_flight = &AtomicUsize::new(0);
+        let writes_in_flight = &self.writes_in_flight;
 
         let batches = stream::unfold(batcher, |mut batcher| async {
             let batch = batcher
@@ -170,7 +177,7 @@ impl PendingWrite {
 }
 
 /// Converts a failed proposal to the error that clients receive. [`Error::TIMEOUT`] stands for an unknown outcome.
-fn client_error(error: ProposeError) -> Error {
+pub fn client_error(error: ProposeError) -> Error {
     match error {
         ProposeError::NoLeader(_) => Error::NO_LEADER,
         ProposeError::DiskFull(_) => Error::NO_SPACE,
@@ -180,15 +187,13 @@ fn client_error(error: ProposeError) -> Error {
     }
 }
 
-fn into_result(reply: etcd::Reply) -> Result<RpcResponse> {
+/// Converts the reply of the state machine to the response or the error that the client receives.
+pub fn into_result(reply: etcd::Reply) -> Result<RpcResponse> {
     if reply.code != CODE_OK {
         let message = String::from_utf8_lossy(&reply.body);
         return Err(Error::new(Code(reply.code), message));
     }
-    Ok(RpcResponse {
-        revision: reply.revision as i64,
-        body: reply.body,
-    })
+    Ok(RpcResponse::encoded(reply.revision as i64, reply.body))
 }
 
 #[cfg(test)]

@@ -97,6 +97,16 @@ impl<'v> Transition<'v> {
                     events: Vec::new(),
                 }
             }
+            Command::EtcdImport(step) => {
+                let changes = match &mut self.etcd {
+                    Some(changes) => changes,
+                    none => none.insert(etcd::Changes::new(&self.store)?),
+                };
+                Step {
+                    reply: Reply::Etcd(vec![changes.apply_import(&mut self.store, step)?]),
+                    events: Vec::new(),
+                }
+            }
             Command::Future => self.finalize_version(0),
         };
         if self.meta != before {

@@ -14,6 +14,7 @@ const COMPACT: u8 = 2;
 const FINALIZE_VERSION: u8 = 3;
 const ETCD: u8 = 4;
 const SEQUENCE: u8 = 5;
+const ETCD_IMPORT: u8 = 6;
 const FUTURE: u8 = 255;
 
 const MOD_REVISION: u8 = 1;
@@ -37,9 +38,9 @@ pub enum CodecError {
 }
 
 impl Command {
-    /// Returns true if an encoded command is a [`Command::Etcd`].
+    /// Returns true if an encoded command is a [`Command::Etcd`] or a [`Command::EtcdImport`].
     pub fn is_etcd(encoded: &[u8]) -> bool {
-        encoded.first() == Some(&ETCD)
+        matches!(encoded, [ETCD | ETCD_IMPORT, ..])
     }
 
     pub fn encode(&self) -> Bytes {
@@ -58,6 +59,10 @@ impl Command {
                 commands
                     .iter()
                     .for_each(|command| put_bytes(&mut out, command));
+            }
+            Command::EtcdImport(step) => {
+                out.put_u8(ETCD_IMPORT);
+                put_bytes(&mut out, step);
             }
             Command::Future => out.put_u8(FUTURE),
             Command::Txn(txn) | Command::Sequence(txn) => {
@@ -117,6 +122,7 @@ impl Command {
                     .map(|command| 4 + command.len())
                     .sum::<usize>();
             }
+            Command::EtcdImport(step) => return 5 + step.len(),
             Command::Future => return 1,
         };
         let compare = txn.compare.iter().map(|compare| match compare {
@@ -148,6 +154,7 @@ impl Command {
                 }
                 Command::Etcd(commands)
             }
+            ETCD_IMPORT => Command::EtcdImport(take_bytes(from)?),
             FUTURE => Command::Future,
             TXN => Command::Txn(take_txn(from)?),
             SEQUENCE => Command::Sequence(take_txn(from)?),
@@ -255,6 +262,7 @@ mod tests {
                 Command::Etcd(vec!["x".into(), "y".into()]),
                 &[4, 0, 0, 0, 1, b'x', 0, 0, 0, 1, b'y'],
             ),
+            (Command::EtcdImport("x".into()), &[6, 0, 0, 0, 1, b'x']),
             (Command::Future, &[255]),
         ] {
             assert_eq!(command.encode(), encoded);

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use crate::cluster_version::{
-    ClusterVersion, ETCD_CLUSTER_VERSION, FIRST_CLUSTER_VERSION, MAX_CLUSTER_VERSION,
+    ClusterVersion, ETCD_CLUSTER_VERSION, ETCD_IMPORT_CLUSTER_VERSION, FIRST_CLUSTER_VERSION,
+    MAX_CLUSTER_VERSION,
 };
 
 /// The store's logical clock, as in etcd. It starts at 1 and increases with each transaction that changes something. A
@@ -28,6 +29,8 @@ pub enum Command {
     Sequence(Txn),
     /// Encoded commands for the [etcd key space](crate::etcd). They share a log entry, but each has its own outcome.
     Etcd(Vec<Bytes>),
+    /// One encoded step of an import into the etcd key space. The reply is a [`Reply::Etcd`] with one element.
+    EtcdImport(Bytes),
     /// A no-op that stands in for a command of a future release. Used to test cluster versions.
     #[doc(hidden)]
     Future,
@@ -42,6 +45,7 @@ impl Command {
             Command::Txn(_) | Command::Compact { .. } => FIRST_CLUSTER_VERSION,
             Command::FinalizeVersion { version } => *version,
             Command::Etcd(_) => ETCD_CLUSTER_VERSION,
+            Command::EtcdImport(_) => ETCD_IMPORT_CLUSTER_VERSION,
             Command::Sequence(_) => 3,
             Command::Future => MAX_CLUSTER_VERSION + 1,
         }

@@ -13,10 +13,15 @@
 //! In the MVCC records, a key starts with `k`, so that `l` sorts after all keys, and a value starts with its lease ID.
 //!
 //! A command that is rejected changes nothing, except that it may raise the NOSPACE alarm.
+//!
+//! The cost of a command can decide its outcome. The records that a command reads, and their order, therefore cannot change
+//! without a new cluster version.
 
+pub mod admission;
 mod auth;
 mod compaction;
 mod error;
+mod import;
 mod kv;
 mod lease;
 mod permission;
@@ -32,9 +37,11 @@ pub use trireme_proto_etcd as pb;
 
 pub(crate) use compaction::bump_revision;
 pub use error::{Code, Error};
+pub use import::check_import_condition;
+pub use range::MAX_RESPONSE_BYTES;
 pub use space::{Space, bounds, key_value};
 pub use store::Store;
-pub use validation::validate;
+pub use validation::{DEFAULT_MAX_TXN_OPERATIONS, validate};
 
 pub use crate::command::EtcdReply as Reply;
 
@@ -73,6 +80,13 @@ pub fn state(view: &dyn View) -> Result<pb::State, StateError> {
 /// Returns the metadata for [`crate::events`]. A watch may start at the compacted revision itself, and must then get that
 /// revision's events, including deletions (etcd issues 18089 and 19179).
 pub fn meta(state: &pb::State) -> Meta {
+    if state.is_importing() {
+        // No watch starts before revision 0, so none reads the records of the import.
+        return Meta {
+            revision: 0,
+            ..Meta::default()
+        };
+    }
     Meta {
         revision: state.revision as u64,
         compacted: (state.compacted as u64).saturating_sub(1),
@@ -101,14 +115,35 @@ impl Changes {
         encoded: &Bytes,
     ) -> Result<Reply, StateError> {
         let command = pb::Command::decode(encoded.clone()).unwrap_or_default();
+        self.run(root, command.member, &|store| store.execute(&command))
+    }
+
+    pub(crate) fn apply_import(
+        &mut self,
+        root: &mut Overlay<'_>,
+        encoded: &Bytes,
+    ) -> Result<Reply, StateError> {
+        /// An import raises no alarm, so it needs no member.
+        const NO_MEMBER: u64 = 0;
+        let request = pb::ImportRequest::decode(encoded.clone()).unwrap_or_default();
+        self.run(root, NO_MEMBER, &|store| {
+            Ok(store.import(&request)?.encode_to_vec())
+        })
+    }
+
+    /// Runs a command of the server `member`, and keeps its changes if it succeeds.
+    fn run(
+        &mut self,
+        root: &mut Overlay<'_>,
+        member: u64,
+        execute: &dyn Fn(&mut Store) -> Result<Vec<u8>, Error>,
+    ) -> Result<Reply, StateError> {
         let space = Space::with_limit(root, MAX_COST);
         let mut store = Store::new(&space, self.state.clone());
-        let result = store
-            .execute(&command)
-            .and_then(|body| match body.len() > MAX_REPLY_BYTES {
-                true => Err(Error::RESPONSE_TOO_LARGE),
-                false => Ok(body),
-            });
+        let result = execute(&mut store).and_then(|body| match body.len() > MAX_REPLY_BYTES {
+            true => Err(Error::RESPONSE_TOO_LARGE),
+            false => Ok(body),
+        });
         let cost = space.cost();
         let (code, body) = match result {
             Ok(body) => {
@@ -136,7 +171,7 @@ impl Changes {
                 }
                 if error == Error::NO_SPACE && self.state.alarms.is_empty() {
                     self.state.alarms.push(pb::Alarm {
-                        member_id: command.member,
+                        member_id: member,
                         alarm: pb::alarm::Type::Nospace.into(),
                     });
                 }
@@ -161,6 +196,7 @@ impl Store<'_> {
     /// Authorizes and runs a command. Returns the response message without its header.
     pub fn execute(&mut self, command: &pb::Command) -> Result<Vec<u8>, Error> {
         let request = command.request.as_ref().ok_or(Error::MALFORMED)?;
+        validation::ensure(!self.state.is_importing(), Error::IMPORTING)?;
         if let Some(user) = &command.user {
             self.authorize(user, request)?;
         }
@@ -177,7 +213,7 @@ impl Store<'_> {
 
         let empty = |()| Vec::new();
         let body = match request {
-            Request::Range(request) => self.range(request)?.encode_to_vec(),
+            Request::Range(request) => self.encode_range(request)?,
             Request::Put(request) => self.put(request)?.encode_to_vec(),
             Request::DeleteRange(request) => self.delete_range(request)?.encode_to_vec(),
             Request::Txn(request) => self.txn(request)?.encode_to_vec(),

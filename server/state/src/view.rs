@@ -45,6 +45,7 @@ pub struct Overlay<'v> {
     /// Cache of reads from the base view. A transaction typically reads a key twice: once to compare it, and again when
     /// writing it. Missing keys are not cached, because Bloom filters already make those reads cheap.
     read: RefCell<BTreeMap<Bytes, Bytes>>,
+    caches_reads: bool,
 }
 
 impl<'v> Overlay<'v> {
@@ -53,6 +54,15 @@ impl<'v> Overlay<'v> {
             base,
             changes: BTreeMap::new(),
             read: RefCell::default(),
+            caches_reads: true,
+        }
+    }
+
+    /// Returns an overlay that does not keep the values that it reads in memory.
+    pub(crate) fn without_cache(base: &'v dyn View) -> Self {
+        Overlay {
+            caches_reads: false,
+            ..Overlay::new(base)
         }
     }
 
@@ -82,7 +92,9 @@ impl View for Overlay<'_> {
             return Ok(Some(found.clone()));
         }
         let found = self.base.get(key)?;
-        if let Some(value) = &found {
+        if self.caches_reads
+            && let Some(value) = &found
+        {
             let key = Bytes::copy_from_slice(key);
             self.read.borrow_mut().insert(key, value.clone());
         }

@@ -63,7 +63,10 @@ impl NaiveStore {
                 }
             }
             // The model does not track the cluster version.
-            Command::FinalizeVersion { .. } | Command::Etcd(_) | Command::Future => {}
+            Command::FinalizeVersion { .. }
+            | Command::Etcd(_)
+            | Command::EtcdImport(_)
+            | Command::Future => {}
             Command::Txn(txn) | Command::Sequence(txn) => {
                 let holds = txn.compare.iter().all(|compare| match compare {
                     Compare::ModRevision { key, equals } => {

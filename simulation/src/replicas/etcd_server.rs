@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::task::spawn_local;
 use tokio_util::sync::CancellationToken;
-use trireme_etcd::{Config, Server};
+use trireme_etcd::{Config, Identity, Server};
 use trireme_raft::Replica;
 
 use crate::sim::TcpListener;
@@ -19,6 +19,7 @@ pub async fn serve(replica: Arc<Replica>) -> std::io::Result<()> {
         cluster_id: 1,
         client_url: String::new(),
         quota_bytes: u64::MAX,
+        max_txn_operations: trireme_state::etcd::DEFAULT_MAX_TXN_OPERATIONS,
         progress_interval: Duration::from_secs(1),
         retention: None,
     };
@@ -28,7 +29,10 @@ pub async fn serve(replica: Arc<Replica>) -> std::io::Result<()> {
     loop {
         spawn_local(server.clone().serve_http2(
             Box::new(listener.accept().await?.0),
-            Some("simulation".into()),
+            Some(Identity {
+                user: "simulation".into(),
+                is_administrator: false,
+            }),
         ));
     }
 }

@@ -84,6 +84,10 @@ impl EtcdFeed {
         } = changes;
 
         let mut pending = locked(&self.pending);
+        if state.generation != pending.state.generation || state.is_importing() {
+            // An import changes keys and leases without reporting them.
+            pending.queue = None;
+        }
         pending.state = state;
         if let Some(queue) = &mut pending.queue {
             // Each watch holds a reference.

@@ -178,6 +178,7 @@ impl Admission {
             Command::Etcd(commands) => {
                 return (!commands.into_iter().any(trireme_state::etcd::needs_space)).then_some(0);
             }
+            Command::EtcdImport(_) => return None,
             _ => return Some(0),
         };
         let current_bytes = |key: &[u8]| {

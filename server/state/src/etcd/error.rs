@@ -100,5 +100,13 @@ errors! {
     TOO_MANY_WATCHES = RESOURCE_EXHAUSTED "too many watches; the limit is 100,000 per server",
     AUTH_RECORD_TOO_LARGE = RESOURCE_EXHAUSTED "a user or role can have at most 256 KiB",
     FOREIGN_CERTIFICATE = PERMISSION_DENIED "this certificate is not for the etcd API; see `trireme certificates etcd`",
+    IMPORTING = UNAVAILABLE "a snapshot import is in progress or was interrupted; see `trireme etcd import`",
+    KEY_SPACE_REPLACED = UNAVAILABLE "a snapshot import has replaced the keys",
+    KEY_SPACE_IN_USE = FAILED_PRECONDITION "the etcd API already has data; --replace deletes its keys, leases, users and roles",
+    NO_IMPORT = FAILED_PRECONDITION "no import is in progress",
+    IMPORT_SUPERSEDED = FAILED_PRECONDITION "another import has replaced this one",
+    IMPORT_OUT_OF_ORDER = INVALID_ARGUMENT "the steps or revisions of the import are out of order",
+    IMPORT_FORBIDDEN = PERMISSION_DENIED "an import needs a certificate of the group system:masters",
+    IMPORT_UNSUPPORTED = FAILED_PRECONDITION "not capable: for an import, all servers must be reachable and run release 0.3.0 or later",
     NOT_FINALIZED = FAILED_PRECONDITION "not capable: the upgrade is not finalized; see `trireme status`",
 }

@@ -106,20 +106,20 @@ impl Store<'_> {
 
     /// Also checks the puts, because etcd reports their errors before those of ranges.
     fn choose_branches(&self, txn: &pb::TxnRequest, branches: &mut Vec<bool>) -> Result<(), Error> {
-        let succeeded = txn.compare.iter().try_fold(true, |all, compare| {
-            Ok::<_, Error>(all && self.holds(compare)?)
-        })?;
+        let succeeded = self.all_hold(txn)?;
         branches.push(succeeded);
-        branch(txn, succeeded).try_for_each(|operation| match operation {
-            Operation::RequestTxn(nested) => self.choose_branches(nested, branches),
-            Operation::RequestPut(put)
-                if (put.ignore_value || put.ignore_lease) && self.current(&put.key)?.is_none() =>
-            {
-                Err(Error::KEY_NOT_FOUND)
-            }
-            Operation::RequestPut(put) => self.check_lease(put.lease),
-            _ => Ok(()),
-        })
+        txn.branch(succeeded)
+            .try_for_each(|operation| match operation {
+                Operation::RequestTxn(nested) => self.choose_branches(nested, branches),
+                Operation::RequestPut(put)
+                    if (put.ignore_value || put.ignore_lease)
+                        && self.current(&put.key)?.is_none() =>
+                {
+                    Err(Error::KEY_NOT_FOUND)
+                }
+                Operation::RequestPut(put) => self.check_lease(put.lease),
+                _ => Ok(()),
+            })
     }
 
     fn run_branch(
@@ -129,7 +129,7 @@ impl Store<'_> {
     ) -> Result<pb::TxnResponse, Error> {
         let succeeded = branches.next() == Some(true);
         let mut responses = Vec::new();
-        for operation in branch(txn, succeeded) {
+        for operation in txn.branch(succeeded) {
             let mut outcome = match operation {
                 Operation::RequestRange(request) => Outcome::ResponseRange(self.range(request)?),
                 Operation::RequestPut(request) => Outcome::ResponsePut(self.put(request)?),
@@ -162,6 +162,12 @@ impl Store<'_> {
         })
     }
 
+    pub(super) fn all_hold(&self, txn: &pb::TxnRequest) -> Result<bool, Error> {
+        txn.compare
+            .iter()
+            .try_fold(true, |all, compare| Ok(all && self.holds(compare)?))
+    }
+
     /// A comparison must hold for every key in its range. A missing key has zeros in all fields, and no value.
     fn holds(&self, compare: &pb::Compare) -> Result<bool, Error> {
         let mut result = compare.target() != Target::Value && matches(compare, &Default::default());
@@ -173,17 +179,6 @@ impl Store<'_> {
         }
         Ok(result)
     }
-}
-
-fn branch(txn: &pb::TxnRequest, succeeded: bool) -> impl Iterator<Item = &Operation> {
-    let operations = if succeeded {
-        &txn.success
-    } else {
-        &txn.failure
-    };
-    operations
-        .iter()
-        .filter_map(|entry| entry.operation.as_ref())
 }
 
 fn matches(compare: &pb::Compare, kv: &pb::KeyValue) -> bool {

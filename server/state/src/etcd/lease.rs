@@ -7,8 +7,8 @@ use super::{Error, MAX_COST, Store, pb};
 use crate::View;
 
 /// etcd's limits with its default timeouts.
-const MIN_TTL_S: i64 = 2;
-const MAX_TTL_S: i64 = 9_000_000_000;
+pub(super) const MIN_TTL_S: i64 = 2;
+pub(super) const MAX_TTL_S: i64 = 9_000_000_000;
 /// Every server keeps a deadline for each lease in memory.
 const MAX_LEASES: u64 = 1_000_000;
 /// A revocation must never fail, so it pauses while one more key still fits within the limit.
@@ -22,7 +22,17 @@ pub(super) fn attachment_key(lease: i64, key: &[u8]) -> Bytes {
 
 impl Store<'_> {
     pub(super) fn attached_keys(&self, id: i64) -> impl Iterator<Item = Result<Bytes, Error>> {
-        let start = attachment_key(id, &[]);
+        self.attached_keys_from(id, &[])
+    }
+
+    /// Returns the keys of a lease in order, without those before `first`.
+    pub(super) fn attached_keys_from(
+        &self,
+        id: i64,
+        first: &[u8],
+    ) -> impl Iterator<Item = Result<Bytes, Error>> + use<'_> {
+        let start = attachment_key(id, first);
+        let prefix_bytes = start.len() - first.len();
         // IDs sort as unsigned numbers, so -1 is the last.
         let end = if id == -1 {
             Bytes::from_static(&[ATTACHMENT + 1])
@@ -31,10 +41,10 @@ impl Store<'_> {
         };
         self.pairs
             .scan(&start, &end)
-            .map(move |pair| Ok(pair?.0.slice(start.len()..)))
+            .map(move |pair| Ok(pair?.0.slice(prefix_bytes..)))
     }
 
-    fn start_epoch(&mut self, mut lease: pb::Lease) -> Result<pb::LeaseResponse, Error> {
+    pub(super) fn start_epoch(&mut self, mut lease: pb::Lease) -> Result<pb::LeaseResponse, Error> {
         self.state.lease_epoch += 1;
         lease.epoch = self.state.lease_epoch;
         self.save(LEASE, &lease.id.to_be_bytes(), &lease)?;

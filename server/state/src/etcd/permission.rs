@@ -1,9 +1,16 @@
 //! Authorization. It runs in the state machine, so a write is checked against the roles at its position in the log.
+//!
+//! The exception is a write whose check would be expensive there. Its server checks it with [`Store::preauthorize`], and
+//! proposes it without a user.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
 use super::auth::ROOT;
 use super::pb::{self, Access, Operation, Request};
+use super::space::client_key;
 use super::validation::ensure;
 use super::{Error, Store, bounds};
 
@@ -12,6 +19,15 @@ struct Grants<'a> {
     store: &'a Store<'a>,
     read: Vec<(Bytes, Bytes)>,
     write: Vec<(Bytes, Bytes)>,
+    lease_check: LeaseCheck,
+}
+
+/// The way to check that a user may access all keys of a lease. Both ways reach the same decision.
+enum LeaseCheck {
+    /// Reads every key, at each use of the lease. The state machine must, because its cost decides outcomes.
+    EveryKey,
+    /// Reads one key in each granted range, once for each lease.
+    OneKeyPerRange { checked: RefCell<BTreeSet<i64>> },
 }
 
 /// Returns a range as a half-open interval.
@@ -40,17 +56,25 @@ fn merge(permissions: &[pb::Permission], excluded: Access) -> Vec<(Bytes, Bytes)
 }
 
 fn covers(granted: &[(Bytes, Bytes)], key: &[u8], end: &[u8]) -> Result<(), Error> {
+    covering_end(granted, key, end).map(drop)
+}
+
+/// Returns the end of the granted interval that contains a range.
+fn covering_end<'a>(
+    granted: &'a [(Bytes, Bytes)],
+    key: &[u8],
+    end: &[u8],
+) -> Result<&'a Bytes, Error> {
     let (start, end) = interval(key, end);
-    let last = granted[..granted.partition_point(|(from, _)| *from <= start)].last();
-    ensure(
-        last.is_some_and(|(_, until)| start < *until && end <= *until),
-        Error::PERMISSION_DENIED,
-    )
+    match granted[..granted.partition_point(|(from, _)| *from <= start)].last() {
+        Some((_, until)) if start < *until && end <= *until => Ok(until),
+        _ => Err(Error::PERMISSION_DENIED),
+    }
 }
 
 impl Store<'_> {
     /// Returns the roles of a user, or `None` if the user may do everything.
-    fn restricted_roles(&self, user: &str) -> Result<Option<Vec<String>>, Error> {
+    pub(super) fn restricted_roles(&self, user: &str) -> Result<Option<Vec<String>>, Error> {
         if !self.state.auth_enabled {
             return Ok(None);
         }
@@ -66,6 +90,21 @@ impl Store<'_> {
     }
 
     pub fn authorize(&self, user: &str, request: &Request) -> Result<(), Error> {
+        self.authorize_with(user, request, LeaseCheck::EveryKey)
+    }
+
+    /// Like [`Store::authorize`], at a cost that does not depend on the size of a lease. Not for the state machine.
+    pub fn preauthorize(&self, user: &str, request: &Request) -> Result<(), Error> {
+        let checked = RefCell::default();
+        self.authorize_with(user, request, LeaseCheck::OneKeyPerRange { checked })
+    }
+
+    fn authorize_with(
+        &self,
+        user: &str,
+        request: &Request,
+        lease_check: LeaseCheck,
+    ) -> Result<(), Error> {
         let Some(roles) = self.restricted_roles(user)? else {
             return Ok(());
         };
@@ -75,6 +114,7 @@ impl Store<'_> {
         }
         let grants = Grants {
             store: self,
+            lease_check,
             read: merge(&all, Access::Write),
             write: merge(&all, Access::Read),
         };
@@ -101,9 +141,23 @@ impl Grants<'_> {
         if id == 0 {
             return Ok(());
         }
-        self.store
-            .attached_keys(id)
-            .try_for_each(|key| covers(granted, &key?, &[]))
+        let LeaseCheck::OneKeyPerRange { checked } = &self.lease_check else {
+            let mut keys = self.store.attached_keys(id);
+            return keys.try_for_each(|key| covers(granted, &key?, &[]));
+        };
+        if !checked.borrow_mut().insert(id) {
+            return Ok(());
+        }
+
+        let mut first_unchecked: &[u8] = &[];
+        while let Some(key) = self.store.attached_keys_from(id, first_unchecked).next() {
+            match client_key(covering_end(granted, &key?, &[])?) {
+                Some(end) => first_unchecked = end,
+                // The granted range has no end.
+                None => break,
+            }
+        }
+        Ok(())
     }
 
     fn change(&self, key: &[u8], end: &[u8], returns_previous: bool) -> Result<(), Error> {

@@ -1,12 +1,17 @@
 //! Range requests: revisions, filters, sorting and limits.
 
-use super::pb::{self, SortOrder, SortTarget};
+use prost::Message;
+
+use super::pb::{self, Operation, Request, SortOrder, SortTarget};
 use super::{Error, Store, bounds, key_value};
-use crate::RangeRequest;
+use crate::layout::live_key;
 use crate::range::{KeyValues, at_revision, get, get_at, newest};
+use crate::{RangeRequest, View};
 
 /// The memory that the ranges of one request may use. kube-apiserver lists whole resources in one response.
-const MAX_RESPONSE_BYTES: usize = 512 << 20;
+pub const MAX_RESPONSE_BYTES: usize = 512 << 20;
+/// The number of the field `kvs` in a range response.
+const KVS_FIELD: u32 = 2;
 
 impl Store<'_> {
     pub fn check_revision(&self, revision: i64) -> Result<(), Error> {
@@ -51,7 +56,80 @@ impl Store<'_> {
             .map(|found| Ok(key_value(found?)))
     }
 
-    pub(super) fn range(&mut self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+    /// Returns the number of keys that exist at the latest revision.
+    pub fn count_keys(&self) -> Result<u64, Error> {
+        let (start, end) = bounds(&[], &[0]);
+        Ok(self.space.count(&live_key(&start), &live_key(&end))?)
+    }
+
+    /// Makes a read fail with [`Error::RESPONSE_TOO_LARGE`] as soon as its keys and values exceed `bytes`.
+    pub fn limit_response(&mut self, bytes: usize) {
+        self.response_limit = Some(bytes.min(MAX_RESPONSE_BYTES));
+    }
+
+    /// Like [`Store::limit_response`], for a response that is expected to have about this size.
+    pub fn expect_response(&mut self, bytes: usize) {
+        self.limit_response(bytes);
+        self.response_capacity = bytes;
+    }
+
+    /// Returns the size of the keys and values that a read selects, without holding them in memory.
+    pub fn measure_response(&mut self, request: &Request) -> Result<usize, Error> {
+        match request {
+            Request::Range(range) => {
+                self.select(range, &mut drop)?;
+            }
+            Request::Txn(txn) => self.measure_txn(txn)?,
+            _ => {}
+        }
+        Ok(self.response_bytes)
+    }
+
+    fn measure_txn(&mut self, txn: &pb::TxnRequest) -> Result<(), Error> {
+        for operation in txn.branch(self.all_hold(txn)?) {
+            match operation {
+                Operation::RequestRange(range) => {
+                    self.select(range, &mut drop)?;
+                }
+                Operation::RequestTxn(nested) => self.measure_txn(nested)?,
+                Operation::RequestPut(_) | Operation::RequestDeleteRange(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the encoded response to a range request. If it needs no sorting, only the encoding is held in memory.
+    pub(super) fn encode_range(&mut self, request: &pb::RangeRequest) -> Result<Vec<u8>, Error> {
+        if !request.is_in_key_order() {
+            return Ok(self.range(request)?.encode_to_vec());
+        }
+
+        let limit = key_limit(request);
+        let mut encoded = Vec::with_capacity(self.response_capacity);
+        let mut selected = 0;
+        let count = self.select(request, &mut |kv| {
+            selected += 1;
+            if selected <= limit {
+                encoded.reserve(size_of_val(&kv) + kv.key.len() + kv.value.len());
+                prost::encoding::message::encode(KVS_FIELD, &kv, &mut encoded);
+            }
+        })?;
+
+        let other_fields = pb::RangeResponse {
+            more: selected > limit,
+            count,
+            ..Default::default()
+        };
+        other_fields.encode_raw(&mut encoded);
+        Ok(encoded)
+    }
+
+    /// Visits the keys that the response may contain, in key order. Returns the number of all keys in the range.
+    fn select(
+        &mut self,
+        request: &pb::RangeRequest,
+        visit: &mut dyn FnMut(pb::KeyValue),
+    ) -> Result<i64, Error> {
         self.check_revision(request.revision)?;
         let order = request.sort_order();
         let target = request.sort_target();
@@ -62,37 +140,50 @@ impl Store<'_> {
             request.max_create_revision,
         ];
         let within = |value, min, max| value >= min && (max == 0 || value <= max);
-        let limit = usize::try_from(request.limit)
-            .ok()
-            .filter(|value| *value > 0)
-            .unwrap_or(usize::MAX);
+        let limit = key_limit(request);
 
         // etcd applies the limit before sorting if the request has a sort target but neither an order nor a filter.
         let is_limited = order == SortOrder::None && filters == [0; 4]
             || order != SortOrder::Descend && target == SortTarget::Key;
-        let mut response = pb::RangeResponse::default();
+        let mut count = 0;
+        let mut selected = 0;
         let mut bytes = self.response_bytes;
         for kv in self.scan(&request.key, &request.range_end, request.revision) {
             let mut kv = kv?;
-            response.count += 1;
+            count += 1;
             let matches = within(kv.mod_revision, filters[0], filters[1])
                 && within(kv.create_revision, filters[2], filters[3]);
-            if !matches || request.count_only || is_limited && response.kvs.len() > limit {
+            if !matches || request.count_only || is_limited && selected > limit {
                 continue;
             }
             if request.keys_only && target != SortTarget::Value {
                 kv.value = Default::default();
             }
             bytes += size_of_val(&kv) + kv.key.len() + kv.value.len();
-            if bytes > MAX_RESPONSE_BYTES {
+            if bytes > self.response_limit.unwrap_or(MAX_RESPONSE_BYTES) {
                 return Err(Error::RESPONSE_TOO_LARGE);
             }
-            response.kvs.push(kv);
+            selected += 1;
+            visit(kv);
         }
 
         // The response is copied once more, even if its records came from the request's own cache.
         self.space
             .charge(bytes - std::mem::replace(&mut self.response_bytes, bytes))?;
+        Ok(count)
+    }
+
+    pub(super) fn range(&mut self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+        let mut kvs = Vec::new();
+        let count = self.select(request, &mut |kv| kvs.push(kv))?;
+        let mut response = pb::RangeResponse {
+            kvs,
+            count,
+            ..Default::default()
+        };
+
+        let order = request.sort_order();
+        let target = request.sort_target();
         response.kvs.sort_by(|a, b| {
             let (a, b) = if order == SortOrder::Descend {
                 (b, a)
@@ -107,6 +198,8 @@ impl Store<'_> {
                 SortTarget::Value => a.value.cmp(&b.value),
             }
         });
+
+        let limit = key_limit(request);
         response.more = response.kvs.len() > limit;
         response.kvs.truncate(limit);
         if request.keys_only {
@@ -114,4 +207,11 @@ impl Store<'_> {
         }
         Ok(response)
     }
+}
+
+fn key_limit(request: &pb::RangeRequest) -> usize {
+    usize::try_from(request.limit)
+        .ok()
+        .filter(|limit| *limit > 0)
+        .unwrap_or(usize::MAX)
 }

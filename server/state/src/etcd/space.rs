@@ -8,7 +8,7 @@ use super::pb;
 use crate::{KeyValue, Mutation, Overlay, Pairs, StateError, View};
 
 /// Handling a record takes about as long as copying this many bytes.
-const RECORD_COST: u64 = 4 << 10;
+pub(super) const RECORD_COST: u64 = 4 << 10;
 
 /// A view of only the etcd key space. Reads fail once their cost exceeds a limit.
 pub struct Space<'v> {
@@ -27,6 +27,11 @@ pub(super) fn store_key(key: &[u8]) -> Bytes {
 
 pub(super) fn mvcc_key(key: &[u8]) -> Bytes {
     prefixed(b'k', key)
+}
+
+/// The inverse of [`mvcc_key`]. Returns `None` for the bound that follows all keys.
+pub(super) fn client_key(key: &[u8]) -> Option<&[u8]> {
+    key.strip_prefix(b"k")
 }
 
 pub(super) fn write(mutations: Vec<Mutation>, root: &mut Overlay<'_>) {
@@ -105,6 +110,11 @@ impl View for Space<'_> {
         let value = self.root.get(&store_key(key))?;
         self.charge(key.len() + value.as_ref().map_or(0, Bytes::len))?;
         Ok(value)
+    }
+
+    /// Counting is not charged, so commands must not use it.
+    fn count(&self, start: &[u8], end: &[u8]) -> Result<u64, StateError> {
+        self.root.count(&store_key(start), &store_key(end))
     }
 
     fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> Pairs<'a> {

@@ -26,6 +26,10 @@ pub struct Store<'v> {
     pub(super) leases: Vec<pb::Lease>,
     /// The size of the keys and values that the request's ranges hold in memory.
     pub(super) response_bytes: usize,
+    /// A lower limit for `response_bytes` than the general one.
+    pub(super) response_limit: Option<usize>,
+    /// The initial size of the buffer for a range response.
+    pub(super) response_capacity: usize,
 }
 
 fn decode<M: Message + Default>(key: &[u8], value: Bytes) -> Result<M, StateError> {
@@ -57,7 +61,20 @@ impl<'v> Store<'v> {
             events: Vec::new(),
             leases: Vec::new(),
             response_bytes: 0,
+            response_limit: None,
+            response_capacity: 0,
         }
+    }
+
+    /// Returns a store for reads outside the log. It does not keep the values that it reads in memory.
+    pub fn for_reads(space: &'v Space<'v>, state: pb::State) -> Result<Self, Error> {
+        if state.is_importing() {
+            return Err(Error::IMPORTING);
+        }
+        Ok(Store {
+            pairs: Overlay::without_cache(space),
+            ..Store::new(space, state)
+        })
     }
 
     /// Returns the revision that includes the changes so far.

@@ -40,7 +40,7 @@ pub fn commands(mut bytes: &[u8]) {
         if pb::Command::decode(command)
             .unwrap_or_default()
             .request
-            .is_none_or(|it| etcd::validate(&it).is_ok())
+            .is_none_or(|it| etcd::validate(&it, etcd::DEFAULT_MAX_TXN_OPERATIONS).is_ok())
         {
             apply(&mut view, Bytes::copy_from_slice(command));
         }
@@ -58,7 +58,7 @@ pub fn gateway(bytes: &[u8]) {
         let request = pb::TxnRequest::decode(&*message)
             .ok()
             .map(pb::Request::Txn)
-            .filter(|it| etcd::validate(it).is_ok());
+            .filter(|it| etcd::validate(it, etcd::DEFAULT_MAX_TXN_OPERATIONS).is_ok());
         apply(
             &mut view,
             pb::Command {

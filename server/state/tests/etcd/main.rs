@@ -1,5 +1,9 @@
 //! Tests of the etcd key space. `e2e_etcd` compares its responses with etcd's.
 
+mod admission;
+mod import;
+mod reads;
+
 use proptest::prelude::*;
 use prost::Message;
 use trireme_state::etcd::pb::{self, Request};
