@@ -1,8 +1,12 @@
 //! The etcd API: its guards, its parity with etcd, and software that was written for etcd.
 
 mod guards;
+mod import;
+mod isolation;
+mod monitoring;
 mod outside_clients;
 mod parity;
+mod patroni;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,6 +19,13 @@ use etcd_workloads::Client;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e_etcd");
+/// Calls the etcd port as the user `guest`.
+const CURL: &str = "curl -sS --fail-with-body --cacert ca.pem --cert guest.pem --key guest-key.pem";
+/// Enables authentication, and restricts the user `guest` to the keys before `z`.
+const RESTRICT_GUEST: &str =
+    "etcdctl role add guest; etcdctl role grant-permission guest readwrite ' ' z
+    etcdctl user add guest:secret; etcdctl user grant-role guest guest
+    etcdctl user add root:secret; etcdctl auth enable";
 
 /// A cluster that serves the etcd API. Its scratch directory has the certificate of the user `guest`.
 struct Fixture {

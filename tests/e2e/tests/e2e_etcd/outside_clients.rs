@@ -1,12 +1,11 @@
-//! Runs kube-apiserver, Patroni and CoreDNS on the etcd API.
+//! Runs kube-apiserver and CoreDNS on the etcd API.
 
 use anyhow::Result;
 use nix::sys::signal::Signal;
-use serde_json::json;
 
 use crate::{Fixture, free_address, has_peer};
 
-fn kill_leader(fixture: &Fixture) -> Result<()> {
+pub fn kill_leader(fixture: &Fixture) -> Result<()> {
     fixture
         .cluster
         .stop_machine(&fixture.cluster.leader()?, Signal::SIGKILL)
@@ -51,68 +50,6 @@ fn kube_apiserver_runs_and_survives_the_loss_of_the_leader() -> Result<()> {
     // Events expire through leases, and kube-apiserver compacts.
     guest("events=$(kubectl get events -o name); [ -z \"$events\" ]; kubectl get --raw /readyz")?;
     fixture.fails("etcdctl get a --rev 2", "has been compacted")
-}
-
-#[test]
-#[ignore = "needs Patroni and PostgreSQL"]
-fn patroni_fails_over() -> Result<()> {
-    if !has_peer("patroni") {
-        return Ok(());
-    }
-    let fixture = Fixture::start(3, &[])?;
-
-    // PostgreSQL does not run as root, and another user cannot read root's home.
-    fixture.run("chmod 755 .; chmod 644 *.pem; install -d -o nobody data
-        cp -r $(dirname $(which patroni))/../lib/*/site-packages python
-        etcdctl role add db; etcdctl role grant-permission db readwrite /service/ --prefix; etcdctl user add db:secret
-        etcdctl user grant-role db db; etcdctl user add root:secret; etcdctl auth enable")?;
-
-    let start = |name: &str| {
-        let api = free_address()?;
-        let database = free_address()?;
-        let config = json!({
-            "scope": "shop", "name": name, "restapi": {"listen": api}, "watchdog": {"mode": "off"},
-            "etcd3": {
-                "hosts": fixture.addresses, "protocol": "https", "username": "db", "password": "secret",
-                "cacert": "ca.pem", "cert": "guest.pem", "key": "guest-key.pem",
-            },
-            "bootstrap": {"dcs": {"ttl": 20, "loop_wait": 2, "retry_timeout": 6}},
-            "postgresql": {
-                "listen": database, "connect_address": database, "data_dir": fixture.path(&format!("data/{name}")),
-                "bin_dir": fixture.run("ls -d /usr/lib/postgresql/*/bin | tail -n 1")?, "pgpass": fixture.path(&format!("data/{name}.pass")),
-                "parameters": {"unix_socket_directories": "."}, "pg_hba": ["host all,replication all 127.0.0.1/32 trust"],
-                "authentication": {"superuser": {"username": "postgres"}, "replication": {"username": "postgres"}},
-            },
-        });
-        std::fs::write(fixture.path(name), config.to_string())?;
-        // The namespaces end PostgreSQL and free its shared memory when Patroni is killed.
-        let process = fixture.spawn(name, &format!("unshare --pid --ipc --mount-proc --kill-child setpriv --reuid nobody --regid nogroup --clear-groups --pdeathsig keep
-            env HOME=data PYTHONPATH=python /usr/bin/python3 -m patroni {name}"))?;
-        anyhow::Ok((process, format!("psql postgres://postgres@{database} -Atc")))
-    };
-
-    let (first, on_first) = start("first")?;
-    fixture.wait_for(&format!(
-        "{on_first} 'create table orders as select 1 as id'"
-    ))?;
-    let (_second, on_second) = start("second")?;
-    fixture.wait_for(&format!("{on_second} 'select * from orders'"))?;
-    fixture.fails(
-        &format!("{on_second} 'insert into orders values (2)'"),
-        "read-only",
-    )?;
-    kill_leader(&fixture)?;
-    drop(first);
-    fixture.wait_for(&format!("{on_second} 'insert into orders values (2)'"))?;
-    assert_eq!(
-        fixture.run(&format!("{on_second} 'select sum(id) from orders'"))?,
-        "3"
-    );
-    assert_eq!(
-        fixture.run("etcdctl --user db:secret get /service/shop/leader --print-value-only")?,
-        "second"
-    );
-    Ok(())
 }
 
 #[test]

@@ -26,7 +26,7 @@ const KEYS: [&[u8]; 9] = [
     b"\xff\xff",
 ];
 
-fn start_etcd(fixture: &Fixture) -> Result<(ChildGuard, SocketAddr)> {
+pub fn start_etcd(fixture: &Fixture) -> Result<(ChildGuard, SocketAddr)> {
     let client = free_address()?;
     let peer = free_address()?;
     let process = fixture.spawn(
@@ -91,12 +91,45 @@ async fn etcd_restores_a_snapshot() -> Result<()> {
     Ok(())
 }
 
-struct Generator {
+pub struct Generator {
     random: ChaCha8Rng,
     revision: i64,
 }
 
 impl Generator {
+    pub fn new(seed: u64) -> Generator {
+        Generator {
+            random: ChaCha8Rng::seed_from_u64(seed),
+            revision: 1,
+        }
+    }
+
+    /// Sends generated writes, some of which are rejected. Returns the revision after them.
+    pub async fn write(&mut self, client: &Client, count: usize) -> Result<i64> {
+        for _ in 0..count {
+            let id = self.lease();
+            let header = match self.below(20) {
+                0..2 => client
+                    .grant(pb::LeaseGrantRequest { id, ttl: 3600 })
+                    .await
+                    .map(|response| response.header),
+                2 => client
+                    .revoke(pb::LeaseId { id })
+                    .await
+                    .map(|response| response.header),
+                3..10 => client.put(self.put()).await.map(|response| response.header),
+                _ => client
+                    .txn(self.txn(0))
+                    .await
+                    .map(|response| response.header),
+            };
+            if let Ok(header) = header {
+                self.revision = header.context("no header")?.revision;
+            }
+        }
+        Ok(self.revision)
+    }
+
     fn one_in(&mut self, count: u32) -> bool {
         self.random.random_ratio(1, count)
     }
@@ -212,7 +245,7 @@ impl Generator {
 }
 
 /// Returns the events of all keys from one revision to another, or the compacted revision.
-async fn history(
+pub async fn history(
     client: &Client,
     start_revision: i64,
     last: i64,
@@ -253,10 +286,7 @@ async fn generated_requests_get_the_same_responses() -> Result<()> {
     let ours = fixture.client(fixture.addresses[1])?;
     let theirs = fixture.client(address)?;
     let seed = std::env::var("FIRST_SEED").map_or_else(|_| Ok(rand::random()), |it| it.parse())?;
-    let mut generator = Generator {
-        random: ChaCha8Rng::seed_from_u64(seed),
-        revision: 1,
-    };
+    let mut generator = Generator::new(seed);
     let mut errors = 0;
     macro_rules! compare {
         ($method:ident, $request:expr) => {{
