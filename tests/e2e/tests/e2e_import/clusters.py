@@ -9,6 +9,8 @@ from pathlib import Path
 
 TRIREME = os.environ['TRIREME']
 TIMEOUT_SECONDS = 120
+# Servers close idle connections, so only consecutive requests share one.
+MAX_IDLE_SECONDS = 0.5
 HOLD = 'trireme.dev/import-hold'
 
 
@@ -39,6 +41,7 @@ class Cluster:
         self.kubeconfig = self.directory / 'kubeconfig'
         self.tls = ssl._create_unverified_context()
         self.connection = http.client.HTTPSConnection('127.0.0.1', port, context=self.tls, timeout=TIMEOUT_SECONDS)
+        self.last_request_time = 0
         self.headers = {}
         stack.callback(self.connection.close)
 
@@ -49,8 +52,6 @@ class Cluster:
         self.stack.callback(process.kill)
 
     def run(self, *command, stdin=None, check=True):
-        # The server would close the idle connection during a slow command.
-        self.connection.close()
         environment = {'PATH': os.environ['PATH'], 'HOME': self.directory, 'KUBECONFIG': self.kubeconfig}
         result = subprocess.run(command, input=stdin, text=True, capture_output=True, env=environment, cwd=self.directory)
         assert not (check and result.returncode), result
@@ -59,6 +60,10 @@ class Cluster:
     def request(self, method, path, body=None, headers=None):
         media_type = 'application/merge-patch+json' if method == 'PATCH' else 'application/json'
         headers = {'Content-Type': media_type, 'User-Agent': 'test', **self.headers, **(headers or {})}
+        if time.monotonic() - self.last_request_time > MAX_IDLE_SECONDS:
+            self.connection.close()
+        self.last_request_time = time.monotonic()
+
         self.connection.request(method, path, body and json.dumps(body), headers)
         response = self.connection.getresponse()
         return response.status, response.read()
@@ -90,7 +95,8 @@ class Trireme(Cluster):
         eventually(self.kubeconfig.exists, 'the server has written its kubeconfig')
         self.tls.load_cert_chain(self.directory / 'tls/admin.pem', self.directory / 'tls/admin-key.pem')
         self.wait_for('/apis/storage.k8s.io/v1/storageclasses/local-path')
-        self.wait_for('/api/v1/namespaces/default/serviceaccounts/default')
+        for namespace in self.get('/api/v1/namespaces')['items']:
+            self.wait_for(f"/api/v1/namespaces/{namespace['metadata']['name']}/serviceaccounts/default")
 
     def report(self, *arguments):
         """Runs `trireme import`, and returns `RESULT: REASON` for each object."""

@@ -34,12 +34,16 @@ COLLECTIONS += ['/api/v1/persistentvolumes', '/apis/rbac.authorization.k8s.io/v1
 # Each cluster chooses these values itself for the objects that are created after the import.
 CHOSEN_FIELDS = {'uid', 'resourceVersion', 'creationTimestamp', 'clusterIP', 'clusterIPs', 'controller-uid',
                  'batch.kubernetes.io/controller-uid'}
+# With or without an import, only kube-apiserver writes these empty fields, and records that an apply owns a map
+# without a schema in addition to that map's keys.
+EMPTY_MARKERS = [('metadata', {}), ('serviceName', ''), ('.', {})]
 STATUS_FIELDS = ['phase', 'succeeded', 'replicas', 'readyReplicas', 'updatedReplicas']
 
 
 def without_chosen_fields(value):
     if isinstance(value, dict):
-        return {key: without_chosen_fields(child) for key, child in value.items() if key not in CHOSEN_FIELDS}
+        return {key: without_chosen_fields(child) for key, child in value.items()
+                if key not in CHOSEN_FIELDS and (key, child) not in EMPTY_MARKERS}
     return value
 
 
@@ -56,8 +60,7 @@ def summarize(item):
         **{field: item.get(field) for field in ['spec', 'data', 'rules']},
         **{field: metadata.get(field) for field in ['labels', 'annotations', 'finalizers']},
         'status': {field: status[field] for field in STATUS_FIELDS if status.get(field)},
-        'managers': {f"{entry['manager']} {entry['operation']} {entry.get('subresource')}": entry['fieldsV1']
-                     for entry in metadata['managedFields'] if entry['manager'].startswith(('helm', 'kubectl'))},
+        'appliers': {entry['manager']: entry['fieldsV1'] for entry in metadata['managedFields'] if entry['operation'] == 'Apply'},
         'is_lagging': status.get('observedGeneration') not in (None, metadata.get('generation')),
     })
 
@@ -102,8 +105,6 @@ def differences(source, target, path=''):
 def converge(*clusters):
     """Waits until the clusters have the same state, and their controllers have nothing left to do."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
-    for cluster in clusters:
-        cluster.connection.close()
     previous = None
     stable_polls = 0
     while stable_polls < STABLE_POLLS:
@@ -118,9 +119,17 @@ def converge(*clusters):
         assert time.monotonic() < deadline, '\n'.join(problems)
 
 
+def identity(item):
+    """Returns what an import must copy exactly. The two API servers record the owners of later updates differently."""
+    metadata = item['metadata']
+    managers = {f"{entry['manager']} {entry['operation']} {entry.get('subresource')}": entry['fieldsV1']
+                for entry in metadata['managedFields'] if entry['manager'].startswith(('helm', 'kubectl'))}
+    return {'uid': metadata['uid'], 'created': metadata['creationTimestamp'], 'managers': managers,
+            'completed': item.get('status', {}).get('completionTime')}
+
+
 def identities(cluster):
-    return {name: [item['metadata']['uid'], item['metadata']['creationTimestamp'], item.get('status', {}).get('completionTime')]
-            for name, item in generated_objects(cluster)}
+    return {name: identity(item) for name, item in generated_objects(cluster)}
 
 
 def copy_to_sqlite(source, path):
@@ -184,7 +193,8 @@ def move(source, target, source_format):
 
     target.predicted_report('--start')
     converge(source, target)
-    assert identities(source) == identities(target)
+    changed = list(differences(identities(source), identities(target)))
+    assert not changed, changed
     repeated = {name: line for name, line in target.report(*arguments).items() if line.startswith(('imported', 'rejected'))}
     assert not repeated, repeated
 
