@@ -584,3 +584,18 @@ fn pull_secret_without_a_name_can_be_applied() {
     let updated = applied(kinds::DEPLOYMENT, Some(&created), &config, "me");
     assert_eq!(updated["spec"], config["spec"]);
 }
+
+#[test]
+fn an_omitted_item_is_removed_although_another_manager_has_edited_it() {
+    let kind = kinds::DEPLOYMENT;
+    let containers = "/spec/template/spec/containers";
+    let mut config = deployment(None, "web:1");
+    let created = applied(kind, None, &config, "helm");
+    let mut edited = created.clone();
+    edited.pointer_mut(containers).unwrap()[0]["image"] = "web:2".into();
+    track(kind, Some(&created), &mut edited, "kubectl-set", "", at(1));
+
+    config.pointer_mut(containers).unwrap()[0]["name"] = "shop".into();
+    let result = applied(kind, Some(&edited), &config, "helm");
+    assert_eq!(result.pointer(containers), config.pointer(containers));
+}

@@ -381,7 +381,8 @@ pub(super) fn prune(
                     continue;
                 };
                 match managed_child(element) {
-                    None if last.member => {
+                    // As in Kubernetes, owning only a field of an item does not keep the item.
+                    managed if last.member && managed.is_none_or(|set| !set.member) => {
                         removed.insert(position);
                     }
                     managed => prune(&mut items[position], last, managed, item_shape(list)),
