@@ -1,5 +1,7 @@
 //! `trireme apply --atomic`: server-side apply of many objects in one transaction.
 
+mod warnings;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,7 +12,6 @@ use trireme_client::manifests::{Selection, Traversal};
 use trireme_client::v2::operation_result::Effect;
 use trireme_client::{Error, v2};
 use trireme_model::{manifest, meta};
-use trireme_rules::apply::has_client_side_manager;
 use trireme_simulation_flags::DirectoryFlags;
 
 use crate::connect::{ClusterFlags, Connection};
@@ -84,12 +85,8 @@ pub async fn run(options: Options) -> Result<()> {
     }
     for (manifest, result) in manifests.iter().zip(reply.results) {
         print_result(&manifest.object, result.effect(), options.dry_run);
-        if keeps_client_side_fields(&result) {
-            eprintln!(
-                "Warning: {}: the server did not take over the fields of `kubectl apply`, so removed fields remain; \
-                 upgrade the servers and run the command again",
-                manifest.location
-            );
+        for warning in warnings::for_result(&manifest.object, &result) {
+            eprintln!("Warning: {}: {warning}", manifest.location);
         }
     }
     Ok(())
@@ -236,19 +233,15 @@ fn message_with_location(error: &Error, manifests: &[Manifest]) -> Option<String
 
     // The server's message starts with the operation's index, which the location replaces.
     let (_operation, cause) = status.message.split_once(": ")?;
-    Some(format!("{}: {cause}", manifest.location))
-}
-
-/// Returns true if the server ignored `migrate_client_side`, as release 0.2.0 does, although the object needed it.
-fn keeps_client_side_fields(result: &v2::OperationResult) -> bool {
-    let content = result
-        .object
-        .as_ref()
-        .and_then(|object| object.content.as_ref());
-    let Some(v2::object::Content::Json(json)) = content else {
-        return false;
+    let is_field_conflict =
+        status.details.as_ref()?["causes"][0]["reason"] == "FieldManagerConflict";
+    let advice = match is_field_conflict {
+        true => {
+            "\nRemove these fields from the manifest, or take them over with --force-conflicts."
+        }
+        false => "",
     };
-    serde_json::from_slice(json).is_ok_and(|object| has_client_side_manager(&object))
+    Some(format!("{}: {cause}{advice}", manifest.location))
 }
 
 fn print_result(object: &Value, effect: Effect, is_dry_run: bool) {

@@ -180,3 +180,36 @@ fn a_job_keeps_its_generated_selector_and_labels() -> Result<()> {
     }
     cluster.down()
 }
+
+#[test]
+fn conflicts_and_emptied_values_are_explained() -> Result<()> {
+    let cluster = start_cluster()?;
+    let kubectl = cluster.kubectl(KUBECTL)?;
+    kubectl.ok(&["create", "secret", "generic", "web", "--from-literal=key=1"])?;
+    kubectl.ok(&["label", "secret", "web", "track=stable"])?;
+    let secret = json!({
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": {"name": "web", "creationTimestamp": null, "labels": {"track": null}},
+        "stringData": {"key": null},
+    });
+    let file = cluster.scratch().join("secret.json").display().to_string();
+    std::fs::write(&file, secret.to_string())?;
+
+    let rejected = atomic_apply(&cluster, &file)?.output()?;
+    let error = String::from_utf8(rejected.stderr)?;
+    ensure!(
+        !rejected.status.success() && error.contains("--force-conflicts"),
+        "{error}"
+    );
+
+    let forced = atomic_apply(&cluster, &file)?
+        .args(["--force-conflicts", "--dry-run"])
+        .output()?;
+    let warnings = String::from_utf8(forced.stderr)?;
+    for path in [".metadata.labels.track", ".stringData.key"] {
+        ensure!(warnings.contains(&format!("{path} is null")), "{warnings}");
+    }
+    ensure!(!warnings.contains("creationTimestamp"), "{warnings}");
+    Ok(())
+}
