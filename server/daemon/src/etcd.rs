@@ -22,8 +22,9 @@ use crate::credentials::Credentials;
 const MAX_CONNECTIONS: usize = 4096;
 /// All writes pass the one Raft thread, so more threads gain little.
 const MAX_THREADS: usize = 8;
-/// When the CPUs are saturated, a thread for large reads or passwords gets a tenth of the time of the Raft thread.
-const BLOCKING_NICE_INCREMENT: i32 = 10;
+/// When the CPUs are saturated, a thread for large reads or passwords gets half the time of the Raft thread. With
+/// much less, logins would time out on a busy host.
+const BLOCKING_NICE_INCREMENT: i32 = 3;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
