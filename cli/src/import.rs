@@ -3,6 +3,7 @@
 mod datastore;
 mod discovery;
 mod execute;
+mod leftovers;
 mod plan;
 mod results;
 mod source;
@@ -91,8 +92,14 @@ pub async fn run(options: Options) -> Result<()> {
             "Event",
             "events describe the source's past, and expire",
         );
+        let source_names = source.objects.iter().map(results::describe).collect();
         let items = plan::select(source, &filter, &mut results)?;
-        import(&options, &mut target, items, &mut results).await?;
+        let steps = plan::plan(&mut target, &options.policy, items).await?;
+        if leftovers::is_repeated(&steps) {
+            let mut client = rest_client(&connection);
+            leftovers::report(&mut client, &source_names, &filter, &mut results).await?;
+        }
+        import(&options, &mut target, steps, &mut results).await?;
         results.summary()
     };
 
@@ -119,10 +126,9 @@ pub async fn run(options: Options) -> Result<()> {
 async fn import(
     options: &Options,
     target: &mut Target<'_>,
-    items: Vec<step::Item>,
+    steps: Vec<step::Step>,
     results: &mut Results,
 ) -> Result<()> {
-    let steps = plan::plan(target, &options.policy, items).await?;
     if options.dry_run {
         for step in &steps {
             execute::report(step, results);

@@ -38,14 +38,21 @@ impl Outcome {
 
 /// Prints each result at once, so that an interrupted run has reported what it did.
 pub struct Results {
-    format: Format,
+    format: Option<Format>,
     counts: BTreeMap<Outcome, usize>,
 }
 
 impl Results {
     pub fn new(format: Format) -> Results {
         Results {
-            format,
+            format: Some(format),
+            ..Results::silent()
+        }
+    }
+
+    pub fn silent() -> Results {
+        Results {
+            format: None,
             counts: BTreeMap::new(),
         }
     }
@@ -56,11 +63,12 @@ impl Results {
 
         let result = outcome.as_str();
         match self.format {
-            Format::Json => {
+            None => {}
+            Some(Format::Json) => {
                 let line = json!({"result": result, "object": object, "reason": reason});
                 println!("{line}");
             }
-            Format::Text => {
+            Some(Format::Text) => {
                 let separator = if reason.is_empty() { "" } else { ": " };
                 let line = format!("{result:<8}  {object}{separator}{reason}");
                 // Names and messages come from the clusters, and must not control the terminal.

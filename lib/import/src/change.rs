@@ -13,6 +13,10 @@ pub enum Change {
     DeletionCancelled,
     /// An unfinished Job loses its running pods and its start time.
     JobResumes,
+    /// An unfinished Job without `completions` loses its successful pods too.
+    WorkQueueRestarts,
+    /// A StatefulSet's PVC retention policy would delete the volumes that both clusters now refer to.
+    SharedVolumesAtRisk,
     /// A StatefulSet's pod is imported without its node.
     PodKeepsRevision,
     /// A pod loses its ephemeral containers.
@@ -45,6 +49,8 @@ impl fmt::Display for Change {
             Change::Held => "held until --start",
             Change::DeletionCancelled => "its pending deletion is cancelled, because it would take effect at once in the target",
             Change::JobResumes => "keeps its completions, but its running pods and its deadline start again",
+            Change::WorkQueueRestarts => "starts all of its workers again, because one counted success would complete it",
+            Change::SharedVolumesAtRisk => "stopping it in the source can delete its data; first set its volumes to Retain there",
             Change::PodKeepsRevision => "is scheduled again with its revision, which its StatefulSet would not use for a new pod",
             Change::EphemeralContainersRemoved => "loses its ephemeral containers, which a new pod cannot have",
             Change::SourceSidecar => "has the source's Istio sidecar; create it again to get the target's",

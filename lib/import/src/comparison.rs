@@ -7,7 +7,8 @@ use trireme_model::istio::host_ownership::CLAIMS_ANNOTATION;
 use trireme_model::{import_hold, meta};
 
 use crate::object::{
-    built_in_kind, has_finished, is_held, is_managed_only_by, items, remove_fields,
+    built_in_kind, has_finished, is_custom_resource, is_held, is_managed_only_by, items,
+    remove_fields,
 };
 
 /// The prefixes of the annotations that the target's control plane maintains.
@@ -54,7 +55,9 @@ pub fn compare(source: &Value, existing: &Value) -> Comparison {
     }
 
     let mut differences = differences(&content(&replacement), &content(existing));
-    if is_held(existing) && has_progressed(source, existing) {
+    if is_held(existing) && has_progressed(source, existing)
+        || has_other_custom_status(source, existing)
+    {
         differences.push("status".to_owned());
     }
     Comparison {
@@ -79,6 +82,14 @@ fn has_progressed(source: &Value, existing: &Value) -> bool {
     has_finished(source) != has_finished(existing)
         || differs("succeeded")
         || differs("currentRevision")
+}
+
+/// Returns true if the status of an imported custom resource, which may name a database's primary, has diverged.
+fn has_other_custom_status(source: &Value, existing: &Value) -> bool {
+    is_custom_resource(source)
+        && meta::uid(source) == meta::uid(existing)
+        && !source["status"].is_null()
+        && source["status"] != existing["status"]
 }
 
 fn keep_target_metadata(replacement: &mut Value, existing: &Value) {
@@ -131,7 +142,7 @@ fn target_fields(source: &Value, existing: &Value) -> Vec<String> {
         let indexes = 0..items(&spec["ports"]).len();
         pointers.extend(indexes.map(|index| format!("/spec/ports/{index}/nodePort")));
     }
-    if !is_held(existing) {
+    if !is_held(existing) && !has_other_custom_status(source, existing) {
         pointers.push("/status".to_owned());
     }
     pointers

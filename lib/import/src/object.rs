@@ -1,6 +1,7 @@
 //! Access to the fields of an object of any kind.
 
 use serde_json::Value;
+use trireme_model::kinds::Kinds;
 use trireme_model::meta;
 
 /// Returns the API group of an object, which is empty for the core group.
@@ -70,4 +71,11 @@ pub(crate) fn is_managed_only_by(object: &Value, managers: &[&str]) -> bool {
             || managers.iter().any(|manager| entry["manager"] == *manager)
     };
     !entries.is_empty() && entries.iter().all(is_allowed)
+}
+
+/// Returns true if Trireme serves the object's kind only through a CRD.
+pub(crate) fn is_custom_resource(object: &Value) -> bool {
+    Kinds::built_in()
+        .find_kind(meta::api_version(object), meta::kind(object))
+        .is_none()
 }

@@ -1,11 +1,11 @@
 //! The changes that an object needs before it can be stored in another cluster.
 
 use serde_json::{Value, json};
-use trireme_model::kinds::{self, Kind, Kinds};
+use trireme_model::kinds::{self, Kind};
 use trireme_model::{import_hold, meta, volumes};
 
 use crate::change::Change;
-use crate::object::{built_in_kind, group, has_finished, items, remove_fields};
+use crate::object::{built_in_kind, group, has_finished, is_custom_resource, items, remove_fields};
 
 /// The kinds that can have the import hold. Controllers precede their dependents.
 pub const HELD_KINDS: [&Kind; 10] = [
@@ -42,6 +42,7 @@ pub fn prepare(object: &mut Value) -> Vec<Change> {
     match built_in_kind(object) {
         "Pod" => changes.extend(prepare_pod(object)),
         "Job" if !has_finished(object) => changes.push(prepare_unfinished_job(object)),
+        "StatefulSet" if deletes_claims(object) => changes.push(Change::SharedVolumesAtRisk),
         "Secret" if object["type"] == "kubernetes.io/service-account-token" => {
             changes.push(remove_token(object))
         }
@@ -82,6 +83,11 @@ pub fn use_built_in_provisioner(object: &mut Value) -> Option<Change> {
     Some(Change::BuiltInProvisioner)
 }
 
+fn deletes_claims(stateful_set: &Value) -> bool {
+    let policy = &stateful_set["spec"]["persistentVolumeClaimRetentionPolicy"];
+    policy["whenScaled"] == "Delete" || policy["whenDeleted"] == "Delete"
+}
+
 fn needs_hold(object: &Value) -> bool {
     match built_in_kind(object) {
         "Service" => is_load_balancer(object),
@@ -96,11 +102,8 @@ fn needs_hold(object: &Value) -> bool {
 
 /// Removes the status that the target's controllers observe again, and keeps the status that records history.
 fn remove_observed_status(object: &mut Value) {
-    let is_built_in = Kinds::built_in()
-        .find_kind(meta::api_version(object), meta::kind(object))
-        .is_some();
     match built_in_kind(object) {
-        _ if !is_built_in => {}
+        _ if is_custom_resource(object) => {}
         "CustomResourceDefinition" | "Job" | "CronJob" => {}
         "Pod" if has_finished(object) => {}
         "PersistentVolume" if is_released(object) => {}
@@ -146,6 +149,9 @@ fn prepare_unfinished_job(job: &mut Value) -> Change {
         }
     }
 
+    let has_pods = |counter: &str| job["status"][counter].as_u64() > Some(0);
+    let is_draining_queue =
+        job["spec"]["completions"].is_null() && has_pods("succeeded") && has_pods("active");
     let pod_fields = [
         "active",
         "ready",
@@ -154,6 +160,11 @@ fn prepare_unfinished_job(job: &mut Value) -> Change {
         "startTime",
     ];
     remove_fields(job, "/status", &pod_fields);
+
+    if is_draining_queue {
+        remove_fields(job, "/status", &["succeeded"]);
+        return Change::WorkQueueRestarts;
+    }
     Change::JobResumes
 }
 

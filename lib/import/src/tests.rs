@@ -139,3 +139,32 @@ fn an_included_workload_brings_its_namespace_and_revisions() {
         [None, excluded, Some(SkipReason::ControllerSkipped), None]
     );
 }
+
+#[test]
+fn the_interrupted_workers_of_a_work_queue_run_again() {
+    for (completions, succeeded) in [(None, None), (Some(2), Some(1))] {
+        let mut job = json!({
+            "apiVersion": "batch/v1",
+            "kind": "Job",
+            "spec": {"completions": completions},
+            "status": {"succeeded": 1, "active": 1},
+        });
+        prepare(&mut job);
+        assert_eq!(job["status"]["succeeded"], json!(succeeded));
+    }
+}
+
+#[test]
+fn the_status_of_an_imported_custom_resource_is_compared() {
+    let database = |primary: &str| {
+        json!({
+            "apiVersion": "example.com/v1",
+            "kind": "Database",
+            "metadata": {"uid": "1"},
+            "status": {"primary": primary},
+        })
+    };
+    let comparison = compare(&database("new"), &database("old"));
+    assert_eq!(comparison.differences, ["status"]);
+    assert_eq!(comparison.replacement["status"]["primary"], "new");
+}

@@ -6,6 +6,8 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use crate::{Value, meta};
+
 /// The annotation that holds an object, whatever its value is.
 pub const ANNOTATION: &str = "trireme.dev/import-hold";
 /// The value of [`ANNOTATION`] on an imported object.
@@ -26,4 +28,11 @@ pub fn is_held(metadata: &ObjectMeta) -> bool {
 /// Returns true for a held pod that a held workload has created.
 pub fn is_placeholder(metadata: &ObjectMeta) -> bool {
     is_held(metadata) && value(metadata) == Some(PLACEHOLDER)
+}
+
+/// Passes an object's hold on to its replacement, because the manifest that `kubectl replace` sends lacks the annotation.
+pub fn inherit(replacement: &mut Value, old: &Value) {
+    if let Some(hold) = meta::annotation(old, ANNOTATION) {
+        meta::set_annotation(replacement, ANNOTATION, hold);
+    }
 }

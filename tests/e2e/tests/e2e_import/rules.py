@@ -61,6 +61,37 @@ class Rules(unittest.TestCase):
         self.assertGreater(self.target.get(path)['status']['lastScheduleTime'], '2025')
         self.assertEqual(self.target.get(f'{BATCH}/jobs')['items'], [])
 
+    def test_a_held_stateful_set_keeps_its_claims(self):
+        storage = {'accessModes': ['ReadWriteOnce'], 'resources': {'requests': {'storage': '1Gi'}}}
+        spec = {'selector': {'matchLabels': {'app': 'queue'}}, 'template': pod_template('queue', 1), 'podManagementPolicy': 'Parallel',
+                'volumeClaimTemplates': [{'metadata': {'name': 'log'}, 'spec': storage}],
+                'persistentVolumeClaimRetentionPolicy': {'whenScaled': 'Delete'}}
+        pod, claim = f'{CORE}/pods/queue-0', f'{CORE}/persistentvolumeclaims/log-queue-0'
+        self.source.send('POST', f'{APPS}/statefulsets', manifest('apps/v1', 'StatefulSet', 'queue', spec=spec))
+        eventually(lambda: self.source.get(f'{APPS}/statefulsets/queue')['status'].get('replicas'), 'the pod exists')
+
+        report = self.copy('StatefulSet/queue,PersistentVolumeClaim/log-*')
+        self.assertIn('can delete its data', report['StatefulSet.apps default/queue'])
+        self.target.wait_for(pod)
+        self.target.send('PATCH', f'{APPS}/statefulsets/queue', {'spec': {'replicas': 0}})
+        eventually(lambda: not self.target.has(pod), 'the pod is deleted')
+        self.assertNotIn('ownerReferences', self.target.get(claim)['metadata'])
+
+    def test_a_replacement_keeps_the_hold(self):
+        spec = {'replicas': 0, 'selector': {'matchLabels': {'app': 'web'}}, 'template': pod_template('web', 1)}
+        deployment = manifest('apps/v1', 'Deployment', 'web', spec=spec)
+        self.source.send('POST', f'{APPS}/deployments', deployment)
+        self.copy('Deployment/web')
+        self.assertIn(HOLD, self.target.send('PUT', f'{APPS}/deployments/web', deployment)['metadata']['annotations'])
+
+    def test_a_repeated_import_reports_deleted_objects(self):
+        for name in 'key-kept', 'key-revoked':
+            self.source.send('POST', f'{CORE}/secrets', manifest('v1', 'Secret', name))
+        self.copy('Secret/key-*')
+        self.source.send('DELETE', f'{CORE}/secrets/key-revoked')
+        leftovers = [name for name, line in self.copy('Secret/key-*').items() if 'only the target' in line]
+        self.assertEqual(leftovers, ['Secret default/key-revoked'])
+
     def test_a_conflict_needs_a_flag(self):
         original = self.source.send('POST', f'{CORE}/configmaps', manifest('v1', 'ConfigMap', 'both', data={'a': 'source'}))
         self.target.send('POST', f'{CORE}/configmaps?fieldManager=other', manifest('v1', 'ConfigMap', 'both', data={'a': 'target'}))

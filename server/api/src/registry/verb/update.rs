@@ -1,7 +1,7 @@
 //! The update verb, for objects and their subresources.
 
 use trireme_model::status::{FieldError, Status};
-use trireme_model::{Value, kinds, meta, scale};
+use trireme_model::{Value, import_hold, kinds, meta, scale};
 use trireme_rules::kinds::KindRules;
 use trireme_rules::{schema, strategy};
 use trireme_state::Txn;
@@ -67,7 +67,9 @@ pub(crate) async fn update(caller: &Caller<'_>, request: UpdateRequest) -> Resul
     for attempt in 0..MAX_CREATE_ATTEMPTS {
         let result = guaranteed_update(caller.registry, &edit.write, |decisions, current| {
             check_version(&target, &object)?;
-            edit.propose(decisions, current, object.clone(), warnings.clone())
+            let mut new = object.clone();
+            import_hold::inherit(&mut new, current);
+            edit.propose(decisions, current, new, warnings.clone())
         })
         .await;
         let missing = matches!(&result, Err(status) if status.code == 404)

@@ -4,7 +4,7 @@
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use trireme_model::kinds;
+use trireme_model::{import_hold, kinds};
 use trireme_reconcile::{Action, Intent, ObjectKey};
 
 use super::NAME;
@@ -163,7 +163,8 @@ pub(super) fn update_claim_owners(
     is_surplus: bool,
 ) -> Vec<Intent> {
     let (when_deleted, when_scaled) = deletion_policy(spec);
-    let desired = if is_surplus && when_scaled {
+    // A repeated import copies the scale-down with which the operator has stopped the StatefulSet in its source.
+    let desired = if is_surplus && when_scaled && !import_hold::is_held(parent.metadata) {
         Some(controller_reference(kinds::POD, &pod.metadata))
     } else if when_deleted {
         Some(controller_reference(parent.kind, parent.metadata))
