@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the Python package outside the checkout, installs it next to the other test clients, and runs the linter and the
-# type checker on it and on tests/apiserver-parity. e2e_grpc runs the package's tests.
+# type checker on it, on tests/apiserver-parity and on the import tests. e2e_grpc runs the package's tests.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 venv="${TRIREME_PEERS:-$HOME/.cache/trireme/peers}/trireme-python"
@@ -13,6 +13,11 @@ hash -r
 pip install build grpcio-reflection mypy==2.5.0 pytest pytest-timeout ruff==0.17.8 types-grpcio types-protobuf types-PyYAML types-setuptools
 python proto/generate_k8s.py --check
 (cd tests/apiserver-parity && ruff check && ruff format --check && mypy .)
+lint_config=tests/apiserver-parity/pyproject.toml
+import_tests=(tests/e2e/tests/e2e_import/*.py cli/src/import/datastore/generate.py)
+ruff check --config "$lint_config" "${import_tests[@]}"
+ruff format --check --config "$lint_config" "${import_tests[@]}"
+mypy --config-file "$lint_config" "${import_tests[@]}"
 cp -rL clients/python "$work/package"
 cp proto/generate_k8s.py lib/rules/src/openapi/enums.py scripts/release/trace_functions.py "$work/package"
 cd "$work/package"
