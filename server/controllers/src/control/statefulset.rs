@@ -356,16 +356,16 @@ impl<'a> Reconciliation<'a> {
             .rev()
             .filter(|index| *index >= self.partition())
         {
-            let Some(pod) = self.pod_with_ordinal(index) else {
-                continue;
-            };
-            let is_old = revision_of(pod) != Some(&self.history.current.name);
-            if is_old && !is_terminating(pod) {
-                let reason = format!("{} has a newer template", self.description());
-                plan.push(self.parent.delete(reason, pod).in_wave(wave));
-                missing += 1;
-            } else if !self.is_available(pod, plan) {
-                missing += 1;
+            let is_old = |pod: &Pod| revision_of(pod) != Some(&self.history.current.name);
+            match self.pod_with_ordinal(index) {
+                Some(pod) if is_old(pod) && !is_terminating(pod) => {
+                    let reason = format!("{} has a newer template", self.description());
+                    plan.push(self.parent.delete(reason, pod).in_wave(wave));
+                    missing += 1;
+                }
+                Some(pod) if self.is_available(pod, plan) => {}
+                // With the `Parallel` policy, the replacement of the previous pod may not exist yet.
+                Some(_) | None => missing += 1,
             }
             if missing >= max_unavailable {
                 return;
