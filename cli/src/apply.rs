@@ -235,13 +235,16 @@ fn message_with_location(error: &Error, manifests: &[Manifest]) -> Option<String
     let (_operation, cause) = status.message.split_once(": ")?;
     let is_field_conflict =
         status.details.as_ref()?["causes"][0]["reason"] == "FieldManagerConflict";
-    let advice = match is_field_conflict {
-        true => {
-            "\nRemove these fields from the manifest, or take them over with --force-conflicts."
-        }
-        false => "",
-    };
-    Some(format!("{}: {cause}{advice}", manifest.location))
+    if !is_field_conflict {
+        return Some(format!("{}: {cause}", manifest.location));
+    }
+    Some(format!(
+        "{}: {} {}: {cause}\nRemove these fields from the manifest, or take them over with --force-conflicts. That flag \
+         also overrides the conflicts of later objects; `kubectl diff --server-side --force-conflicts` shows the result.",
+        manifest.location,
+        meta::kind(&manifest.object),
+        meta::name(&manifest.object)
+    ))
 }
 
 fn print_result(object: &Value, effect: Effect, is_dry_run: bool) {

@@ -27,6 +27,8 @@ pub enum Change {
     NewToken,
     /// The reclaim policy of a PersistentVolume becomes `Retain`.
     VolumeRetained,
+    /// An unbound PersistentVolumeClaim without a class gets the default one.
+    DefaultStorageClass,
     /// The deletion policy of a VolumeSnapshotContent becomes `Retain`.
     SnapshotRetained,
     /// A StorageClass of local-path-provisioner gets Trireme's provisioner.
@@ -48,7 +50,7 @@ impl fmt::Display for Change {
         formatter.write_str(match self {
             Change::Held => "held until --start",
             Change::DeletionCancelled => "its pending deletion is cancelled, because it would take effect at once in the target",
-            Change::JobResumes => "keeps its completions, but its running pods and its deadline start again",
+            Change::JobResumes => "keeps its completions, but its running pods and its deadline start again; import it again if it progresses in the source",
             Change::WorkQueueRestarts => "starts all of its workers again, because one counted success would complete it",
             Change::SharedVolumesAtRisk => "stopping it in the source can delete its data; first set its volumes to Retain there",
             Change::PodKeepsRevision => "is scheduled again with its revision, which its StatefulSet would not use for a new pod",
@@ -56,6 +58,7 @@ impl fmt::Display for Change {
             Change::SourceSidecar => "has the source's Istio sidecar; create it again to get the target's",
             Change::NewToken => "gets a new token, because the target has its own signing key",
             Change::VolumeRetained => "its reclaim policy is now Retain, because the source may still use the data",
+            Change::DefaultStorageClass => "gets the target's default StorageClass, unless a volume binds it first; set its storageClassName to prevent that",
             Change::SnapshotRetained => "its deletion policy is now Retain, because the source may still use the snapshot",
             Change::BuiltInProvisioner => "its provisioner is now Trireme's, which replaces local-path-provisioner",
             Change::NewLoadBalancer => "loses the address and the finalizer of the source's load balancer",

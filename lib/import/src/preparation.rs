@@ -48,10 +48,7 @@ pub fn prepare(object: &mut Value) -> Vec<Change> {
         }
         "Service" if is_load_balancer(object) => changes.push(detach_load_balancer(object)),
         "PersistentVolume" => changes.extend(prepare_volume(object)),
-        // The target binds the claim to its volume again.
-        "PersistentVolumeClaim" => {
-            remove_fields(object, "/metadata/annotations", &[BIND_COMPLETED])
-        }
+        "PersistentVolumeClaim" => changes.extend(prepare_claim(object)),
         "VolumeSnapshotContent" if object["spec"]["deletionPolicy"] == "Delete" => {
             object["spec"]["deletionPolicy"] = json!("Retain");
             changes.push(Change::SnapshotRetained);
@@ -189,6 +186,14 @@ fn detach_load_balancer(service: &mut Value) -> Change {
     finalizers.retain(|finalizer| finalizer != LOAD_BALANCER_FINALIZER);
     meta::set_finalizers(service, &finalizers);
     Change::NewLoadBalancer
+}
+
+/// Lets the target bind a claim to its volume again.
+fn prepare_claim(claim: &mut Value) -> Option<Change> {
+    remove_fields(claim, "/metadata/annotations", &[BIND_COMPLETED]);
+    let spec = &claim["spec"];
+    let awaits_class = spec["storageClassName"].is_null() && spec["volumeName"].is_null();
+    awaits_class.then_some(Change::DefaultStorageClass)
 }
 
 fn is_released(volume: &Value) -> bool {

@@ -168,3 +168,13 @@ fn the_status_of_an_imported_custom_resource_is_compared() {
     assert_eq!(comparison.differences, ["status"]);
     assert_eq!(comparison.replacement["status"]["primary"], "new");
 }
+
+#[test]
+fn a_claim_that_would_get_the_default_class_is_reported() {
+    let changes = |spec| {
+        prepare(&mut json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": spec}))
+    };
+    assert_eq!(changes(json!({})), [Change::DefaultStorageClass]);
+    assert_eq!(changes(json!({"storageClassName": ""})), []);
+    assert_eq!(changes(json!({"volumeName": "data"})), []);
+}
