@@ -95,7 +95,7 @@ pub async fn run(options: Options) -> Result<()> {
         let source_names = source.objects.iter().map(results::describe).collect();
         let items = plan::select(source, &filter, &mut results)?;
         let steps = plan::plan(&mut target, &options.policy, items).await?;
-        if leftovers::is_repeated(&steps) {
+        if leftovers::is_repeated(&mut target, &steps).await? {
             let mut client = rest_client(&connection);
             leftovers::report(&mut client, &source_names, &filter, &mut results).await?;
         }

@@ -42,6 +42,9 @@ pub async fn execute(
         let existing = step.decision.existing.as_ref();
         let target_uid = existing.map_or(source_uid, |existing| &existing.uid);
         target_uids.insert(source_uid.to_owned(), target_uid.to_owned());
+        for uid in &step.item.earlier_owner_uids {
+            target_uids.insert(uid.clone(), uid.clone());
+        }
 
         // An object of the target's own gets no owner, whose deletion would delete it.
         let is_from_source =

@@ -3,20 +3,23 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
-use trireme_import::{Filter, controller_uid, is_target_default};
-use trireme_model::meta;
+use trireme_import::{Filter, built_in_kind, controller_uid, is_held, is_target_default};
+use trireme_model::{kinds, meta};
 
 use super::results::{Outcome, Results, describe};
 use super::source::read_cluster;
 use super::step::Step;
+use super::target::Target;
 use crate::rest::RestClient;
 
-/// Returns true if the target has objects from an earlier import of the same source.
-pub fn is_repeated(steps: &[Step]) -> bool {
-    steps.iter().any(|Step { item, decision }| {
+/// Returns true if the target has objects from an earlier import.
+pub async fn is_repeated(target: &mut Target<'_>, steps: &[Step]) -> Result<bool> {
+    let has_same_object = steps.iter().any(|Step { item, decision }| {
         let existing = decision.existing.as_ref();
         existing.is_some_and(|existing| existing.uid == meta::uid(&item.object))
-    })
+    });
+    // A run that selects only Jobs may have no object in common with the earlier one.
+    Ok(has_same_object || !target.list(kinds::JOB, is_held).await?.is_empty())
 }
 
 /// Reports the target's objects that `filter` selects and that the source lacks, unless the target generates them.
@@ -33,8 +36,15 @@ pub async fn report(
 
     for (object, skip_reason) in objects.iter().zip(trireme_import::select(&objects, filter)) {
         let name = describe(object);
+        if skip_reason.is_some() || source_names.contains(&name) {
+            continue;
+        }
+
         let is_generated = is_target_default(object) || controller_uid(object).is_some();
-        if skip_reason.is_none() && !is_generated && !source_names.contains(&name) {
+        if is_held(object) && (!is_generated || built_in_kind(object) == "Job") {
+            let reason = "only the target has it; delete it there, or --start will run it";
+            results.add(Outcome::Held, &name, reason);
+        } else if !is_generated {
             let reason = "only the target has it, and an import deletes nothing";
             results.add(Outcome::Skipped, &name, reason);
         }

@@ -41,6 +41,7 @@ pub fn select(source: Source, filter: &Filter, results: &mut Results) -> Result<
         }
         items.push(Item {
             owners: meta::owner_references(&object),
+            earlier_owner_uids: Vec::new(),
             loses_encryption: source.encrypted_uids.contains(meta::uid(&object))
                 && built_in_kind(&object) != "Secret",
             is_fallback: trireme_import::skip_reason(&object) == Some(SkipReason::DefaultRbac)
@@ -80,7 +81,7 @@ pub async fn plan(
 
     let mut steps = decide_all(target, policy, items).await?;
     skip_unwanted_revisions(&mut steps);
-    drop_missing_owners(&mut steps);
+    drop_missing_owners(target, &mut steps).await?;
     note_shared_hosts(&mut steps);
     demote_default_classes(target, &mut steps).await?;
 
@@ -181,7 +182,7 @@ fn skip_unwanted_revisions(steps: &mut [Step]) {
 }
 
 /// Removes the references to owners that are not imported, because the garbage collector would delete their dependents.
-fn drop_missing_owners(steps: &mut [Step]) {
+async fn drop_missing_owners(target: &mut Target<'_>, steps: &mut [Step]) -> Result<()> {
     let present_uids: BTreeSet<String> = steps
         .iter()
         .filter(|step| matches!(step.decision.outcome(), Outcome::Imported | Outcome::Exists))
@@ -189,19 +190,22 @@ fn drop_missing_owners(steps: &mut [Step]) {
         .collect();
 
     for Step { item, decision } in steps {
-        item.owners.retain(|owner| {
-            let is_present = owner["uid"]
-                .as_str()
-                .is_some_and(|uid| present_uids.contains(uid));
-            if !is_present && decision.outcome() == Outcome::Imported {
+        for owner in std::mem::take(&mut item.owners) {
+            let uid = owner["uid"].as_str().unwrap_or_default().to_owned();
+            if present_uids.contains(&uid) {
+                item.owners.push(owner);
+            } else if target.has_owner(&item.object, &owner).await? {
+                item.earlier_owner_uids.push(uid);
+                item.owners.push(owner);
+            } else if decision.outcome() == Outcome::Imported {
                 let name = &owner["name"];
                 decision
                     .notes
                     .push(format!("loses its owner {name}, which is not imported"));
             }
-            is_present
-        });
+        }
     }
+    Ok(())
 }
 
 /// Notes the hostnames that several namespaces route, which Kubernetes allows and host ownership restricts.

@@ -19,7 +19,7 @@ pub enum Outcome {
     Rejected,
     /// `--start` has removed the object's hold.
     Started,
-    /// `--start` has left the object on hold.
+    /// The object stays on hold.
     Held,
 }
 

@@ -37,6 +37,8 @@ pub struct Item {
     pub object: Value,
     /// The object's owner references in the source.
     pub owners: Vec<Value>,
+    /// The UIDs of the owners that an earlier run has imported, and that this run leaves out.
+    pub earlier_owner_uids: Vec<String>,
     pub changes: Vec<Change>,
     /// True if the source encrypts the object at rest, and the target does not.
     pub loses_encryption: bool,

@@ -4,6 +4,7 @@ use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use trireme_model::kinds::Kind;
+use trireme_model::meta;
 
 use super::discovery;
 use crate::rest::{Rejection, RestClient, items};
@@ -50,6 +51,20 @@ impl<'a> Target<'a> {
             Ok(reply) => Ok(Ok(serde_json::from_value(reply)?)),
             Err(rejection) => Ok(Err(rejection)),
         }
+    }
+
+    /// Returns true if the target has the object that an owner reference of `dependent` names, and is not deleting it.
+    pub async fn has_owner(&mut self, dependent: &Value, reference: &Value) -> Result<bool> {
+        let probe = json!({
+            "apiVersion": reference["apiVersion"],
+            "kind": reference["kind"],
+            "metadata": {"name": reference["name"], "namespace": meta::namespace(dependent)},
+        });
+        let inspection = self.inspect(&probe, None).await?.ok();
+        let owner = inspection.and_then(|inspection| inspection.existing);
+        Ok(owner.is_some_and(|owner| {
+            reference["uid"] == meta::uid(&owner) && meta::deletion_timestamp(&owner).is_none()
+        }))
     }
 
     /// Checks that [`Target::write`] would succeed, and returns the target's warnings.

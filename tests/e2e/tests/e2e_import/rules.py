@@ -74,7 +74,8 @@ class Rules(unittest.TestCase):
         self.target.send("PATCH", path, {"spec": {"suspend": False}})
         self.assertIn("skips the runs", self.target.predicted_report("--start", *only("CronJob"))["CronJob.batch default/backup"])
         self.assertGreater(self.target.get(path)["status"]["lastScheduleTime"], "2025")
-        self.assertEqual(self.target.get(f"{BATCH}/jobs")["items"], [])
+        jobs = self.target.get(f"{BATCH}/jobs")["items"]
+        self.assertEqual([job for job in jobs if job["metadata"]["name"].startswith("backup")], [])
 
     def test_a_held_stateful_set_keeps_its_claims(self) -> None:
         storage = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
@@ -110,6 +111,18 @@ class Rules(unittest.TestCase):
         self.source.send("DELETE", f"{CORE}/secrets/key-revoked")
         leftovers = [name for name, line in self.copy("Secret/key-*").items() if "only the target" in line]
         self.assertEqual(leftovers, ["Secret default/key-revoked"])
+
+    def test_a_final_import_of_jobs_keeps_owners_and_reports_deleted_jobs(self) -> None:
+        spec = {"suspend": True, "template": pod_template("job", 1, restartPolicy="Never")}
+        owner = self.source.send("POST", f"{CORE}/configmaps", manifest("v1", "ConfigMap", "run-owner"))
+        self.source.send("POST", f"{BATCH}/jobs", manifest("batch/v1", "Job", "run-early", spec=spec))
+        self.copy("*/run-*")
+
+        owners = [{"apiVersion": "v1", "kind": "ConfigMap", "name": "run-owner", "uid": owner["metadata"]["uid"]}]
+        self.source.send("DELETE", f"{BATCH}/jobs/run-early?propagationPolicy=Background")
+        self.source.send("POST", f"{BATCH}/jobs", manifest("batch/v1", "Job", "run-late", {"ownerReferences": owners}, spec=spec))
+        self.assertRegex(self.copy("Job")["Job.batch default/run-early"], "^held: only the target")
+        self.assertEqual(self.target.get(f"{BATCH}/jobs/run-late")["metadata"]["ownerReferences"], owners)
 
     def test_a_conflict_needs_a_flag(self) -> None:
         original = self.source.send("POST", f"{CORE}/configmaps", manifest("v1", "ConfigMap", "both", data={"a": "source"}))
