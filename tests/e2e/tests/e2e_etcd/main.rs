@@ -19,8 +19,10 @@ use etcd_workloads::Client;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e_etcd");
-/// Calls the etcd port as the user `guest`.
-const CURL: &str = "curl -sS --fail-with-body --cacert ca.pem --cert guest.pem --key guest-key.pem";
+/// Calls the etcd port as the user `guest`. Over HTTP/2, curl 7.88 can discard a rejection that arrives before it has
+/// sent the request body.
+const CURL: &str =
+    "curl --http1.1 -sS --fail-with-body --cacert ca.pem --cert guest.pem --key guest-key.pem";
 /// Enables authentication, and restricts the user `guest` to the keys before `z`.
 const RESTRICT_GUEST: &str =
     "etcdctl role add guest; etcdctl role grant-permission guest readwrite ' ' z
