@@ -23,8 +23,6 @@ const PATH: &str = "/v3/trireme/import";
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// The next batch is read while one is being sent.
 const MAX_QUEUED_BATCHES: usize = 1;
-/// A database consists of whole sectors. A snapshot is a database followed by a checksum of 32 bytes.
-const SECTOR_BYTES: u64 = 512;
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -98,7 +96,8 @@ impl Import<'_> {
         let context = || format!("failed to read {}", path.display());
         let file = File::open(path).with_context(context)?;
         let summary = key_space::read(&file, &mut |_| Ok(())).with_context(context)?;
-        if file.metadata()?.len().is_multiple_of(SECTOR_BYTES) {
+        let file_bytes = file.metadata()?.len();
+        if file_bytes.is_multiple_of(trireme_import::DATABASE_ALIGNMENT_BYTES) {
             eprintln!(
                 "Warning: {} has no checksum, so damaged data cannot be detected. A copy of etcd's database can also lack \
                  the latest writes; use `etcdctl snapshot save`.",

@@ -55,7 +55,7 @@ pub enum Action {
     Reject,
 }
 
-/// What is known about the target's object with the same name.
+/// A summary of the target's object with the same name.
 pub struct Existing {
     pub uid: String,
     pub is_held: bool,

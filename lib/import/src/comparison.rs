@@ -67,7 +67,7 @@ pub fn compare(source: &Value, existing: &Value) -> Comparison {
     }
 }
 
-/// Returns true for an object that the target has created itself, and that nobody has edited.
+/// Returns true for an unedited object that the target has created itself.
 pub fn is_target_default(existing: &Value) -> bool {
     // The Secrets that a cluster creates are its credentials.
     built_in_kind(existing) != "Secret" && is_managed_only_by(existing, &DEFAULT_MANAGERS)

@@ -43,7 +43,7 @@ pub use object::{built_in_kind, controller_uid, group, has_finished, is_held};
 pub use preparation::{HELD_KINDS, prepare, use_built_in_provisioner};
 pub use selection::select;
 pub use skip_reason::{SkipReason, skip_reason};
-pub use snapshot::read_snapshot;
+pub use snapshot::{DATABASE_ALIGNMENT_BYTES, read_snapshot};
 pub use sqlite::SQLITE_MAGIC;
 pub use stage::Stage;
 pub use stored::decode;

@@ -44,7 +44,7 @@ pub enum SkipReason {
     RuntimeState,
     /// The control plane of every cluster generates the object.
     Generated,
-    /// The object is a default role or binding that nobody has edited.
+    /// The object is an unedited default role or binding.
     DefaultRbac,
     /// The object is a Pod or a ResourceClaim that has a controller.
     Controlled,

@@ -16,7 +16,7 @@ const REVISION_BUCKET: &[u8] = b"key";
 /// The length of a key in [`REVISION_BUCKET`]. The key of a deletion has one more byte.
 const PUT_REVISION_BYTES: usize = 17;
 /// The size of a database is a multiple of this, which distinguishes a bare database from one with a hash.
-const DATABASE_ALIGNMENT_BYTES: u64 = 512;
+pub const DATABASE_ALIGNMENT_BYTES: u64 = 512;
 const SHA256_BYTES: u64 = 32;
 
 /// The prefix of all etcd keys of kube-apiserver.

@@ -99,7 +99,7 @@ impl Limits {
     /// Waits until a write may be proposed, and returns its slots. The caller keeps them until the write has been applied.
     ///
     /// The stored values can change during the wait, so `update_charge` is called after it. If the charge has risen above
-    /// what is available, the write waits again.
+    /// the free slots, the write waits again.
     pub async fn admit_write(
         &self,
         mut charge: Charge,

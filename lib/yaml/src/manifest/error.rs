@@ -13,7 +13,7 @@ pub enum Error {
     Node { line: u64, problem: Problem },
 }
 
-/// What is wrong with a node whose syntax is valid. The messages do not quote the node, which may be a secret.
+/// An error in a node whose syntax is valid. The messages do not quote the node, which may be a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
     #[error("unknown anchor; an alias must follow its anchor in the same document")]

@@ -8,7 +8,7 @@ use serde_json::{Number, Value};
 use super::error::Problem;
 use crate::libyaml::Style;
 
-/// What `!!` expands to.
+/// The expansion of the tag handle `!!`.
 const STANDARD_TAG_PREFIX: &[u8] = b"tag:yaml.org,2002:";
 const MERGE_KEY: &str = "<<";
 
