@@ -61,7 +61,7 @@ use crate::machine::{self, Machines};
 use crate::record::Record;
 use crate::scenarios::api::{self, POLL_INTERVAL};
 use crate::scenarios::driver::{Driver, Platform};
-use crate::scenarios::job::{Job, Suite};
+use crate::scenarios::job::{Job, SeedPlan, Suite};
 use crate::scenarios::recorder::{self, Recorder};
 use crate::sim::{NetworkConfig, Sim};
 use crate::{determinism, verdict};
@@ -109,15 +109,33 @@ struct World {
 /// The result of one copy of the cluster.
 #[derive(Serialize, Deserialize)]
 pub struct Recording {
+    /// The seed of the copy.
+    pub seed: u64,
     /// The numbers of the injected faults.
     pub faults: Vec<usize>,
     /// The events and measurements.
     pub timeline: Timeline,
 }
 
-/// Runs one seed. Call it on a new thread of a process that runs nothing else. If the scenario isolates its faults, this
-/// also returns in a forked process for each of them.
-pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Recording> {
+/// The seed that a copy of the cluster has run, and the numbers of the faults that it has injected.
+struct Injected {
+    seed: u64,
+    faults: Vec<usize>,
+}
+
+impl Injected {
+    fn all_of(plan: &SeedPlan) -> Injected {
+        Injected {
+            seed: plan.seed,
+            faults: plan.faults.iter().map(|fault| fault.number).collect(),
+        }
+    }
+}
+
+/// Runs seeds that have the same [start](Job::start_seed). Call it on a new thread of a process that runs nothing else.
+/// It also returns in a forked process for each seed but the last, and for each isolated fault.
+pub fn run(job: Job, plans: Vec<SeedPlan>) -> Result<Recording> {
+    let seed = job.start_seed(plans.first().context("no seed was requested")?.seed);
     determinism::begin(seed);
     trireme_daemon::assembly::use_single_thread();
     for (bug, name) in planted::ALL.iter() {
@@ -182,14 +200,14 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Recording> 
     let (sender, mut finished) = tokio::sync::oneshot::channel();
     let driven = world.clone();
     sim.client(DRIVER_HOST, async move {
-        let _ = sender.send(driven.drive(workload, &faults).await);
+        let _ = sender.send(driven.drive(workload, &plans).await);
         Ok(())
     });
 
     let mut applied = Outages::default();
     let mut clients = None;
     let mut samples = mesh_invariants::Samples::default();
-    let faults = loop {
+    let Injected { seed, faults } = loop {
         if let Ok(result) = finished.try_recv() {
             break result?;
         }
@@ -223,7 +241,11 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Recording> 
     hasher.write(recorded.trace.as_bytes());
     timeline.trace_hash = format!("{:016x}", hasher.finish());
     timeline.violations.clone_from(&recorded.violations);
-    Ok(Recording { faults, timeline })
+    Ok(Recording {
+        seed,
+        faults,
+        timeline,
+    })
 }
 
 impl World {
@@ -281,13 +303,12 @@ impl World {
         }
     }
 
-    /// Runs the scenario, and returns the numbers of the faults that were injected.
+    /// Starts the application, and runs the scenario in a copy of the cluster for each plan.
     async fn drive(
         self: &Rc<Self>,
         workload: Option<Workload>,
-        faults: &[PlannedFault],
-    ) -> Result<Vec<usize>> {
-        let all_numbers = faults.iter().map(|fault| fault.number).collect();
+        plans: &[SeedPlan],
+    ) -> Result<Injected> {
         let client = self.credentials.client("scenario")?;
         let driver = Driver::new(client, self.job.clone(), self.recorder.clone());
         let client = &driver.client;
@@ -306,23 +327,30 @@ impl World {
         }
 
         if let Some((workload, mirror)) = workload.as_ref().zip(self.mirror.as_ref()) {
-            workload::run(self, mirror, workload, &driver, faults)
+            let plan = self.fork_seeds(plans)?;
+            workload::run(self, mirror, workload, &driver, &plan.faults)
                 .await
                 .context(workload.name)?;
-            return Ok(all_numbers);
+            return Ok(Injected::all_of(plan));
         }
 
         let _informers = driver.watch(None);
         storage::start(self, client);
         if !deploy::deploy(self, &driver).await? {
-            return Ok(Vec::new());
+            return Ok(Injected {
+                seed: self.fork_seeds(plans)?.seed,
+                faults: Vec::new(),
+            });
         }
         let early_symptoms = self.check_dependencies().await;
 
         self.has_started.cancel();
+        driver.warm_up().await;
+
+        let plan = self.fork_seeds(plans)?;
         let isolates_faults = self.job.scenario.mode.steady_time.is_some();
         driver
-            .run(&**self, if isolates_faults { &[] } else { faults })
+            .measure(&**self, if isolates_faults { &[] } else { &plan.faults })
             .await?;
         for symptom in early_symptoms {
             self.recorder.borrow_mut().timeline.add_symptom(
@@ -333,12 +361,25 @@ impl World {
         }
 
         if isolates_faults {
-            return self.run_isolated(&driver, faults).await;
+            return Ok(Injected {
+                seed: plan.seed,
+                faults: self.run_isolated(&driver, &plan.faults).await?,
+            });
         }
         if self.job.suite.is_some() {
             mesh_invariants::check_without_servers(self).await;
         }
-        Ok(all_numbers)
+        Ok(Injected::all_of(plan))
+    }
+
+    /// Returns once for each plan, in a process whose further random choices depend on the plan's seed.
+    fn fork_seeds<'a>(&self, plans: &'a [SeedPlan]) -> Result<&'a SeedPlan> {
+        let plan = fork::for_each(plans)?;
+        if plan.seed != self.job.start_seed(plan.seed) {
+            determinism::begin(plan.seed);
+            rand::rng().reseed()?;
+        }
+        Ok(plan)
     }
 
     /// Lets the pods try their dependencies. Returns the symptoms of that, and those of the start that do not recur.
@@ -437,7 +478,7 @@ impl Platform for World {
         false
     }
 
-    fn is_idle(&self, active: &[PlannedFault]) -> bool {
+    fn update_idle_state(&self, active: &[PlannedFault]) -> bool {
         let is_steady = idle::has_steady_requests(self, active);
         self.recorder.borrow_mut().has_steady_requests = is_steady;
         is_steady && idle::has_settled_pods(self, active)

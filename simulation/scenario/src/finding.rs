@@ -128,7 +128,7 @@ impl Finding {
         }
     }
 
-    pub(crate) fn has_same_field(&self, other: &Finding) -> bool {
+    pub(crate) fn has_same_identity(&self, other: &Finding) -> bool {
         self.object == other.object
             && self.field == other.field
             && self.reference == other.reference
@@ -143,7 +143,7 @@ impl Finding {
 
     /// Appends the finding, unless `findings` already has one about the same field of the same object.
     pub(crate) fn add_if_new(self, findings: &mut Vec<Finding>) {
-        if !findings.iter().any(|known| known.has_same_field(&self)) {
+        if !findings.iter().any(|known| known.has_same_identity(&self)) {
             findings.push(self);
         }
     }

@@ -62,7 +62,7 @@ pub use profile::Profile;
 pub use report::{Report, Run, ServiceResult, Status, Summary};
 pub use requests::Requests;
 pub use scenario::{Application, Load, Mode, ProbeHandling, Scenario};
-pub use symptom::{ProbeName, Symptom, SymptomKind};
+pub use symptom::{Connection, ProbeName, Symptom, SymptomKind};
 pub use target::{Target, TargetError};
 pub use timeline::{Event, Impact, Lane, Second, Timeline};
 pub use units::{Bytes, Millis, Percent};

@@ -335,7 +335,7 @@ impl Report {
             !self
                 .findings
                 .iter()
-                .any(|finding| finding.has_same_field(assumption))
+                .any(|finding| finding.has_same_identity(assumption))
         });
         for assumption in &mut self.assumptions {
             assumption.apply(&scenario.suppressions);

@@ -13,6 +13,28 @@ pub struct Symptom {
     pub message: String,
 }
 
+/// A connection that a NetworkPolicy has dropped.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Connection {
+    /// The ID of a workload, or a description such as `the API server`.
+    pub client: String,
+    /// The ID of a workload.
+    pub server: String,
+    /// The port of the server's pods.
+    pub port: u16,
+}
+
+/// Baseline files store this text, so it must not change.
+impl std::fmt::Display for Connection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{} to connect to port {} of {}",
+            self.client, self.port, self.server
+        )
+    }
+}
+
 /// The type of a [`Symptom`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum SymptomKind {
@@ -41,9 +63,9 @@ pub enum SymptomKind {
     /// A pod rejected a request because it had no quorum.
     NoQuorum,
     /// The NetworkPolicies of the workload dropped an incoming connection.
-    IngressDenied,
+    IngressDenied(Connection),
     /// The NetworkPolicies of the workload dropped an outgoing connection.
-    EgressDenied,
+    EgressDenied(Connection),
     /// The NetworkPolicies of the workload dropped its DNS queries.
     DnsDenied,
     /// The workload cannot reach the Service with this ID.

@@ -84,13 +84,7 @@ pub struct Impact {
 impl Timeline {
     /// Adds a symptom, or updates its message.
     pub fn add_symptom(&mut self, subject: &str, kind: SymptomKind, message: &str) {
-        // The message of a dropped connection names its peer, and each peer needs its own rule.
-        let is_per_message = matches!(kind, SymptomKind::IngressDenied | SymptomKind::EgressDenied);
-        let is_same = |known: &&mut Symptom| {
-            known.kind == kind
-                && known.subject == subject
-                && (!is_per_message || known.message == message)
-        };
+        let is_same = |known: &&mut Symptom| known.kind == kind && known.subject == subject;
         match self.symptoms.iter_mut().find(is_same) {
             Some(known) => message.clone_into(&mut known.message),
             None => self.symptoms.push(Symptom {

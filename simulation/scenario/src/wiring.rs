@@ -14,6 +14,8 @@ mod stateful;
 mod tests;
 mod webhooks;
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
 
 use crate::finding::StaticFindings;
@@ -27,11 +29,22 @@ struct Checker<'a> {
     findings: &'a mut StaticFindings,
     /// True if an operator may create the objects that the input lacks.
     has_operator: bool,
+    /// The `port` field of each reference from a route to a Service, by the Service's ID.
+    routed_ports: BTreeMap<String, Vec<&'a Value>>,
 }
 
 /// Runs all checks. The scenario's applications and load must be complete.
 pub(crate) fn check(manifests: &Manifests, scenario: &Scenario, findings: &mut StaticFindings) {
+    let mut routed_ports: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
+    for backend in manifests.rules().into_iter().flat_map(|rule| rule.backends) {
+        routed_ports
+            .entry(backend.service)
+            .or_default()
+            .push(&backend.reference["port"]);
+    }
+
     let mut checker = Checker {
+        routed_ports,
         manifests,
         scenario,
         findings,

@@ -111,11 +111,11 @@ pub async fn deploy(world: &World, driver: &Driver) -> Result<bool> {
 /// A pod without a probe is ready before its application listens.
 async fn wait_for_applications(world: &World) {
     let is_starting = || {
-        world.network.sandboxes().iter().any(|sandbox| {
-            sandbox.cgroup.borrow().strong_count() > 0
-                && !sandbox.is_batch()
-                && !sandbox.is_application_listening()
-        })
+        world
+            .network
+            .sandboxes()
+            .iter()
+            .any(|sandbox| super::idle::is_starting(sandbox) && !sandbox.is_batch())
     };
     let deadline = tokio::time::Instant::now() + world.job.stall_timeout();
     while is_starting() && tokio::time::Instant::now() < deadline {

@@ -1,4 +1,4 @@
-//! Copies the running simulation, so that several faults can start from one cluster.
+//! Copies the running simulation, so that several faults or seeds can start from one cluster.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -12,6 +12,17 @@ pub enum Side {
     Copy,
     /// The copy has exited. No simulated time has passed.
     Original,
+}
+
+/// Returns each item in a process of its own, in order. The original gets the last item.
+pub fn for_each<T>(items: &[T]) -> Result<&T> {
+    let (last, others) = items.split_last().context("nothing to simulate")?;
+    for item in others {
+        if fork()? == Side::Copy {
+            return Ok(item);
+        }
+    }
+    Ok(last)
 }
 
 /// Forks the process. The copy must exit from the calling thread, which is its only one.

@@ -91,7 +91,8 @@ pub fn has_steady_requests(world: &World, active: &[PlannedFault]) -> bool {
         && world.machines.leader().is_some()
 }
 
-fn is_starting(sandbox: &Sandbox) -> bool {
+/// Returns true if a pod's main container runs, but does not listen yet.
+pub fn is_starting(sandbox: &Sandbox) -> bool {
     sandbox.cgroup.borrow().strong_count() > 0 && !sandbox.is_application_listening()
 }
 

@@ -76,13 +76,13 @@ fn find_listener(node: &Node, path: &str) -> Option<(Rc<Sandbox>, u16)> {
         .denial(&server, &sandbox.peer, port)
         .is_some()
     {
-        sandbox.report(
-            SymptomKind::IngressDenied,
-            &format!(
-                "the API server to connect to port {port} of {}",
-                sandbox.workload
-            ),
-        );
+        let connection = trireme_scenario::Connection {
+            client: "the API server".into(),
+            server: sandbox.workload.clone(),
+            port,
+        };
+        let message = connection.to_string();
+        sandbox.report(SymptomKind::IngressDenied(connection), &message);
         return None;
     }
     Some((sandbox, port))

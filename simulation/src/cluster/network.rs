@@ -199,10 +199,15 @@ impl Sandbox {
             Role::Load(_) => "any client",
             Role::Gateway => "the ingress controller",
         };
-        let message = format!("{client} to connect to port {port} of {}", server.workload);
+        let connection = trireme_scenario::Connection {
+            client: client.to_owned(),
+            server: server.workload.clone(),
+            port,
+        };
+        let message = connection.to_string();
         match denial {
-            Denial::Client => self.report(SymptomKind::EgressDenied, &message),
-            Denial::Server => server.report(SymptomKind::IngressDenied, &message),
+            Denial::Client => self.report(SymptomKind::EgressDenied(connection), &message),
+            Denial::Server => server.report(SymptomKind::IngressDenied(connection), &message),
         }
         std::future::pending().await
     }

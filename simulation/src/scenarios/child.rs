@@ -1,5 +1,6 @@
-//! Simulates one seed in a child process, because a simulation replaces the clocks and the entropy of its process.
+//! Simulates seeds in a child process, because a simulation replaces the clocks and the entropy of its process.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::process::Stdio;
 
@@ -7,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use trireme_scenario::{Mode, PlannedFault, Run};
 
-use super::job::Job;
+use super::job::{Job, SeedPlan};
 use crate::{cluster, runner};
 
 /// The CPU time limit of a child is this plus a share for each simulated second. It only stops a run that hangs.
@@ -19,8 +20,7 @@ const CPU_S_PER_SIMULATED_S: u64 = 20;
 struct Request<J> {
     job: J,
     mode: Mode,
-    seed: u64,
-    faults: Vec<PlannedFault>,
+    plans: Vec<SeedPlan>,
 }
 
 /// A line of JSON on a child's standard output. Each copy of the cluster prints one.
@@ -38,14 +38,13 @@ pub fn main() -> Result<()> {
     let Request::<Job> {
         mut job,
         mode,
-        seed,
-        faults,
+        plans,
     } = serde_json::from_str(&input)?;
     job.scenario.mode = mode;
 
     // A forked copy has no other thread to return to.
     runner::on_simulation_thread(move || {
-        let response = match cluster::run(job, seed, faults) {
+        let response = match cluster::run(job, plans) {
             Ok(recording) => Response::Finished(recording),
             Err(error) => Response::Failed {
                 message: format!("{error:#}"),
@@ -59,6 +58,12 @@ pub fn main() -> Result<()> {
 /// Simulates one seed with the given faults in a new process, and waits for the result. That is one run or, if the
 /// faults are isolated, the run without faults and then one for each fault that hits a pod.
 pub fn simulate(job: &Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Vec<Run>> {
+    let mut runs = simulate_batch(job, vec![SeedPlan { seed, faults }])?;
+    Ok(runs.remove(&seed).unwrap_or_default())
+}
+
+/// Like [`simulate`], for seeds that have the same [start](Job::start_seed). Returns the runs of each seed.
+pub fn simulate_batch(job: &Job, plans: Vec<SeedPlan>) -> Result<BTreeMap<u64, Vec<Run>>> {
     let cpu_limit_s = BASE_CPU_S + CPU_S_PER_SIMULATED_S * job.scenario.duration.0 / 1000;
     let mut child = runner::child_command(cpu_limit_s)
         .arg("scenario-child")
@@ -69,8 +74,7 @@ pub fn simulate(job: &Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Vec<R
     let request = Request {
         job,
         mode: job.scenario.mode,
-        seed,
-        faults,
+        plans,
     };
     let mut stdin = child.stdin.take().context("the process has no input")?;
     stdin.write_all(&serde_json::to_vec(&request)?)?;
@@ -78,34 +82,44 @@ pub fn simulate(job: &Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Vec<R
     drop(stdin);
 
     let output = child.wait_with_output()?;
+    let mut runs = parse_responses(&output.stdout, &request.plans)?;
+
+    // The seeds run in order, so a crash belongs to the first one without a result, or else to the last one.
+    let mut seeds = request.plans.iter().map(|plan| plan.seed);
+    let unfinished = seeds.clone().find(|seed| !runs.contains_key(seed));
     ensure!(
-        output.status.success(),
-        "the simulation of seed {seed} crashed: {}, {}",
+        output.status.success() && unfinished.is_none(),
+        "the simulation of seed {} crashed: {}, {}",
+        unfinished.or(seeds.next_back()).unwrap_or_default(),
         output.status,
         String::from_utf8_lossy(&output.stderr).trim()
     );
 
-    let mut runs = Vec::new();
-    for response in serde_json::Deserializer::from_slice(&output.stdout).into_iter() {
-        let recording = match response? {
+    // The original cluster reports after its copies.
+    for runs in runs.values_mut() {
+        runs.rotate_right(1);
+    }
+    Ok(runs)
+}
+
+fn parse_responses(output: &[u8], plans: &[SeedPlan]) -> Result<BTreeMap<u64, Vec<Run>>> {
+    let mut runs: BTreeMap<u64, Vec<Run>> = BTreeMap::new();
+    for response in serde_json::Deserializer::from_slice(output).into_iter() {
+        let recording = match response.context("the simulation printed an incomplete result")? {
             Response::Finished(recording) => recording,
             Response::Failed { message } => bail!(message),
         };
-        let injected = request
-            .faults
+        let injected = plans
             .iter()
+            .filter(|plan| plan.seed == recording.seed)
+            .flat_map(|plan| &plan.faults)
             .filter(|fault| recording.faults.contains(&fault.number));
-        runs.push(Run::new(
-            seed,
+        let run = Run::new(
+            recording.seed,
             injected.cloned().collect(),
             recording.timeline,
-        ));
+        );
+        runs.entry(recording.seed).or_default().push(run);
     }
-    ensure!(
-        !runs.is_empty(),
-        "the simulation of seed {seed} printed no result"
-    );
-    // The original cluster reports after its copies.
-    runs.rotate_right(1);
     Ok(runs)
 }

@@ -32,8 +32,9 @@ pub trait Platform {
     /// Returns true for a live cluster.
     fn is_live(&self) -> bool;
 
-    /// Returns true if nothing would change until a fault starts, or one of the `active` ones ends.
-    fn is_idle(&self, active: &[PlannedFault]) -> bool;
+    /// Starts or stops sampling the load. Returns true if nothing would change until a fault starts, or one of the
+    /// `active` ones ends.
+    fn update_idle_state(&self, active: &[PlannedFault]) -> bool;
 
     /// Injects a fault for which the cluster has no API, and returns when the fault has ended.
     fn inject<'a>(&'a self, fault: &'a PlannedFault) -> LocalBoxFuture<'a, Result<()>>;
@@ -132,10 +133,20 @@ impl Driver {
         Ok(pod_names)
     }
 
+    /// Warms the application up, and [measures](Driver::measure) it.
+    pub async fn run(&self, platform: &dyn Platform, faults: &[PlannedFault]) -> Result<()> {
+        self.warm_up().await;
+        self.measure(platform, faults).await
+    }
+
+    /// Lets the load run for a while. Call this before [`Driver::measure`].
+    pub async fn warm_up(&self) {
+        sleep(WARM_UP_TIME).await;
+    }
+
     /// Injects the faults and records the timeline, until the scenario's duration or its time without faults has passed.
     /// Then waits, without recording requests, for what the checks need to know.
-    pub async fn run(&self, platform: &dyn Platform, faults: &[PlannedFault]) -> Result<()> {
-        sleep(WARM_UP_TIME).await;
+    pub async fn measure(&self, platform: &dyn Platform, faults: &[PlannedFault]) -> Result<()> {
         platform.tick()?;
         self.recorder.borrow_mut().start();
 
@@ -206,7 +217,7 @@ impl Driver {
             platform.tick()?;
             self.recorder.borrow_mut().finish_second();
 
-            if platform.is_idle(&self.active_faults.borrow()) {
+            if platform.update_idle_state(&self.active_faults.borrow()) {
                 let events = faults
                     .iter()
                     .flat_map(|fault| [fault.at, fault.at + fault.length])

@@ -4,12 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use trireme_scenario::{Manifests, Scenario};
+use trireme_scenario::{Manifests, PlannedFault, Scenario};
 
 /// Covers the longest backoff of a controller, twice.
 const STALL_MARGIN: Duration = Duration::from_secs(60);
 /// A start is given time for a CPU limit of a tenth of a core.
 const MAX_THROTTLING: u32 = 10;
+/// The number of consecutive seeds that share a started cluster, and with it the placement of the pods. It is also the
+/// default number of seeds, which share nothing.
+const SEEDS_PER_START: u64 = 10;
+
+/// A seed with the faults to inject.
+#[derive(Serialize, Deserialize)]
+pub struct SeedPlan {
+    /// The seed.
+    pub seed: u64,
+    /// All or some of the faults that the scenario plans for the seed.
+    pub faults: Vec<PlannedFault>,
+}
 
 /// The manifests, scenario and options that all seeds of a command share.
 #[derive(Default, Serialize, Deserialize)]
@@ -25,6 +37,16 @@ pub struct Job {
 }
 
 impl Job {
+    /// Returns the seed that determines the cluster of `seed` until the end of the warm-up.
+    pub fn start_seed(&self, seed: u64) -> u64 {
+        // Isolated faults already share a start, and their seeds differ in little else.
+        let isolates_faults = self.scenario.mode.steady_time.is_some();
+        if seed < SEEDS_PER_START || isolates_faults || self.suite.is_some() {
+            return seed;
+        }
+        seed - seed % SEEDS_PER_START
+    }
+
     /// Returns the paths that the load and the calls request from each workload.
     pub fn request_paths(&self) -> BTreeMap<String, BTreeSet<String>> {
         let calls = self

@@ -194,7 +194,7 @@ impl Platform for LiveCluster {
         true
     }
 
-    fn is_idle(&self, _: &[PlannedFault]) -> bool {
+    fn update_idle_state(&self, _: &[PlannedFault]) -> bool {
         false
     }
 

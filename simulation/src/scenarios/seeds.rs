@@ -6,9 +6,9 @@ use std::sync::{Mutex, mpsc};
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use trireme_scenario::{PlannedFault, Report, Run};
+use trireme_scenario::{Report, Run};
 
-use super::job::Job;
+use super::job::{Job, SeedPlan};
 use super::output::{clear_progress, show_progress};
 use super::{child, shrink};
 
@@ -80,7 +80,7 @@ pub fn sweep(job: &Job, seeds: Range<u64>, only_faults: Option<&[usize]>) -> Res
     Ok(report)
 }
 
-/// Keeps every core busy with a seed, and passes the runs to `consume` in the order of their seeds.
+/// Keeps every core busy with a batch of seeds, and passes the runs to `consume` in the order of their seeds.
 fn simulate_in_parallel(
     job: &Job,
     seeds: Range<u64>,
@@ -88,15 +88,18 @@ fn simulate_in_parallel(
     mut consume: impl FnMut(u64, Vec<Run>),
 ) -> Result<()> {
     let unclaimed = Mutex::new(seeds.clone());
-    let claim = || unclaimed.lock().ok()?.next();
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let max_batch_size = (seeds.end - seeds.start).div_ceil(cores as u64);
+    let claim = || take_batch(job, &mut *unclaimed.lock().ok()?, max_batch_size);
     std::thread::scope(|scope| {
         let (sender, receiver) = mpsc::sync_channel(0);
-        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+        for _ in 0..cores {
             let sender = sender.clone();
             scope.spawn(move || {
-                while let Some(seed) = claim() {
-                    let result = child::simulate(job, seed, plan_faults(job, seed, only_faults));
-                    if sender.send((seed, result)).is_err() {
+                while let Some(batch) = claim() {
+                    let plans = batch.clone().map(|seed| plan_seed(job, seed, only_faults));
+                    let result = child::simulate_batch(job, plans.collect());
+                    if sender.send((batch.start, result)).is_err() {
                         break;
                     }
                 }
@@ -109,20 +112,34 @@ fn simulate_in_parallel(
         for (seed, result) in receiver {
             finished.insert(seed, result);
             while let Some(result) = finished.remove(&next_seed) {
-                consume(next_seed, result?);
-                next_seed += 1;
+                for (seed, runs) in result? {
+                    consume(seed, runs);
+                    next_seed += 1;
+                }
             }
         }
         Ok(())
     })
 }
 
-fn plan_faults(job: &Job, seed: u64, only_faults: Option<&[usize]>) -> Vec<PlannedFault> {
+/// Removes the first seeds that have the same start from `seeds`, and returns them.
+fn take_batch(job: &Job, seeds: &mut Range<u64>, max_size: u64) -> Option<Range<u64>> {
+    let first = seeds.next()?;
+    while !seeds.is_empty()
+        && seeds.start - first < max_size
+        && job.start_seed(seeds.start) == job.start_seed(first)
+    {
+        seeds.start += 1;
+    }
+    Some(first..seeds.start)
+}
+
+fn plan_seed(job: &Job, seed: u64, only_faults: Option<&[usize]>) -> SeedPlan {
     let mut faults = job.scenario.plan(&job.manifests, seed);
     if let Some(numbers) = only_faults {
         faults.retain(|fault| numbers.contains(&fault.number));
     }
-    faults
+    SeedPlan { seed, faults }
 }
 
 /// Makes `run` the run that the report shows. `fault_count` is the number of faults in the complete plan.

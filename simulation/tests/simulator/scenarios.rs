@@ -87,6 +87,25 @@ fn a_failing_seed_shrinks_to_its_cause_and_replays_exactly() {
 }
 
 #[test]
+fn a_seed_that_shares_its_start_replays_alone() {
+    let arguments = "-f fix.yaml --scenario ../../../../simulation/tests/random-errors.yaml";
+    let sweep = simulate("zone-loss", &format!("{arguments} --seeds 18"), 1);
+    let failed_seeds = sweep["failedSeeds"].as_array().unwrap();
+
+    let mut verdicts = std::collections::BTreeSet::new();
+    for seed in 10..18 {
+        let has_failed = failed_seeds.contains(&seed.into());
+        simulate(
+            "zone-loss",
+            &format!("{arguments} --seed {seed}"),
+            has_failed.into(),
+        );
+        verdicts.insert(has_failed);
+    }
+    assert_eq!(verdicts.len(), 2, "the seeds must differ after their start");
+}
+
+#[test]
 fn input_that_cannot_run_is_an_error_and_not_a_verdict() {
     for (arguments, expected) in [
         (

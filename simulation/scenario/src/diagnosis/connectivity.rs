@@ -105,8 +105,8 @@ pub(super) fn explain_network_policies(
         "Allow that peer and port. A policy sees the pod's port, not the Service's.";
     for symptom in evidence.symptoms_of(&workload.id) {
         let (policy_type, suggestion) = match symptom.kind {
-            SymptomKind::IngressDenied => ("Ingress", ALLOW_PEER),
-            SymptomKind::EgressDenied => ("Egress", ALLOW_PEER),
+            SymptomKind::IngressDenied(_) => ("Ingress", ALLOW_PEER),
+            SymptomKind::EgressDenied(_) => ("Egress", ALLOW_PEER),
             SymptomKind::DnsDenied => (
                 "Egress",
                 "On Kubernetes, allow UDP and TCP port 53 to the DNS pods in kube-system. Trireme needs no such rule; if you deploy only there, set the profile trireme explicitly.",

@@ -76,10 +76,7 @@ impl Manifests {
     pub(crate) fn mesh_policies_of(&self, kind: &str, workload: &Workload) -> Vec<&Value> {
         let mut policies: Vec<&Value> = self
             .of_kind(kind)
-            .filter(|policy| {
-                [MESH_NAMESPACE, workload.namespace()].contains(&meta::namespace(policy))
-            })
-            .filter(|policy| workload.has_labels(&policy["spec"]["selector"]["matchLabels"]))
+            .filter(|policy| workload.has_mesh_policy(policy))
             .collect();
         policies.sort_by_key(|policy| {
             (
@@ -200,5 +197,13 @@ impl Manifests {
             }
             _ => Vec::new(),
         }
+    }
+}
+
+impl Workload<'_> {
+    /// Returns true if an Istio policy applies to the pods. One in the mesh's root namespace applies in all namespaces.
+    pub(crate) fn has_mesh_policy(&self, policy: &Value) -> bool {
+        [MESH_NAMESPACE, self.namespace()].contains(&meta::namespace(policy))
+            && self.has_labels(&policy["spec"]["selector"]["matchLabels"])
     }
 }

@@ -46,7 +46,7 @@ impl Suite<'_> {
                 summary
                     .findings
                     .iter()
-                    .any(|cause| cause.has_same_field(finding))
+                    .any(|cause| cause.has_same_identity(finding))
             };
             cases.push(Case {
                 name: summary.expectation.clone(),

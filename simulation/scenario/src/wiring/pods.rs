@@ -342,8 +342,7 @@ impl Checker<'_> {
         let replicas = workload.replicas();
         let pod_spec = workload.pod_spec();
         let has_rule = !items(&pod_spec["topologySpreadConstraints"]).is_empty()
-            || pod_spec["affinity"]["podAntiAffinity"].is_object()
-            || pod_spec["affinity"]["podAffinity"].is_object();
+            || pod_spec["affinity"]["podAntiAffinity"].is_object();
         let is_drained = self
             .scenario
             .faults
@@ -368,7 +367,7 @@ impl Checker<'_> {
                 "Each pod needs its own node, so drains and rollouts depend on the spare nodes of the default cluster.",
                 "Describe your nodes in the scenario.",
             );
-        } else if replicas > 1 && !has_rule {
+        } else if replicas > 1 && !has_rule && !must_share_node(workload) {
             self.findings.assumption(
                 workload.object,
                 &workload.pod_field("affinity.podAntiAffinity"),
@@ -377,4 +376,14 @@ impl Checker<'_> {
             );
         }
     }
+}
+
+/// Returns true if the pods of a workload require each other's node, so that the simulation does not spread them.
+fn must_share_node(workload: &Workload) -> bool {
+    let affinity = &workload.pod_spec()["affinity"]["podAffinity"];
+    items(&affinity["requiredDuringSchedulingIgnoredDuringExecution"])
+        .iter()
+        .any(|term| {
+            term["topologyKey"] == HOSTNAME_LABEL && workload.matches(&term["labelSelector"])
+        })
 }

@@ -17,12 +17,19 @@ impl<'a> Checker<'a> {
         }
         for policy in self.manifests.of_kind("NetworkPolicy") {
             self.list_unknown_peers(policy);
-            self.check_selector(policy, "podSelector");
+            let selected = self.selected_by(policy, &policy["spec"]["podSelector"]);
+            self.check_selector(policy, "podSelector", &selected);
         }
         for kind in ["AuthorizationPolicy", "PeerAuthentication"] {
             for policy in self.manifests.of_kind(kind) {
-                self.check_selector(policy, "selector");
-                self.check_policy_ports(policy);
+                let mut selected: Vec<Workload> = self
+                    .manifests
+                    .pod_owners()
+                    .filter(|owner| owner.has_mesh_policy(policy))
+                    .collect();
+                self.check_selector(policy, "selector", &selected);
+                selected.retain(|owner| !owner.is_batch());
+                self.check_policy_ports(policy, &selected);
             }
         }
 
@@ -91,9 +98,9 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn check_selector(&mut self, policy: &Value, field: &str) {
+    fn check_selector(&mut self, policy: &Value, field: &str, selected: &[Workload]) {
         let selector = &policy["spec"][field];
-        if entries(selector).next().is_some() && self.selected_by(policy, selector).is_empty() {
+        if entries(selector).next().is_some() && selected.is_empty() {
             self.findings.assumption(
                 policy,
                 &format!("spec.{field}"),
@@ -104,17 +111,9 @@ impl<'a> Checker<'a> {
     }
 
     /// Istio's policies see the port of a pod, and not that of its Service.
-    fn check_policy_ports(&mut self, policy: &Value) {
+    fn check_policy_ports(&mut self, policy: &Value, workloads: &[Workload]) {
         let manifests = self.manifests;
         let spec = &policy["spec"];
-        let workloads: Vec<Workload> = manifests
-            .workloads()
-            .filter(|workload| {
-                workload.namespace() == meta::namespace(policy)
-                    && workload.has_labels(&spec["selector"]["matchLabels"])
-            })
-            .collect();
-
         for (field, number) in policy_ports(spec) {
             let is_pod_port = |workload: &Workload| {
                 let ports = self.scenario.application(&workload.id).ports;

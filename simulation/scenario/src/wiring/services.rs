@@ -35,6 +35,13 @@ impl Checker<'_> {
         let id = self.manifests.id(service);
         let mut workloads = self.manifests.workloads_behind(&id);
         if workloads.is_empty() {
+            workloads.extend(
+                self.manifests
+                    .workloads()
+                    .filter(|set| selects_member(service, set)),
+            );
+        }
+        if workloads.is_empty() {
             return self.report_unmatched_selector(service, &id);
         }
         if workloads.iter().all(|workload| workload.replicas() == 0) {
@@ -56,7 +63,7 @@ impl Checker<'_> {
     fn report_zero_replicas(&mut self, service: &str, workload: &Workload) {
         let manifests = self.manifests;
         // An idle standby has no route. A HorizontalPodAutoscaler does not scale up from zero, but an operator can.
-        let is_needed = !self.routed_ports(service).is_empty()
+        let is_needed = self.routed_ports.contains_key(service)
             || manifests.autoscaler_of(workload).is_some()
             || manifests.workloads().all(|other| other.replicas() == 0);
         self.findings
@@ -69,19 +76,6 @@ impl Checker<'_> {
             .refers_to("0")
             .unless(!is_needed || self.has_operator)
             .explains(service);
-    }
-
-    /// Returns the `port` field of each reference from a route to a Service.
-    fn routed_ports(&self, service: &str) -> Vec<&Value> {
-        let backends = self
-            .manifests
-            .rules()
-            .into_iter()
-            .flat_map(|rule| rule.backends);
-        backends
-            .filter(|backend| backend.service == service)
-            .map(|backend| &backend.reference["port"])
-            .collect()
     }
 
     /// Checks a port whose protocol is not TCP.
@@ -128,8 +122,11 @@ impl Checker<'_> {
         let port = &service["spec"]["ports"][index];
         let has_name = |other: &Value| port["name"].is_string() && other["name"] == port["name"];
         let is_routed = self
-            .routed_ports(&self.manifests.id(service))
+            .routed_ports
+            .get(&self.manifests.id(service))
             .into_iter()
+            .flatten()
+            .copied()
             .any(|routed| {
                 has_name(routed) || *routed == port["port"] || routed["number"] == port["port"]
             });
@@ -148,21 +145,6 @@ impl Checker<'_> {
             .workloads()
             .filter(|workload| workload.namespace() == namespace)
             .collect();
-
-        let selects_member = |set: &Workload| {
-            let is_pod_name = |name: &Value| {
-                (0..set.replicas())
-                    .any(|ordinal| *name == format!("{}-{ordinal}", meta::name(set.object)))
-            };
-            set.is_stateful_set()
-                && entries(selector).all(|(key, value)| match key.as_str() {
-                    "statefulset.kubernetes.io/pod-name" => is_pod_name(value),
-                    _ => set.template()["metadata"]["labels"][key] == *value,
-                })
-        };
-        if neighbours.iter().any(selects_member) {
-            return;
-        }
 
         let is_dynamic = |key: &str| {
             self.has_operator
@@ -307,4 +289,17 @@ impl Checker<'_> {
             );
         }
     }
+}
+
+/// Returns true if a Service selects one pod of a StatefulSet by its name.
+fn selects_member(service: &Value, set: &Workload) -> bool {
+    let is_pod_name = |name: &Value| {
+        (0..set.replicas()).any(|ordinal| *name == format!("{}-{ordinal}", meta::name(set.object)))
+    };
+    set.is_stateful_set()
+        && set.namespace() == meta::namespace(service)
+        && entries(&service["spec"]["selector"]).all(|(key, value)| match key.as_str() {
+            "statefulset.kubernetes.io/pod-name" => is_pod_name(value),
+            _ => set.template()["metadata"]["labels"][key] == *value,
+        })
 }

@@ -308,7 +308,7 @@ fn an_assumption_about_another_value_is_a_new_one() {
         let is_accepted = |finding: &Finding| {
             accepted
                 .iter()
-                .any(|entry| entry.finding.has_same_field(finding))
+                .any(|entry| entry.finding.has_same_identity(finding))
         };
         let changed = load(&template, "2").findings.0;
         assert!(
@@ -340,4 +340,53 @@ fn the_mesh_must_not_parse_a_database_protocol_as_http() {
         + &service("db", "ports: [{name: VALUE, port: 3306}]")
         + &object("security.istio.io/v1", "PeerAuthentication", "default", "");
     assert_mistake(&manifests, "http-db", "tcp-db", "ports[0].name");
+}
+
+fn has_finding(template: &str, value: &str, field: &str) -> bool {
+    let findings = load(template, value).findings.0;
+    findings
+        .iter()
+        .any(|entry| entry.finding.field.ends_with(field))
+}
+
+#[test]
+fn the_port_of_a_service_for_one_member_is_checked() {
+    let set = workload(
+        "StatefulSet",
+        "db",
+        "",
+        &format!("containers: [{CONTAINER}]"),
+    );
+    let spec = "selector: {statefulset.kubernetes.io/pod-name: db-0}, ports: [{port: 80, targetPort: VALUE}]";
+    assert_mistake(
+        &(set + &object("v1", "Service", "db-0", spec)),
+        "web",
+        "http",
+        "targetPort",
+    );
+}
+
+#[test]
+fn an_affinity_to_other_pods_does_not_spread_replicas() {
+    let term = "{topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: VALUE}}}";
+    let affinity =
+        format!("podAffinity: {{requiredDuringSchedulingIgnoredDuringExecution: [{term}]}}");
+    let pod_spec = format!("containers: [{CONTAINER}], affinity: {{{affinity}}}");
+    let template =
+        workload("Deployment", "web", "replicas: 2", &pod_spec) + &deployment("cache", "");
+    assert!(has_finding(&template, "cache", "podAntiAffinity"));
+    assert!(!has_finding(&template, "web", "podAntiAffinity"));
+}
+
+#[test]
+fn a_policy_in_the_root_namespace_selects_pods_everywhere() {
+    let policy = object(
+        "security.istio.io/v1",
+        "PeerAuthentication",
+        "web, namespace: VALUE",
+        "selector: {matchLabels: {app: web}}",
+    );
+    let template = web().replace("{name: web}", "{name: web, namespace: shop}") + &policy;
+    assert!(has_finding(&template, "other", "spec.selector"));
+    assert!(!has_finding(&template, "istio-system", "spec.selector"));
 }
