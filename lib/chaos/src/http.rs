@@ -121,7 +121,7 @@ impl HttpFault {
             replace_code: parse_status_code(&replace.get("code"))?,
             replace_queries: replace.get("queries").deserialize()?,
             replace_headers: parse_headers(&replace.get("headers"))?,
-            replace_body: replace.get("body").optional(Field::deserialize)?,
+            replace_body: replace.get("body").deserialize()?,
             add_queries: patch.get("queries").deserialize()?,
             add_headers: parse_headers(&patch.get("headers"))?,
             patch_body: patch.get("body").optional(parse_body_patch)?,

@@ -173,7 +173,10 @@ fn choose_pods(spec: &Experiment, inputs: &Inputs, pods: &[Value]) -> Result<Vec
         let seed = format!("{}{}", meta::uid(inputs.experiment), role.selector_key());
         let mut chosen = selector.choose(pods, inputs.get_node, &seed);
         if chosen.is_empty() {
-            return Err(Problem::NoMatchingPod);
+            return Err(match role {
+                Role::Source => Problem::NoMatchingPod,
+                Role::Target => Problem::NoMatchingTarget,
+            });
         }
 
         chosen.retain(|pod| spec.matches_containers(pod));

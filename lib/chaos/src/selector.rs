@@ -57,13 +57,21 @@ impl Mode {
 
 /// The field `podPhaseSelectors`. An item is a comma-separated list of phases, in which `!` excludes a phase.
 #[derive(Default)]
-struct PhaseSelector {
+pub(crate) struct PhaseSelector {
     included: Vec<String>,
     excluded: Vec<String>,
 }
 
 impl PhaseSelector {
-    fn parse(field: &Field) -> FieldResult<PhaseSelector> {
+    /// Returns the phases that the selector names.
+    pub fn phases(&self) -> impl Iterator<Item = &str> {
+        self.included
+            .iter()
+            .chain(&self.excluded)
+            .map(String::as_str)
+    }
+
+    pub fn parse(field: &Field) -> FieldResult<PhaseSelector> {
         let items: Vec<String> = field.deserialize()?;
         let terms = items.iter().flat_map(|item| item.split_terminator(','));
 

@@ -111,6 +111,8 @@ pub(crate) enum Problem {
     NamespaceNotEnabled,
     #[error("no pod matches the selector")]
     NoMatchingPod,
+    #[error("no pod matches spec.target.selector")]
+    NoMatchingTarget,
     #[error("no chosen pod has one of the containers in containerNames")]
     NoMatchingContainer,
     #[error("the pods at one end of the traffic have no IP address or no longer exist")]

@@ -5,8 +5,10 @@ use trireme_model::json::items;
 use trireme_model::kinds::{CHAOS_SCHEDULE, HTTP_CHAOS};
 use trireme_model::meta;
 
+use crate::annotations::PAUSE_ANNOTATION;
 use crate::field::Field;
 use crate::schedule::{find_kind, template_of};
+use crate::selector::PhaseSelector;
 
 const POD_PHASES: [&str; 5] = ["Pending", "Running", "Succeeded", "Failed", "Unknown"];
 
@@ -21,12 +23,16 @@ pub fn warnings(object: &Value) -> Vec<String> {
         kind = scheduled.kind();
     }
 
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(check_pause(object));
     for selector in [spec.get("selector"), spec.get("target").get("selector")] {
         warnings.extend(check_criteria(&selector));
+        warnings.extend(check_pod_names(&selector));
         warnings.extend(check_phases(&selector.get("podPhaseSelectors")));
     }
-    warnings.extend(check_dns_patterns(&spec.get("patterns")));
+    warnings.extend(check_dns_patterns(
+        &spec.get("patterns"),
+        meta::namespace(object),
+    ));
     if kind == HTTP_CHAOS.kind() {
         warnings.extend(check_path(&spec.get("path")));
         warnings.extend(check_http_action(&spec));
@@ -49,12 +55,9 @@ fn check_criteria(selector: &Field) -> Option<String> {
 }
 
 fn check_phases(phases: &Field) -> Option<String> {
-    let terms = items(phases.value())
-        .iter()
-        .filter_map(Value::as_str)
-        .flat_map(|item| item.split_terminator(','));
-    let unknown = terms
-        .map(|term| term.trim_matches([' ', '!']))
+    let selector = PhaseSelector::parse(phases).ok()?;
+    let unknown = selector
+        .phases()
         .find(|phase| !POD_PHASES.contains(phase))?;
     Some(phases.warning(&format!(
         "{unknown:?} is not one of {}",
@@ -62,14 +65,42 @@ fn check_phases(phases: &Field) -> Option<String> {
     )))
 }
 
-fn check_dns_patterns(patterns: &Field) -> Option<String> {
-    let short = items(patterns.value())
+fn check_dns_patterns(patterns: &Field, namespace: &str) -> Vec<String> {
+    let is_short = |pattern: &&str| match pattern.rsplit_once('.') {
+        Some((_, last_label)) => last_label == "svc" || last_label == namespace,
+        None => !pattern.ends_with('*'),
+    };
+    items(patterns.value())
         .iter()
         .filter_map(Value::as_str)
-        .find(|pattern| !pattern.contains(['.', '*']) || pattern.ends_with(".svc"))?;
-    Some(patterns.warning(&format!(
-        "{short:?} does not match the full name of a Service; append .* to it"
-    )))
+        .filter(is_short)
+        .map(|short| {
+            patterns.warning(&format!(
+                "{short:?} does not match the full name of a Service; append .* to it"
+            ))
+        })
+        .collect()
+}
+
+fn check_pause(object: &Value) -> Option<String> {
+    let value = meta::annotation(object, PAUSE_ANNOTATION)?;
+    let is_unknown = !matches!(value, "true" | "false");
+    is_unknown.then(|| {
+        format!("metadata.annotations[{PAUSE_ANNOTATION}]: only \"true\", in lower case, pauses")
+    })
+}
+
+fn check_pod_names(selector: &Field) -> Option<String> {
+    let pods = selector.get("pods");
+    let has_other_criteria = selector
+        .value()
+        .as_object()?
+        .iter()
+        .any(|(name, criterion)| {
+            !matches!(name.as_str(), "pods" | "namespaces") && !is_empty(criterion)
+        });
+    (has_other_criteria && !is_empty(pods.value()))
+        .then(|| pods.warning("overrides the selector's other criteria"))
 }
 
 fn check_path(path: &Field) -> Option<String> {

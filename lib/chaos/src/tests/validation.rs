@@ -190,6 +190,10 @@ fn likely_mistakes_get_a_warning() {
 
     for (field, change) in [
         (".path", json!({"path": "api"})),
+        (
+            ".selector.pods",
+            json!({"selector": {"pods": {"shop": ["web"]}}}),
+        ),
         (".path", json!({"path": "/api?id=1"})),
         ("", json!({"abort": false, "replace": {}})),
         (
@@ -222,6 +226,7 @@ fn a_dns_pattern_without_the_search_domain_gets_a_warning() {
     for (pattern, count) in [
         ("web", 1),
         ("web.shop.svc", 1),
+        ("web.shop", 1),
         ("web.*", 0),
         ("example.com", 0),
     ] {
@@ -231,4 +236,21 @@ fn a_dns_pattern_without_the_search_domain_gets_a_warning() {
         );
         assert_eq!(crate::warnings(&object).len(), count, "{pattern}");
     }
+}
+
+#[test]
+fn a_pause_annotation_without_an_effect_gets_a_warning() {
+    let mut object = experiment("PodChaos", json!({"action": "pod-kill"}));
+    for (value, count) in [("True", 1), ("true", 0), ("false", 0)] {
+        object["metadata"]["annotations"] = json!({crate::PAUSE_ANNOTATION: value});
+        assert_eq!(crate::warnings(&object).len(), count, "{value}");
+    }
+}
+
+#[test]
+fn a_body_can_be_replaced_with_an_empty_one() {
+    let spec = json!({"target": "Response", "port": 80, "replace": {"body": ""}});
+    let object = experiment("HTTPChaos", spec);
+    let fault = crate::http::HttpFault::parse(&crate::field::Field::spec_of(&object)).unwrap();
+    assert_eq!(fault.replace_body.as_deref(), Some(""));
 }
