@@ -32,6 +32,7 @@ pub(crate) mod istio;
 mod memo;
 pub(crate) mod metallb;
 mod metrics;
+mod multus;
 mod networking;
 mod node;
 mod policy;
@@ -219,6 +220,7 @@ built_in! {
     STRESS_CHAOS: chaos::STRESS_CHAOS,
     DNS_CHAOS: chaos::DNS_CHAOS,
     CHAOS_SCHEDULE: chaos::SCHEDULE,
+    NETWORK_ATTACHMENT_DEFINITION: multus::NETWORK_ATTACHMENT_DEFINITION,
 }
 
 impl PartialEq for Kind {
@@ -438,8 +440,13 @@ impl Kind {
     /// Returns true if clients treat this kind as a custom resource, and therefore use neither protobuf nor strategic
     /// merge patch for it. This includes built-in kinds that Kubernetes itself does not have, such as Istio's.
     pub fn is_custom(&self) -> bool {
-        let is_third_party =
-            [chaos::GROUP, coscheduling::GROUP, metallb::GROUP].contains(&self.group());
+        let is_third_party = [
+            chaos::GROUP,
+            coscheduling::GROUP,
+            metallb::GROUP,
+            multus::GROUP,
+        ]
+        .contains(&self.group());
         self.is_from_crd() || self.is_istio() || self.is_metrics() || is_third_party
     }
 

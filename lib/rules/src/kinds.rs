@@ -24,6 +24,7 @@ mod flowcontrol;
 mod istio;
 mod metallb;
 mod metrics;
+mod multus;
 mod networking;
 mod node;
 mod policy;
@@ -221,6 +222,7 @@ fn built_in(rule_set: RuleSet) -> &'static dyn Rules {
         RuleSet::IpAddressPool => &metallb::ipaddresspool::IpAddressPool,
         RuleSet::L2Advertisement => &metallb::l2advertisement::L2Advertisement,
         RuleSet::BgpAdvertisement => &metallb::bgpadvertisement::BgpAdvertisement,
+        RuleSet::NetworkAttachmentDefinition => &multus::NetworkAttachmentDefinition,
         RuleSet::BgpPeer => &metallb::bgppeer::BgpPeer,
         RuleSet::ChaosSchedule => &chaos::Schedule,
         RuleSet::DnsChaos => &chaos::Experiment(&["dnschaos"]),

@@ -61,6 +61,7 @@ pub enum RuleSet {
     MutatingAdmissionPolicyV1beta1,
     MutatingWebhookConfiguration,
     Namespace,
+    NetworkAttachmentDefinition,
     NetworkChaos,
     NetworkPolicy,
     Node,

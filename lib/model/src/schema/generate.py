@@ -20,7 +20,7 @@ GROUPS = "io.k8s.api.scheduling.v1alpha2."
 ADMISSION = "io.k8s.api.admissionregistration.v1."
 KINDS = pathlib.Path(__file__).resolve().parent.parent / "kinds"
 # Kinds from other projects, whose type tables are written by hand.
-HANDWRITTEN = "apiextensions apiregistration chaos coscheduling gateway_api istio metallb metrics".split()
+HANDWRITTEN = "apiextensions apiregistration chaos coscheduling gateway_api istio metallb metrics multus".split()
 
 
 def declared(source):

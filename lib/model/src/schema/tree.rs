@@ -2,7 +2,7 @@
 //!
 //! The table is read from text files. `generate.py` generates `types.txt`. The hand-written files are
 //! `apiextensions.txt`, `apiregistration.txt`, `istio.txt`, `istio_policy.txt`, `gateway.txt`, `metallb.txt`,
-//! `chaos.txt`, `metrics.txt` and `coscheduling.txt`. `scheduler.txt` describes the scheduler configuration file.
+//! `chaos.txt`, `multus.txt`, `metrics.txt` and `coscheduling.txt`. `scheduler.txt` describes the scheduler configuration file.
 //!
 //! In these files, an unindented line declares a type, and the indented lines after it are its fields. A field line
 //! holds the protobuf field number, the JSON name, the value type (shape) and the list merge strategy. The number is 0
@@ -21,6 +21,7 @@ static TYPES: &str = concat!(
     include_str!("gateway.txt"),
     include_str!("metallb.txt"),
     include_str!("chaos.txt"),
+    include_str!("multus.txt"),
     include_str!("metrics.txt"),
     include_str!("coscheduling.txt"),
     include_str!("scheduler.txt")

@@ -79,6 +79,7 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
                     || request.name == node && (writes || matches!(request.verb, "get" | "delete")))
         }
         ("node.k8s.io", "runtimeclasses", "") => reads,
+        ("k8s.cni.cncf.io", "network-attachment-definitions", "") => request.verb == "get",
         // Nodes need these objects to announce LoadBalancer IPs.
         (
             "metallb.io",
