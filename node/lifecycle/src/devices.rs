@@ -49,20 +49,37 @@ pub fn requested(container: &Container) -> BTreeMap<String, usize> {
 /// its containers requests any.
 pub(crate) fn ready(containers: &[SpecContainer], runtime: &PodRuntime) -> bool {
     let requests_devices = |found: &SpecContainer| !requested(&found.container).is_empty();
-    runtime.devices == DeviceState::Given || !containers.iter().any(requests_devices)
+    match runtime.devices {
+        DeviceState::Given => true,
+        DeviceState::Asked | DeviceState::Doubtful => false,
+        DeviceState::Absent => !containers.iter().any(requests_devices),
+    }
 }
 
-/// Returns the final phase, reason and message (`Outcome`) for a pod that is rejected because its device allocation
-/// failed. Also returns the warning event to record.
-pub(crate) fn allocation_failure(cause: &str) -> (Outcome, EventRecord) {
-    const REASON: &str = "UnexpectedAdmissionError";
-    let message = format!("Allocate failed due to {cause}, which is unexpected");
-    let outcome = Outcome {
-        phase: "Failed".to_owned(),
-        reason: REASON.to_owned(),
-        message: format!("Pod was rejected: {message}"),
-    };
-    (outcome, EventRecord::warning(REASON, message, None))
+impl PodRuntime {
+    /// Makes a new pod wait for an allocation even if it requests no devices, because it gets exclusive CPUs or memory.
+    pub fn require_allocation(&mut self) {
+        self.devices = DeviceState::Doubtful;
+    }
+
+    /// Rejects a pod whose allocation has failed, unless it is already ending. Returns the event to record.
+    pub(crate) fn reject_allocation(
+        &mut self,
+        reason: &str,
+        message: String,
+    ) -> Option<EventRecord> {
+        self.devices = DeviceState::Absent;
+        if self.outcome.is_some() || self.termination.is_some() {
+            return None;
+        }
+
+        self.outcome = Some(Outcome {
+            phase: "Failed".to_owned(),
+            reason: reason.to_owned(),
+            message: format!("Pod was rejected: {message}"),
+        });
+        Some(EventRecord::warning(reason, message, None))
+    }
 }
 
 /// Returns a container's `allocatedResourcesStatus`.
@@ -255,7 +272,8 @@ impl Ledger {
             .collect()
     }
 
-    fn in_use(&self, resource: &str) -> DeviceIds {
+    /// Returns the allocated devices of a resource.
+    pub fn in_use(&self, resource: &str) -> DeviceIds {
         let containers = self.allocated.values().flat_map(BTreeMap::values);
         let allocated = containers.filter_map(|resources| resources.get(resource));
         allocated.flatten().cloned().collect()

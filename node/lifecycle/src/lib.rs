@@ -15,7 +15,8 @@
 //! - The same state and time always give the same plan, and actions that were started are not planned again.
 //!
 //! The crate also contains node-level policy: [`admit`], [`eviction`], and the election of the node that announces a
-//! load balancer IP ([`l2_election`]).
+//! load balancer IP ([`l2_election`]). [`numa`] places containers on CPUs and NUMA nodes, and [`cni`] has the formats of
+//! network plugins.
 //!
 //! Out of scope: I/O (mounts, namespaces, HTTP), other pods on the node (except in [`admit`]), and reading the clock.
 
@@ -25,6 +26,7 @@ mod action;
 pub mod admit;
 mod adopt;
 pub mod backoff;
+pub mod cni;
 mod conditions;
 pub mod csi;
 pub mod devices;
@@ -33,6 +35,7 @@ pub mod eviction;
 pub mod l2_election;
 pub mod lsm;
 pub mod manifest;
+pub mod numa;
 mod observe;
 mod phase;
 mod plan;

@@ -10,7 +10,7 @@ use crate::runtime::{
     Termination, VolumeState,
 };
 use crate::time::seconds_between;
-use crate::{adopt, csi, devices, probes, spec, stop};
+use crate::{adopt, csi, probes, spec, stop};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -186,12 +186,11 @@ impl PodRuntime {
                 self.device_health = health;
             }
             Report::DeviceAllocationFailed(cause) => {
-                self.devices = DeviceState::Absent;
-                if self.outcome.is_none() && self.termination.is_none() {
-                    let (outcome, event) = devices::allocation_failure(&cause);
-                    events.push(event);
-                    self.outcome = Some(outcome);
-                }
+                let message = format!("Allocate failed due to {cause}, which is unexpected");
+                events.extend(self.reject_allocation("UnexpectedAdmissionError", message));
+            }
+            Report::PlacementFailed(error) => {
+                events.extend(self.reject_allocation(error.reason(), error.to_string()));
             }
             Report::DeviceHealth(health) => self.device_health = health,
             Report::VolumesReady => self.volumes = VolumeState::Ready,

@@ -76,6 +76,8 @@ pub enum Report {
     DevicesAllocated(DeviceHealth),
     /// Device allocation failed. Contains the cause.
     DeviceAllocationFailed(String),
+    /// The CPU, memory or topology manager has rejected the pod.
+    PlacementFailed(crate::numa::PlacementError),
     /// The health of the pod's devices changed.
     DeviceHealth(DeviceHealth),
     /// Every volume is ready.
