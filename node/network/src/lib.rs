@@ -38,6 +38,7 @@ mod return_path;
 
 pub mod address;
 pub mod arp;
+pub mod cni;
 pub mod conntrack;
 pub mod dns;
 pub mod fault;
@@ -69,5 +70,6 @@ pub use policy::{Policies, PolicyRules};
 pub use repair::{Repair, Resource};
 pub use route::{Backend, NodeRoutes, PeerRoute, RouteReport};
 pub use service::{
-    Affinity, Endpoint, Protocol, ServiceRule, ServiceRules, ServiceRulesConfig, SyncReport,
+    Affinity, Delegation, Endpoint, Protocol, ServiceRule, ServiceRules, ServiceRulesConfig,
+    SyncReport,
 };

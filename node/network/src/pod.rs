@@ -176,15 +176,7 @@ impl PodNetwork {
             }
         }
 
-        self.teardown(pod_uid)?;
-        match external {
-            Some(external) => {
-                namespace::bind(external, &path)?;
-                run_in(&path, remove_interface).and_then(|removed| removed)?;
-            }
-            None => namespace::create(&path)?,
-        }
-
+        self.replace_namespace(pod_uid, external)?;
         match self.attach(&mut node, pod_uid, addresses) {
             Ok(()) => Ok(path),
             Err(error) => {
@@ -194,6 +186,39 @@ impl PodNetwork {
                 Err(error)
             }
         }
+    }
+
+    /// Like `setup_in`, but creates only the namespace and its loopback interface. A CNI plugin adds the rest.
+    pub fn setup_empty(
+        &self,
+        pod_uid: &str,
+        external: Option<&Path>,
+    ) -> Result<PathBuf, NetworkError> {
+        let path = self.replace_namespace(pod_uid, external)?;
+        run_in(&path, || {
+            allow_unprivileged_sockets()?;
+            let mut pod = Netlink::open()?;
+            let loopback = pod.link("lo")?;
+            pod.set_up(loopback.index)
+        })??;
+        Ok(path)
+    }
+
+    fn replace_namespace(
+        &self,
+        pod_uid: &str,
+        external: Option<&Path>,
+    ) -> Result<PathBuf, NetworkError> {
+        self.teardown(pod_uid)?;
+        let path = self.path(pod_uid);
+        match external {
+            Some(external) => {
+                namespace::bind(external, &path)?;
+                run_in(&path, remove_interface)??;
+            }
+            None => namespace::create(&path)?,
+        }
+        Ok(path)
     }
 
     fn attach(

@@ -161,10 +161,20 @@ pub struct SyncReport {
     pub conflicts: Vec<String>,
 }
 
+/// The duties of the Service table that other software has taken over.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Delegation {
+    /// A CNI plugin routes and masquerades the pods, whose addresses can be outside the node's pod CIDR.
+    pub pod_network: bool,
+    /// Another program implements Services, so packets to unknown Service addresses are not rejected.
+    pub services: bool,
+}
+
 /// Manages the nftables table that load-balances Services, for one IP family in the current network namespace.
 #[derive(Debug)]
 pub struct ServiceRules<A = Ipv4Addr> {
     config: ServiceRulesConfig<A>,
+    delegation: Delegation,
     additional_cidrs: Vec<Cidr<A>>,
     /// The map elements and chains that were last written to the Service nftables table. `None` before the first sync
     /// and after a failed one.
@@ -183,8 +193,18 @@ impl<A: Address> ServiceRules<A> {
     pub fn new(config: ServiceRulesConfig<A>) -> ServiceRules<A> {
         ServiceRules {
             config,
+            delegation: Delegation::default(),
             additional_cidrs: Vec::new(),
             applied: None,
+        }
+    }
+
+    /// Omits the rules for the delegated duties.
+    pub fn with_delegation(self, delegation: Delegation) -> ServiceRules<A> {
+        ServiceRules {
+            delegation,
+            applied: None,
+            ..self
         }
     }
 
@@ -214,6 +234,7 @@ impl<A: Address> ServiceRules<A> {
         let Applied { desired, chains } = self.applied.as_ref()?;
         Some(table::script(
             &self.config,
+            self.delegation,
             &self.additional_cidrs,
             chains,
             &desired.elements,
@@ -281,6 +302,7 @@ impl<A: Address> ServiceRules<A> {
         let apply = |affinity: &str| {
             let script = table::script(
                 &self.config,
+                self.delegation,
                 &self.additional_cidrs,
                 &chains,
                 elements,

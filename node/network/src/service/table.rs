@@ -5,7 +5,7 @@ use std::fmt::{self, Write};
 use std::net::Ipv4Addr;
 
 use super::desired::{Frontend, Key, SourceFilter, Value};
-use super::{ServiceRulesConfig, legacy};
+use super::{Delegation, ServiceRulesConfig, legacy};
 use crate::intercept::PROBE_MARK;
 use crate::pod::{LINK_PREFIX, POD_GATEWAY};
 use crate::route::VXLAN_INTERFACE;
@@ -241,6 +241,7 @@ impl Chains {
 /// Returns the nft script that replaces the whole Service table, including its chains, maps and map elements.
 pub(super) fn script<A: Address>(
     config: &ServiceRulesConfig<A>,
+    delegation: Delegation,
     additional_cidrs: &[Cidr<A>],
     chains: &Chains,
     elements: &BTreeMap<Key<A>, Value<A>>,
@@ -262,6 +263,10 @@ pub(super) fn script<A: Address>(
     let cluster_cidr = match &cluster_cidrs[..] {
         [only] => only.clone(),
         all => format!("{{ {} }}", all.join(", ")),
+    };
+    let local_pods = match delegation.pod_network {
+        true => cluster_cidr.clone(),
+        false => pod_cidr.to_string(),
     };
     let mut script = format!("{REMOVE}table ip {TABLE} {{\n");
     for (name, kind, types) in [
@@ -347,7 +352,7 @@ pub(super) fn script<A: Address>(
         script,
         "\tchain own_clients {{
 \t\tfib saddr type local meta mark set meta mark | {MASQUERADE_MARK} return
-\t\tip saddr != {pod_cidr} drop
+\t\tip saddr != {local_pods} drop
 \t}}\n"
     );
     write_chain(&mut script, &Chain::Reject);
@@ -387,6 +392,55 @@ pub(super) fn script<A: Address>(
     // The `pod_leaks` chain drops packets that would leave the cluster network while still carrying a pod address. This
     // can happen in two ways: a packet that conntrack considers invalid bypasses NAT, or a packet that is addressed to
     // a deleted pod follows the default route.
+    let pod_chains = match delegation.pod_network {
+        true => String::new(),
+        false => format!(
+            "\tchain return_path {{
+\t\ttype filter hook prerouting priority -150; policy accept;
+\t\tiifname {tunnels} ip daddr {pod_cidr} {return_mark}
+\t\tct direction reply ct original ip daddr {pod_cidr} {return_mark}
+\t}}
+\tchain pod_leaks {{
+\t\ttype filter hook forward priority 10; policy accept;
+\t\tip saddr {pod_cidr} ip daddr != {cluster_cidr} ct state invalid drop
+\t\tip daddr {pod_cidr} oifname != \"{LINK_PREFIX}*\" drop
+\t}}
+"
+        ),
+    };
+    let source_nat = match delegation.pod_network {
+        true => format!(
+            "\t\t{marked} masquerade
+\t\tct status dnat ip saddr . ip daddr @hairpin masquerade
+"
+        ),
+        false => format!(
+            "{outside_cluster}\t\t{marked} snat to {node_ip}
+\t\tct status dnat ip saddr . ip daddr @hairpin snat to {node_ip}
+\t\tct status dnat ip saddr 127.0.0.0/8 snat to {node_ip}
+\t\tip saddr {pod_cidr} ip daddr != {cluster_cidr} masquerade
+\t\t{unroutable_source} ct status dnat masquerade
+\t\t{unroutable_source} fib saddr type local masquerade
+"
+        ),
+    };
+    let unknown_chains = match delegation.services {
+        true => String::new(),
+        false => format!(
+            "\tchain unknown_forward {{
+\t\ttype filter hook {unknown}; policy accept;
+\t\tip daddr {service_cidr} goto refuse
+\t\tip daddr @sole goto refuse
+\t}}
+\tchain unknown_output {{
+\t\ttype filter hook output priority 0; policy accept;
+\t\tip daddr {service_cidr} goto refuse
+\t\tip daddr @sole goto refuse
+\t}}
+"
+        ),
+    };
+
     let _ = write!(
         script,
         "\tchain dispatch {{
@@ -406,17 +460,7 @@ pub(super) fn script<A: Address>(
 \t\tiifname != \"lo\" ip daddr 127.0.0.0/8 drop
 \t\tiifname != \"lo\" ip saddr 127.0.0.0/8 drop
 \t}}
-\tchain return_path {{
-\t\ttype filter hook prerouting priority -150; policy accept;
-\t\tiifname {tunnels} ip daddr {pod_cidr} {return_mark}
-\t\tct direction reply ct original ip daddr {pod_cidr} {return_mark}
-\t}}
-\tchain pod_leaks {{
-\t\ttype filter hook forward priority 10; policy accept;
-\t\tip saddr {pod_cidr} ip daddr != {cluster_cidr} ct state invalid drop
-\t\tip daddr {pod_cidr} oifname != \"{LINK_PREFIX}*\" drop
-\t}}
-\tchain prerouting {{
+{pod_chains}\tchain prerouting {{
 \t\ttype nat hook prerouting priority -100; policy accept;
 {guarded}\t\tjump dispatch
 \t}}
@@ -428,24 +472,8 @@ pub(super) fn script<A: Address>(
 \tchain postrouting {{
 \t\ttype nat hook postrouting priority 100; policy accept;
 \t\tmeta mark & {PROBE_MARK} == {PROBE_MARK} snat to {POD_GATEWAY}
-{outside_cluster}\t\t{marked} snat to {node_ip}
-\t\tct status dnat ip saddr . ip daddr @hairpin snat to {node_ip}
-\t\tct status dnat ip saddr 127.0.0.0/8 snat to {node_ip}
-\t\tip saddr {pod_cidr} ip daddr != {cluster_cidr} masquerade
-\t\t{unroutable_source} ct status dnat masquerade
-\t\t{unroutable_source} fib saddr type local masquerade
-\t}}
-\tchain unknown_forward {{
-\t\ttype filter hook {unknown}; policy accept;
-\t\tip daddr {service_cidr} goto refuse
-\t\tip daddr @sole goto refuse
-\t}}
-\tchain unknown_output {{
-\t\ttype filter hook output priority 0; policy accept;
-\t\tip daddr {service_cidr} goto refuse
-\t\tip daddr @sole goto refuse
-\t}}
-}}
+{source_nat}\t}}
+{unknown_chains}}}
 "
     );
 
