@@ -27,7 +27,7 @@ export function eventTable(state, { filter, ofOne, none } = {}) {
     { name: 'Message', text: (it) => it.message, wide: true },
     { name: 'Count', text: occurrences, number: occurrences },
   ].filter(Boolean);
-  return loaded(state, (items) => table({ name: 'events', items, columns, filter, none, sort: 'Last seen', key: nameOf, href: ofOne ? null : href }));
+  return loaded(state, (items) => table({ name: 'events', items, columns, filter, none, wraps: true, sort: 'Last seen', key: nameOf, href: ofOne ? null : href }));
 }
 
 export function events() {

@@ -14,7 +14,12 @@ import { age, bytes, cores } from './format.js';
 export const KIND_GROUPS = {
   Workloads: ['deployments.apps', 'statefulsets.apps', 'daemonsets.apps', 'jobs.batch', 'cronjobs.batch', 'replicasets.apps'],
   Network: ['services', 'ingresses.networking.k8s.io', 'networkpolicies.networking.k8s.io'],
-  Storage: ['persistentvolumeclaims', 'persistentvolumes', 'configmaps'],
+  Storage: ['persistentvolumeclaims', 'persistentvolumes'],
+  Configuration: ['configmaps', 'secrets'],
+  RBAC: [
+    'serviceaccounts',
+    ...['roles', 'rolebindings', 'clusterroles', 'clusterrolebindings'].map((plural) => `${plural}.rbac.authorization.k8s.io`),
+  ],
   Rules: [
     ...['virtualservices', 'destinationrules', 'gateways', 'serviceentries'].map((it) => `${it}.networking.istio.io`),
     ...['authorizationpolicies', 'peerauthentications'].map((it) => `${it}.security.istio.io`),

@@ -1,7 +1,8 @@
 // Overview page: cluster health and current problems.
 
 import { h } from './dom.js';
-import { eventTable, eventsIn } from './events.js';
+import { eventTable, eventsIn, timeOf } from './events.js';
+import { MAX_WRAPPED_ROWS } from './table.js';
 import { faults } from './faults.js';
 import { total, trafficOf } from './metrics.js';
 import { isUnhealthy, toneOfFailures, toneOfRow } from './health.js';
@@ -84,12 +85,13 @@ function nodeList(nodes, pods) {
   return nodes.length ? [visible.map(line), moreLink(nodes.length - MAX_NODES, link(['nodes']))] : empty('No node has joined');
 }
 
-/** Lists warning events, except scheduling and startup probe failures of pods that have since become healthy. */
+/** Lists the newest warning events, except scheduling and startup probe failures of pods that have since become healthy. */
 function warnings(namespace, pods) {
   const state = eventsIn(namespace, 'type=Warning');
   const started = new Set(pods.filter((it) => !isUnhealthy(it)).map((it) => it.metadata.uid));
   const isResolved = (it) => started.has(it.involvedObject.uid) && (it.reason === 'FailedScheduling' || it.message?.startsWith('Startup probe'));
-  return eventTable({ ...state, value: state.value?.filter((it) => !isResolved(it)) }, { none: 'No warnings' });
+  const newestFirst = state.value?.filter((it) => !isResolved(it)).sort((one, other) => timeOf(other) - timeOf(one));
+  return eventTable({ ...state, value: newestFirst?.slice(0, MAX_WRAPPED_ROWS) }, { none: 'No warnings' });
 }
 
 export function overview() {

@@ -10,6 +10,10 @@ import { containsAll } from './format.js';
 const ROW_PX = 34;
 const SPARE_ROWS = 8;
 const MAX_COLUMN_CHARS = 52;
+/** Rows that wrap have no fixed height, so all of them must be rendered. A longer table cuts its cells instead. */
+export const MAX_WRAPPED_ROWS = 200;
+/** One long name must not take the room of a `wide` column. */
+const MAX_CHARS_BESIDE_WIDE = 32;
 const { compare } = new Intl.Collator('en', { numeric: true });
 
 function filterAndSort(items, columns, filter, sort) {
@@ -19,19 +23,20 @@ function filterAndSort(items, columns, filter, sort) {
   const column = columns.find((it) => it.name === sort.replace(/^-/, '')) ?? columns[0];
   const order = column.number ? (a, b) => column.number(a) - column.number(b) : (a, b) => compare(column.text(a), column.text(b));
   filtered.sort(sort.startsWith('-') ? (a, b) => order(b, a) : order);
+  const maxChars = columns.some(({ wide }) => wide) ? MAX_CHARS_BESIDE_WIDE : MAX_COLUMN_CHARS;
   const widths = columns.map(({ name, text, show, wide }) => {
     if (wide) return 'minmax(22ch, 100fr)';
     const maxLength = items.reduce((max, item) => Math.max(max, String(text(item) ?? '').length), name.length + 1);
-    return `minmax(${Math.min(maxLength, MAX_COLUMN_CHARS) * 0.84 + (show ? 5.5 : 4)}ch, 1fr)`;
+    return `minmax(${Math.min(maxLength, maxChars) * 0.84 + (show ? 5.5 : 4)}ch, 1fr)`;
   });
   return { kept: filtered, widths: widths.join(' ') };
 }
 
 /**
  * Renders a table. Each column has `name` and `text(item)`, and optionally `number(item)` for sorting, `show(item)`
- * for custom rendering, and `wide`.
+ * for custom rendering, and `wide`. With `wraps`, long cells continue on further lines.
  */
-export function table({ name, items, columns, key, href, filter, sort: defaultSort = '', stamp, none = `No ${name} found` }) {
+export function table({ name, items, columns, key, href, filter, sort: defaultSort = '', stamp, wraps, none = `No ${name} found` }) {
   const state = use(`table ${name}`);
   const parameter = `sort-${name}`;
   const sort = route.query[parameter] ?? defaultSort;
@@ -39,7 +44,8 @@ export function table({ name, items, columns, key, href, filter, sort: defaultSo
   if (!inputs.every((it, index) => it === state.inputs?.[index])) Object.assign(state, { inputs }, filterAndSort(items, columns, filter, sort));
   const { kept: filtered, widths, top = 0 } = state;
   if (!filtered.length) return empty(items.length ? `No matches for “${filter}”` : none);
-  const maxRows = Math.ceil(innerHeight / ROW_PX) + 2 * SPARE_ROWS;
+  const isWrapped = wraps && filtered.length <= MAX_WRAPPED_ROWS;
+  const maxRows = isWrapped ? MAX_WRAPPED_ROWS : Math.ceil(innerHeight / ROW_PX) + 2 * SPARE_ROWS;
   const first = Math.max(0, Math.min(Math.floor(top / ROW_PX) - SPARE_ROWS, filtered.length - maxRows));
   const head = ({ name }) =>
     h('', { role: 'columnheader', 'aria-sort': { [name]: 'ascending', [`-${name}`]: 'descending' }[sort] },
@@ -55,9 +61,9 @@ export function table({ name, items, columns, key, href, filter, sort: defaultSo
   };
   const syncScroll = (element) => void (element.scrollTop !== top && assign(state, { top: element.scrollTop }));
   return h('.table', {
-    role: 'table', 'aria-label': name, 'aria-rowcount': filtered.length + 1, style: `--columns: ${widths}`,
+    role: 'table', class: isWrapped && 'wrapped', 'aria-label': name, 'aria-rowcount': filtered.length + 1, style: `--columns: ${widths}`,
     onscroll: ({ target }) => syncScroll(target), drawn: syncScroll,
   },
   h('.head', { role: 'row' }, columns.map(head)),
-  h('.rows', { role: 'rowgroup', style: `height: ${filtered.length * ROW_PX}px; padding-top: ${first * ROW_PX}px` }, filtered.slice(first, first + maxRows).map(row)));
+  h('.rows', { role: 'rowgroup', style: `min-height: ${filtered.length * ROW_PX}px; padding-top: ${first * ROW_PX}px` }, filtered.slice(first, first + maxRows).map(row)));
 }

@@ -42,6 +42,8 @@ def overview_links_to_scheduling_failure(page):
     page.wait_for(".machine", "CPU.*Memory")
     page.wait_for("a.line", r"Service web.shop\d+% errors")
     page.wait_for(".chart", r"Errorspeak [1-9]")
+    cells = "[...document.querySelectorAll('[aria-label=events] [role=cell]:nth-child(4)')]"
+    assert page.value(cells + ".every((cell) => cell.scrollWidth <= cell.clientWidth)"), "a warning is cut"
     assert "token" not in page.value("location.href")
     page.screenshot(PICTURES / "dashboard-overview.png")
     page.click("a.line", "reports")
@@ -49,6 +51,32 @@ def overview_links_to_scheduling_failure(page):
     page.click(".tabs a", "YAML")
     page.wait_for("pre", "name: reports")
     page.wait_for_absent("pre", "fieldsV1")
+
+
+def menu_leads_to_configuration_rbac_and_custom_resources(page: Browser) -> None:
+    version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": {"type": "object"}}}
+    definition = {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": "ships.example.com"},
+        "spec": {"group": "example.com", "scope": "Cluster", "names": {"plural": "ships", "kind": "Ship"}, "versions": [version]},
+    }
+    (FILES / "ships.json").write_text(json.dumps(definition))
+    kubectl(f"apply -f {FILES / 'ships.json'}")
+    kubectl("wait --for=condition=Established crd/ships.example.com")
+
+    page.open("about:blank")
+    page.open(LINK)
+    page.click(".menu a", "Configuration")
+    page.wait_for(".row", "kube-root-ca.crt")
+    page.click(".tabs a", "Secrets")
+    page.wait_for("[aria-label=secrets] .row")
+    page.click(".menu a", "RBAC")
+    page.click(".tabs a", "ClusterRoles")
+    page.wait_for(".row", "cluster-admin")
+    page.click(".menu a", "Custom resources")
+    page.click(".row", "Shipexample.com")
+    page.wait_for(".empty", "No Ships found")
 
 
 def graph_shows_split_failures_and_ejection(page):
@@ -307,6 +335,7 @@ if __name__ == "__main__":
         step(summarizes_objects, browser)
         step(edits_yaml_after_a_dry_run, browser)
         step(shows_active_faults, browser)
+        step(menu_leads_to_configuration_rbac_and_custom_resources, browser)
         step(token_is_limited_to_its_namespace, browser)
         with Browser(FILES, with_certificate=True) as cert_browser:
             step(client_certificate_is_rejected_cross_origin, cert_browser)
