@@ -21,7 +21,9 @@ use crate::node_record::{self, NodeRecord};
 /// after an interruption.
 const IDENTITY: &str = "node.json";
 /// Directories that contain the agent's state.
-const STATE_DIRECTORIES: [&str; 11] = [
+const STATE_DIRECTORIES: [&str; 13] = [
+    "cni",
+    "cri",
     "device-plugins",
     "images",
     "mesh",
@@ -35,9 +37,10 @@ const STATE_DIRECTORIES: [&str; 11] = [
     "volume-records",
 ];
 /// Files that contain the agent's state.
-const STATE_FILES: [&str; 10] = [
+const STATE_FILES: [&str; 11] = [
     "apparmor.profile",
     node_record::CGROUP_ROOT_FILE,
+    "cpu_manager_state",
     "device-drivers.json",
     "devices.json",
     "ipv6.json",
@@ -69,7 +72,7 @@ pub struct Options {
     keep_state: bool,
 }
 
-pub fn run(options: Options) -> Result<()> {
+pub async fn run(options: Options) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!(
             "stopping containers and removing their network requires root: run `sudo trireme leave`"
@@ -113,6 +116,7 @@ pub fn run(options: Options) -> Result<()> {
             .cgroup_root
             .or_else(|| node_record::cgroup_root_in(&data));
         remove_containers(&root.unwrap_or_else(|| format!("/trireme/{name}")))?;
+        trireme_agent::remove_cni_attachments(&data).await;
         trireme_network::teardown::clear(&data.join("netns"))?;
         if let Ok(address) = cluster_dns.parse::<IpAddr>() {
             trireme_network::dns::release_address(address)?;
@@ -342,8 +346,8 @@ mod tests {
         assert!(disk.join("rows").exists() && !data.join("pods").exists());
     }
 
-    #[test]
-    fn a_directory_without_a_node_is_not_changed() {
+    #[tokio::test]
+    async fn a_directory_without_a_node_is_not_changed() {
         let scratch = tempfile::tempdir().expect("directory");
         write(scratch.path(), &["server.json", "volumes/photos/1"]);
         let options = Options {
@@ -352,7 +356,7 @@ mod tests {
             delete_volumes: true,
             keep_state: false,
         };
-        assert!(run(options).is_err());
+        assert!(run(options).await.is_err());
         assert_eq!(entries(scratch.path()).expect("listed").len(), 2);
         assert!(scratch.path().join("volumes/photos/1").exists());
     }

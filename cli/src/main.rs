@@ -366,7 +366,7 @@ async fn dispatch(command: Command, shutdown: CancellationToken) -> Result<()> {
         Command::Check(options) => check::run(options, shutdown).await,
         Command::Upgrade(options) => upgrade::run(options).await,
         Command::SupportBundle(options) => support_bundle::run(options).await,
-        Command::Leave(options) => leave::run(options),
+        Command::Leave(options) => leave::run(options).await,
         Command::Up(options) => up::run(options, shutdown).await,
         Command::Down(options) => down::run(options),
         Command::Status(options) => status::run(options).await,

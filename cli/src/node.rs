@@ -1,5 +1,6 @@
 //! `trireme node`: joins the cluster on first start, then runs the node agent.
 
+mod extensions;
 mod local_server;
 pub mod removal;
 mod renewal;
@@ -107,6 +108,12 @@ pub struct Options {
     /// Parent cgroup of this node's pods. Set this to run several nodes on one machine [default: /trireme/NAME]
     #[arg(long)]
     cgroup_root: Option<String>,
+    #[command(flatten)]
+    network: extensions::NetworkFlags,
+    #[command(flatten)]
+    runtimes: extensions::RuntimeFlags,
+    #[command(flatten)]
+    managers: extensions::ManagerFlags,
 }
 
 impl Options {
@@ -153,6 +160,8 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
     let _ = rustls::crypto::ring::default_provider().install_default();
 
     let labels = options.parse_labels()?;
+    let runtime_handlers = options.runtimes.handlers()?;
+    let manager_settings = options.managers.settings()?;
     host::check_root()?;
     host::check_cgroups()?;
     host::check_nftables()?;
@@ -258,6 +267,10 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
         let set = config.eviction.set(threshold);
         set.map_err(|why| anyhow::anyhow!("--eviction-hard: {why}"))?;
     }
+
+    config.network = options.network.settings()?;
+    config.runtime_handlers = runtime_handlers;
+    config.enable_managers(manager_settings)?;
 
     warn_about_foreign_token(options.token, options.token_file, &options.data);
 

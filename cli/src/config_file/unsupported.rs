@@ -12,9 +12,6 @@ pub(super) fn advice_for(option: &str) -> Option<&'static str> {
         "anonymous-auth" => "set `anonymous` in the file that --authentication-config names",
         "config-dir" => KUBELET_CONFIGURATION,
         "cpu-cfs-quota-period" => "the CFS period is always 100 ms",
-        "cpu-manager-policy" | "cpu-manager-policy-options" => {
-            "containers get no exclusive CPUs, as with the CPU manager policy `none`"
-        }
         "crashLoopBackOff" => "the maximum restart delay is always 300 s",
         "eviction-soft" | "eviction-soft-grace-period" | "eviction-minimum-reclaim" => {
             "nodes have only the thresholds of --eviction-hard"
@@ -39,11 +36,6 @@ pub(super) fn advice_for(option: &str) -> Option<&'static str> {
         }
         "tls-cert-file" | "tls-private-key-file" => {
             "the cluster CA issues the serving certificates, which are renewed automatically; --tls-san adds names to a server's"
-        }
-        "topology-manager-policy"
-        | "topology-manager-policy-options"
-        | "topology-manager-scope" => {
-            "allocation ignores NUMA topology, as with the topology manager policy `none`"
         }
         "tracing" | "tracing-config-file" => {
             "servers and node agents export metrics and logs, but no spans"
@@ -81,8 +73,6 @@ mod tests {
             ("server --service-account-signing-endpoint s", "themselves"),
             ("server --kube-scheduler-arg v=2", "part of the server"),
             ("node --kubelet-arg=max-pods=9", "part of the node agent"),
-            ("node --cpu-manager-policy-options a=b", "no exclusive CPUs"),
-            ("node --topology-manager-policy-options a=b", "NUMA"),
             ("node --cpu-cfs-quota-period 5ms", "100 ms"),
             ("node --tls-cert-file f", "cluster CA"),
             ("node --max-pod 9", "unexpected argument"),

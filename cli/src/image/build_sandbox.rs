@@ -278,6 +278,8 @@ impl SandboxResources {
         set("HOSTNAME", hostname);
         set("HOME", request.user.home.as_deref().unwrap_or("/"));
         ContainerSpec {
+            public_id: None,
+            handler: None,
             id: id.to_owned(),
             labels: Default::default(),
             layers: request.layers,
@@ -418,6 +420,7 @@ async fn prepare(
     hostname: &str,
 ) -> Result<(PodSandbox, BuildNetwork)> {
     let sandbox = SandboxSpec {
+        handler: None,
         pod_uid: POD.to_owned(),
         hostname: hostname.to_owned(),
         qos: Qos::BestEffort,

@@ -8,13 +8,14 @@ use crate::context::{NodeContext, events};
 use crate::devices::dra::{Claims, DraManager};
 use crate::devices::{self, DeviceManager, Devices};
 use crate::error::AgentError;
+use crate::grpc_socket::GrpcSocket;
 use crate::host::{checkpoint, drift};
 use crate::images::Images;
 use crate::kubelet_api;
 use crate::mesh::ambient::{self, Ambient};
 use crate::network::data_plane::supervisor::{Succession, Supervisor};
 use crate::network::services::{self, Services};
-use crate::network::{NodeNetwork, ipam, ipv6, loadbalancer, network_policy, routes};
+use crate::network::{NodeNetwork, cni, ipam, ipv6, loadbalancer, network_policy, routes};
 use crate::node::eviction::{self, EvictionManager};
 use crate::node::image_gc::{self, ImageGc};
 use crate::node::reachability;
@@ -133,9 +134,13 @@ pub(crate) async fn run(
     let device_manager = Arc::new(DeviceManager {
         context: context.clone(),
         pods: pods.clone(),
-        devices: Devices::open(&context.config.data, trireme_client::now()),
+        devices: Devices::open(
+            &context.config.data,
+            context.config.allocator.clone(),
+            trireme_client::now(),
+        ),
         registration: Default::default(),
-        pod_resources: Default::default(),
+        pod_resources: GrpcSocket::new(context.config.data.join("pod-resources"), "kubelet.sock"),
     });
     let dra = Arc::new(DraManager {
         context: context.clone(),
@@ -155,6 +160,7 @@ pub(crate) async fn run(
         ipv6,
         &records,
     ));
+    network.clear_disabled_parts()?;
     let pod_manager = Arc::new(PodManager {
         context: context.clone(),
         pods: pods.clone(),
@@ -171,6 +177,7 @@ pub(crate) async fn run(
         mounts: Default::default(),
         starts: Semaphore::new(cpus * STARTS_PER_CPU),
         has_faults: Notify::new(),
+        cri_socket: GrpcSocket::new(context.config.data.join("cri"), "cri.sock"),
     });
     let status_reporter = Arc::new(StatusReporter {
         context: context.clone(),
@@ -238,10 +245,13 @@ pub(crate) async fn run(
         shutdown.clone(),
     ));
     tasks.spawn(services::run(network.clone(), view, shutdown.clone()));
-    tasks.spawn(services::health_check::serve(
-        network.clone(),
-        shutdown.clone(),
-    ));
+    if context.config.network.has_service_rules {
+        tasks.spawn(services::health_check::serve(
+            network.clone(),
+            shutdown.clone(),
+        ));
+    }
+    tasks.spawn(crate::cri::serve(pod_manager.clone(), shutdown.clone()));
     tasks.spawn(routes::run(network.clone(), shutdown.clone()));
     tasks.spawn(loadbalancer::run(
         network.clone(),
@@ -256,8 +266,14 @@ pub(crate) async fn run(
         network.clone(),
         notices.bgp_failures,
     ))));
-    tasks.spawn(until_shutdown(Box::pin(crate::network::probe::run(
+    if context.config.network.has_pod_network {
+        tasks.spawn(until_shutdown(Box::pin(crate::network::probe::run(
+            network.clone(),
+        ))));
+    }
+    tasks.spawn(until_shutdown(Box::pin(cni::maintenance::run(
         network.clone(),
+        pods.clone(),
     ))));
     tasks.spawn(network_policy::run(network.clone(), shutdown.clone()));
     tasks.spawn(ambient::run(ambient, shutdown.clone()));

@@ -14,6 +14,7 @@ use trireme_model::cidr::IpRange;
 use trireme_model::object_rules::ObjectRules;
 use trireme_network::Cidr;
 use trireme_node_lifecycle::eviction::Thresholds;
+use trireme_node_lifecycle::numa::Allocator;
 
 /// An image that is embedded in the binary and needs no registry.
 #[derive(Clone, Debug)]
@@ -89,6 +90,10 @@ pub struct AgentConfig {
     /// Maximum number of pods on the node.
     pub max_pods: u32,
     pub reserved: Reserved,
+    /// The CPU, memory and topology managers; see [`AgentConfig::enable_managers`].
+    pub(crate) allocator: Arc<Allocator>,
+    pub network: NetworkSettings,
+    pub runtime_handlers: RuntimeHandlers,
     /// How long pods have to terminate when the machine shuts down.
     pub shutdown_grace_period: Duration,
     /// The minimum size of the conntrack table per CPU. 0 leaves the kernel's setting unchanged.
@@ -181,6 +186,9 @@ impl AgentConfig {
             allowed_unsafe_sysctls: Vec::new(),
             max_pods: 110,
             reserved: Reserved::default(),
+            allocator: Arc::default(),
+            network: NetworkSettings::default(),
+            runtime_handlers: RuntimeHandlers::default(),
             shutdown_grace_period: Duration::ZERO,
             conntrack_max_per_core: 0,
             maintenance: None,
@@ -190,6 +198,45 @@ impl AgentConfig {
             version: env!("CARGO_PKG_VERSION").to_owned(),
         }
     }
+}
+
+/// The parts of the built-in network that are enabled, and the location of CNI plugins.
+#[derive(Clone, Debug)]
+pub struct NetworkSettings {
+    /// If false, the first configuration in `cni_config_directory` is the pods' primary network.
+    pub has_pod_network: bool,
+    pub has_service_rules: bool,
+    pub has_network_policy: bool,
+    pub cni_config_directory: PathBuf,
+    pub cni_plugin_directories: Vec<PathBuf>,
+}
+
+impl NetworkSettings {
+    pub const CNI_CONFIG_DIRECTORY: &str = "/etc/cni/net.d";
+    /// The directories of upstream's archives, of Debian's package and of Fedora's.
+    pub const CNI_PLUGIN_DIRECTORIES: [&str; 3] =
+        ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
+}
+
+impl Default for NetworkSettings {
+    fn default() -> Self {
+        NetworkSettings {
+            has_pod_network: true,
+            has_service_rules: true,
+            has_network_policy: true,
+            cni_config_directory: Self::CNI_CONFIG_DIRECTORY.into(),
+            cni_plugin_directories: Self::CNI_PLUGIN_DIRECTORIES.map(PathBuf::from).into(),
+        }
+    }
+}
+
+/// The configured RuntimeClass handlers. The usual ones are also detected.
+#[derive(Clone, Debug, Default)]
+pub struct RuntimeHandlers {
+    /// The absolute path of an OCI runtime, by handler name.
+    pub binaries: BTreeMap<String, PathBuf>,
+    /// The handler of pods without a RuntimeClass. Empty selects libcontainer.
+    pub default: String,
 }
 
 /// Resources that pods cannot use, as in the kubelet's `--system-reserved`.

@@ -18,12 +18,13 @@
 //! - `error`, `config`: the public error and configuration types
 //! - `host`: machine information, the kubelet directory, checkpoints, container logs, drift repair
 //! - `http_response`: HTTP response builders
+//! - `grpc_socket`: gRPC servers on Unix sockets
 //! - `plugin_client`: gRPC connections to CSI and DRA drivers
 //! - `context`: `NodeContext`, the pod index, events, cached API objects, operation metrics
-//! - `network`: pod IPs, routes, Services, NetworkPolicy, load balancers
+//! - `network`: pod IPs, routes, Services, NetworkPolicy, load balancers, CNI plugins
 //! - `images`: image pulls and built-in images
 //! - `mesh`: traffic interception and the ambient mode node proxy
-//! - `devices`: device plugins and DRA
+//! - `devices`: device plugins, DRA, and the CPU, memory and topology managers
 //! - `volumes`: volumes and CSI
 //! - `plugin_watcher`: discovery of CSI and DRA drivers
 //! - `security`: security contexts, AppArmor, SELinux, user namespaces
@@ -31,6 +32,7 @@
 //! - `chaos`: the faults of chaos experiments
 //! - `node`: node status and lease, eviction, image garbage collection, repair of the host
 //! - `kubelet_api`: the HTTPS server
+//! - `cri`: the CRI socket
 //! - `agent`: construction and supervision
 //!
 //! **Invariants**
@@ -50,8 +52,10 @@ mod agent;
 mod chaos;
 mod config;
 mod context;
+mod cri;
 mod devices;
 mod error;
+mod grpc_socket;
 mod host;
 mod http_response;
 mod images;
@@ -66,7 +70,7 @@ mod security;
 mod volumes;
 
 pub use chaos::stress::stress_main;
-pub use config::{AgentConfig, BuiltinImage, Reserved};
+pub use config::{AgentConfig, BuiltinImage, NetworkSettings, Reserved, RuntimeHandlers};
 pub use context::metrics::count_renewal_errors;
 pub use devices::{ContainerEdits, cdi::build_step_edits};
 pub use error::AgentError;
@@ -74,11 +78,12 @@ pub use host::kubelet_dir::PRIVATE_LOG_DIR;
 pub use host::kubelet_link::remove_kubelet_link;
 pub use host::pod_logs::remove_pod_logs;
 pub use images::builtin::proxy_image;
+pub use network::cni::remove_cni_attachments;
 pub use network::data_plane::{claim_data_plane, standby::standby_main};
 pub use network::loadbalancer::virtual_ip::VirtualIp;
 pub use node::reachability::REACHABLE_SERVERS_ANNOTATION;
 use tokio_util::sync::CancellationToken;
-pub use trireme_node_lifecycle::sysctl;
+pub use trireme_node_lifecycle::{numa, sysctl};
 
 /// The parts of the agent that do not depend on the machine. The simulator runs them.
 pub mod portable {

@@ -1,4 +1,4 @@
-//! OCI runtime bundle: translates a `ContainerSpec` into the `config.json` that libcontainer reads.
+//! OCI runtime bundle: translates a `ContainerSpec` into the `config.json` that an OCI runtime reads.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -12,12 +12,13 @@ use crate::error::ContainerError;
 use crate::hierarchy;
 use crate::seccomp;
 use crate::spec::{
-    ContainerSpec, Device, Hook, Mount, MountSource, PidNamespace, Propagation, User,
-    capability_names, capability_number,
+    ContainerSpec, Device, Mount, MountSource, PidNamespace, Propagation, User, capability_names,
+    capability_number,
 };
 
 /// The `PATH` that container runtimes use if the image sets none.
-const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+pub(crate) const DEFAULT_PATH: &str =
+    "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 const MASKED_PATHS: &[&str] = &[
     "/proc/asound",
@@ -48,11 +49,12 @@ const READONLY_PATHS: &[&str] = &[
 /// entrypoint starts.
 pub(crate) fn dev_volume_has_nodes(spec: &ContainerSpec, binds: &[Option<PathBuf>]) -> bool {
     let mut volumes = spec.mounts.iter().zip(binds);
-    volumes.any(|(mount, bind)| {
-        let source = bind.as_ref();
-        mount.destination == Path::new("/dev")
-            && source.is_some_and(|source| source.join("null").exists())
-    })
+    spec.handler.is_none()
+        && volumes.any(|(mount, bind)| {
+            let source = bind.as_ref();
+            mount.destination == Path::new("/dev")
+                && source.is_some_and(|source| source.join("null").exists())
+        })
 }
 
 /// Builds `config.json`. `binds` holds the bind mount source for each entry of `spec.mounts`, with `subPath` resolved.
@@ -143,9 +145,11 @@ pub(crate) fn config(
         true => "shared",
         false => "slave",
     };
-    let mut hooks: BTreeMap<&str, Vec<&Hook>> = BTreeMap::new();
+    let mut hooks: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
     for hook in &spec.hooks {
-        hooks.entry(&hook.hook_name).or_default().push(hook);
+        let entry =
+            json!({"path": hook.path, "args": hook.args, "env": hook.env, "timeout": hook.timeout});
+        hooks.entry(&hook.hook_name).or_default().push(entry);
     }
 
     Ok(json!({
@@ -166,6 +170,44 @@ pub(crate) fn config(
             "readonlyPaths": paths(READONLY_PATHS),
         },
     }))
+}
+
+/// Adapts the result of [`config`] to other runtimes than libcontainer, which need the propagation of each volume.
+pub(crate) fn adapt_for_handler(config: &mut Value, spec: &ContainerSpec) {
+    let root_propagation = &mut config["linux"]["rootfsPropagation"];
+    *root_propagation = json!(if *root_propagation == "shared" {
+        "rshared"
+    } else {
+        "rslave"
+    });
+
+    for entry in config["mounts"].as_array_mut().into_iter().flatten() {
+        let volume = spec
+            .mounts
+            .iter()
+            .rfind(|mount| entry["destination"].as_str() == mount.destination.to_str());
+        if let Some(volume) = volume
+            && let Some(options) = entry["options"].as_array_mut()
+        {
+            options.push(json!(match volume.propagation {
+                Propagation::None => "rprivate",
+                Propagation::HostToContainer => "rslave",
+                Propagation::Bidirectional => "rshared",
+            }));
+        }
+    }
+    remove_nulls(config);
+}
+
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        _ => {}
+    }
 }
 
 /// Builds the OCI `process` section, for the container's entrypoint or for an exec.
@@ -399,11 +441,12 @@ fn expand_device(device: &Device) -> Vec<Device> {
         .collect()
 }
 
-/// Returns the spec's devices as cgroup v2 device rules, or `None` if all devices are allowed.
+/// Returns the spec's devices as cgroup v2 device rules, or `None` if all devices are allowed. A handler applies its own
+/// rules, and may add devices.
 pub(crate) fn device_rules(
     spec: &ContainerSpec,
 ) -> Result<Option<Vec<DeviceRule>>, ContainerError> {
-    if spec.privileged {
+    if spec.privileged || spec.handler.is_some() {
         return Ok(None);
     }
     let mut rules = devices::default_rules();

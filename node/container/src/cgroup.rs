@@ -30,6 +30,24 @@ pub struct Limits {
     /// Huge page limits by page size, which is named like `2MB`. A size without an entry is unlimited.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub huge_page_bytes: BTreeMap<String, u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpuset: Option<Cpuset>,
+}
+
+/// The CPUs and NUMA nodes that a cgroup may use. Both are written as the kernel prints them, for example `0-3,8`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cpuset {
+    pub cpus: Option<String>,
+    pub mems: Option<String>,
+}
+
+impl Cpuset {
+    /// Returns the cgroup files that are set, with their values.
+    pub(crate) fn files(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        [("cpuset.cpus", &self.cpus), ("cpuset.mems", &self.mems)]
+            .into_iter()
+            .filter_map(|(file, value)| Some((file, value.as_deref()?)))
+    }
 }
 
 /// The pod's QoS class, which selects the parent of its cgroup.
@@ -190,6 +208,9 @@ impl Cgroup {
 
     /// Applies the limits that are set in `limits` and leaves the others unchanged.
     pub fn apply(&self, limits: &Limits) -> Result<(), ContainerError> {
+        for (file, value) in limits.cpuset.iter().flat_map(Cpuset::files) {
+            self.write("cpuset", file, value)?;
+        }
         for (size, bytes) in &limits.huge_page_bytes {
             self.limit_huge_pages(size, *bytes)?;
         }

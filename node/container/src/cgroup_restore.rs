@@ -3,13 +3,13 @@
 use std::fs;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
-use crate::cgroup::{CPU_PERIOD_US, Cgroup, Limits, Qos, shares_to_weight};
+use crate::cgroup::{CPU_PERIOD_US, Cgroup, Cpuset, Limits, Qos, shares_to_weight};
 use crate::cpu_weight::{self, V1_SHARES};
 use crate::error::ContainerError;
 use crate::hierarchy::is_unified;
 use crate::runtime::Runtime;
 use crate::sandbox::{PODS_DIR, PodSandbox, SANDBOX_FILE};
-use crate::state::{ContainerState, read_json};
+use crate::state::{ContainerState, SPEC_FILE, read_json, write_json};
 
 /// The kernel rounds a memory limit down to whole pages, which have at most this size.
 const MAX_PAGE_BYTES: u64 = 64 << 10;
@@ -41,6 +41,9 @@ impl Cgroup {
         let period = limits.cpu_period_us.unwrap_or(CPU_PERIOD_US);
         let text = |number: Option<u64>| number.map(|number| number.to_string());
         let mut files = vec![("pids", "pids.max", text(limits.pids))];
+        for (file, value) in limits.cpuset.iter().flat_map(Cpuset::files) {
+            files.push(("cpuset", file, Some(value.to_owned())));
+        }
         let memory_file = if is_unified() {
             let bandwidth = limits.cpu_quota_us.map(|quota| format!("{quota} {period}"));
             files.push(("cpu", "cpu.max", bandwidth));
@@ -82,6 +85,32 @@ impl Cgroup {
 }
 
 impl Runtime {
+    /// Gives each running container the cpuset that `cpuset_of` returns for its ID. Calls do not overlap.
+    pub fn update_cpusets(
+        &self,
+        cpuset_of: &dyn Fn(&str) -> Option<Cpuset>,
+    ) -> Result<(), ContainerError> {
+        let _exclusive = LIMITS.write().unwrap_or_else(PoisonError::into_inner);
+        let mut result = Ok(());
+        for mut container in self.list()? {
+            let cpuset = cpuset_of(&container.id);
+            let is_running = matches!(container.state, ContainerState::Running { .. });
+            if !is_running || cpuset == container.spec.limits.cpuset {
+                continue;
+            }
+
+            let spec = &mut container.spec;
+            spec.limits.cpuset = cpuset;
+            let updated = Cgroup::new(spec.cgroup_path())
+                .apply(&spec.limits)
+                .and_then(|()| write_json(&self.directory(&spec.id).join(SPEC_FILE), spec, false));
+            if self.running(&spec.id).is_ok() {
+                result = result.and(updated);
+            }
+        }
+        result
+    }
+
     /// Restores the limits of all pods and running containers, and the CPU weights of the QoS classes. Adds the paths of
     /// the cgroups that had changed to `restored`.
     pub fn restore_limits(&self, restored: &mut Vec<String>) -> Result<(), ContainerError> {

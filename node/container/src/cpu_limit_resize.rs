@@ -20,6 +20,7 @@ impl Limits {
             cpu_period_us: self.cpu_period_us.or(fallback.cpu_period_us),
             pids: self.pids.or(fallback.pids),
             huge_page_bytes,
+            cpuset: self.cpuset.clone().or(fallback.cpuset.clone()),
         }
     }
 }
@@ -37,8 +38,7 @@ impl Runtime {
 
     /// Returns the current pod-level limits, or `None` if the pod has no sandbox.
     pub fn sandbox_limits(&self, pod_uid: &str) -> Result<Option<Limits>, ContainerError> {
-        let file = self.pod_directory(pod_uid).join(SANDBOX_FILE);
-        Ok(read_json::<PodSandbox>(&file)?.map(|sandbox| sandbox.spec.limits))
+        Ok(self.sandbox(pod_uid)?.map(|sandbox| sandbox.spec.limits))
     }
 
     /// Updates the pod-level limits, leaving unset fields unchanged. The pod-level limits must never be lower than the

@@ -1,5 +1,5 @@
-//! Container runtime. Each container has a single-threaded shim process that embeds libcontainer. The async [`Runtime`]
-//! starts shims and reconnects to them after an agent restart.
+//! Container runtime. Each container has a single-threaded shim process that embeds libcontainer, or calls the OCI runtime
+//! of a [`Handler`]. The async [`Runtime`] starts shims and reconnects to them after an agent restart.
 //!
 //! **Input:** a [`ContainerSpec`] (layers, process, mounts, limits, namespaces) and the pod's [`PodSandbox`].
 //! **Output:** a running container, its CRI-format log file, its [`Exit`] (code, signal, OOM flag, timestamps), exec
@@ -50,7 +50,7 @@ mod userns;
 mod watch;
 
 pub use attach::AttachHandle;
-pub use cgroup::{Cgroup, Limits, Qos, Stats};
+pub use cgroup::{Cgroup, Cpuset, Limits, Qos, Stats};
 pub use cgroup_accounting::{Accounting, DeviceIo};
 pub use cgroup_pressure::{Pressure, StallTime};
 pub use error::ContainerError;
@@ -65,9 +65,9 @@ pub use sandbox::{PodSandbox, SandboxSpec};
 pub use selinux::LABEL_ATTRIBUTE;
 pub use shim::shim_main;
 pub use spec::{
-    Capabilities, ContainerSpec, DEFAULT_CAPABILITIES, Device, Hook, LogSpec, Mount, MountSource,
-    Namespaces, PidNamespace, Propagation, SeLinux, Seccomp, USERNS_ID_COUNT, User, Users,
-    capability_names,
+    Capabilities, ContainerSpec, DEFAULT_CAPABILITIES, Device, Handler, Hook, LogSpec, Mount,
+    MountSource, Namespaces, PidNamespace, Propagation, SeLinux, Seccomp, USERNS_ID_COUNT, User,
+    Users, capability_names,
 };
 pub use state::{ContainerState, ContainerStatus, Exit};
 pub use userns::supports_user_namespaces;

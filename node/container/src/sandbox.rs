@@ -23,7 +23,7 @@ use crate::cpu_weight;
 use crate::error::ContainerError;
 use crate::process::{self, ProcessIdentity};
 use crate::runtime::Runtime;
-use crate::spec::{Namespaces, PidNamespace, Users, validate_id};
+use crate::spec::{Handler, Namespaces, PidNamespace, Users, validate_id};
 use crate::state::{read_json, write_json};
 
 /// Configuration of a pod sandbox.
@@ -44,6 +44,9 @@ pub struct SandboxSpec {
     /// First host UID and GID of the pod's user namespace mapping, or `None` if the pod uses the host's user namespace.
     #[serde(default)]
     pub first_user: Option<u32>,
+    /// The OCI runtime of the pod's containers, unless that is libcontainer.
+    #[serde(default)]
+    pub handler: Option<Handler>,
 }
 
 /// A pod sandbox that has been created on this node.
@@ -147,6 +150,11 @@ impl Runtime {
                     Err(ContainerError::shim(pod_uid, "removing the pod sandbox", e))
                 })
         })
+    }
+
+    /// Returns a pod's sandbox, if it has one.
+    pub fn sandbox(&self, pod_uid: &str) -> Result<Option<PodSandbox>, ContainerError> {
+        read_json(&self.pod_directory(pod_uid).join(SANDBOX_FILE))
     }
 
     /// Returns every sandbox recorded on this node. A sandbox for which `is_intact` returns false was created before a

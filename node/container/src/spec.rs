@@ -14,6 +14,12 @@ use crate::error::ContainerError;
 pub struct ContainerSpec {
     /// Container ID, never reused on this node. At most 120 bytes of letters, digits, `-`, `_` and `.`.
     pub id: String,
+    /// The ID that outside tools see, as the name of the container's cgroup. Defaults to `id`.
+    #[serde(default)]
+    pub public_id: Option<String>,
+    /// The OCI runtime that runs the container in place of libcontainer.
+    #[serde(default)]
+    pub handler: Option<Handler>,
     /// Labels that the node agent sets to identify the container: pod UID, namespace, name, attempt and spec hash. The
     /// runtime does not interpret them, and `list` returns them unchanged.
     #[serde(default)]
@@ -69,6 +75,16 @@ pub struct ContainerSpec {
     #[serde(default)]
     pub sysctls: BTreeMap<String, String>,
     pub log: LogSpec,
+}
+
+/// An OCI runtime binary with runc's command line.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handler {
+    /// The `handler` of a RuntimeClass.
+    pub name: String,
+    pub path: PathBuf,
+    /// Flags that precede every subcommand.
+    pub flags: Vec<String>,
 }
 
 /// SELinux labels, which must be valid in the host's policy. All are `None` on a host without SELinux.
@@ -391,6 +407,7 @@ impl ContainerSpec {
             })
         };
         validate_id(&self.id)?;
+        validate_id(self.public_id())?;
         if self.args.is_empty() || self.args[0].is_empty() {
             return invalid("command", "no command specified");
         }
@@ -452,9 +469,18 @@ impl ContainerSpec {
         Ok(())
     }
 
+    /// Returns the name of the container's cgroup, which is also its ID for an OCI runtime.
+    pub fn public_id(&self) -> &str {
+        self.public_id.as_deref().unwrap_or(&self.id)
+    }
+
     /// Returns the path of the container's cgroup.
     pub fn cgroup_path(&self) -> String {
-        format!("{}/{}", self.cgroup_parent.trim_end_matches('/'), self.id)
+        format!(
+            "{}/{}",
+            self.cgroup_parent.trim_end_matches('/'),
+            self.public_id()
+        )
     }
 }
 

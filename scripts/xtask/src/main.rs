@@ -108,6 +108,7 @@ const RANK: &[(&str, u8)] = &[
     ("trireme-identity", 2),
     ("trireme-model", 2),
     ("trireme-proto", 2),
+    ("trireme-proto-cri", 2),
     ("trireme-proto-etcd", 2),
     ("csi-driver", 3),
     ("etcd-workloads", 3),

@@ -11,6 +11,7 @@ mod allocation;
 pub(crate) mod cdi;
 pub(crate) mod dra;
 mod grpc_server;
+pub(crate) mod placements;
 mod plugin;
 pub(crate) mod pod_resources;
 pub(crate) mod registration;
@@ -22,20 +23,23 @@ pub use allocation::ContainerEdits;
 use crate::context::NodeContext;
 use crate::context::pod_index::PodIndex;
 use crate::error::FileError;
+use crate::grpc_socket::GrpcSocket;
 use crate::host::checkpoint::{self, PodDirectory};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
-use plugin::{DevicePluginError, Plugin};
+use placements::Placements;
+use plugin::{DeviceList, DevicePluginError, Plugin};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{OwnedMutexGuard, watch};
 use trireme_node_lifecycle::devices::{
     self, AllocationError, DeviceHealth, DeviceIds, DeviceRequest, Ledger, Offer,
 };
+use trireme_node_lifecycle::numa::{self, Allocator, DevicePools, IdSet, PlacementError};
 use trireme_node_lifecycle::{ContainerClass, containers};
 
 /// After a reboot, how long a pod that had devices waits for the device plugin to register again. The wait is needed
@@ -50,6 +54,8 @@ const MAX_RESOURCES: usize = 256;
 pub(crate) enum DeviceError {
     #[error(transparent)]
     Allocation(#[from] AllocationError),
+    #[error(transparent)]
+    Placement(#[from] PlacementError),
     #[error("unknown Device Plugin {0}")]
     UnknownPlugin(String),
     #[error(transparent)]
@@ -70,8 +76,7 @@ pub(crate) struct DeviceManager {
     pub devices: Devices,
     /// Stops the server of the current registration socket.
     pub registration: std::sync::Mutex<Option<tokio_util::sync::CancellationToken>>,
-    /// Stops the server of the current pod-resources socket.
-    pub pod_resources: Mutex<Option<tokio_util::sync::CancellationToken>>,
+    pub pod_resources: GrpcSocket,
 }
 
 /// The devices of one resource that are allocated to a container.
@@ -92,11 +97,21 @@ struct RegisteredPlugin {
 }
 
 #[derive(Default)]
+struct DeviceTopology {
+    /// The NUMA nodes by device ID.
+    nodes: BTreeMap<String, IdSet>,
+    /// Held from a pod's placement until its plugin has allocated the devices, so that no other pod takes them.
+    allocation_lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+#[derive(Default)]
 struct State {
     ledger: Ledger,
     /// Plugins by resource name.
     plugins: BTreeMap<String, RegisteredPlugin>,
     registrations: u64,
+    /// The resources whose plugins report NUMA nodes.
+    topologies: BTreeMap<String, DeviceTopology>,
     /// The device allocations of each pod, keyed by pod UID.
     allocations: BTreeMap<String, Allocations>,
 }
@@ -105,6 +120,7 @@ struct State {
 pub(crate) struct Devices {
     data: PathBuf,
     state: Mutex<State>,
+    pub placements: Placements,
     /// Counter that is incremented when the device lists change.
     updates: watch::Sender<u64>,
 }
@@ -117,7 +133,7 @@ fn resources_checkpoint(data: &Path) -> PathBuf {
 
 impl Devices {
     /// Restores the device allocations that the agent checkpointed before it restarted.
-    pub fn open(data: &Path, now: Timestamp) -> Devices {
+    pub fn open(data: &Path, allocator: Arc<Allocator>, now: Timestamp) -> Devices {
         let mut state = State::default();
         let resources: Option<Vec<String>> = checkpoint::read_json(&resources_checkpoint(data));
         for resource in resources.unwrap_or_default() {
@@ -141,6 +157,7 @@ impl Devices {
         Devices {
             data: data.to_owned(),
             state: Mutex::new(state),
+            placements: Placements::open(data, allocator),
             updates: watch::channel(0).0,
         }
     }
@@ -152,7 +169,8 @@ impl Devices {
             .unwrap_or_else(|poison| poison.into_inner())
     }
 
-    /// Allocates the requested devices to the pod's containers, in start order. On failure, nothing stays allocated.
+    /// Allocates devices, exclusive CPUs and memory to the pod's containers, in start order. On failure, nothing stays
+    /// allocated.
     pub async fn allocate(
         &self,
         pod: &Pod,
@@ -170,9 +188,41 @@ impl Devices {
         }
     }
 
+    /// Returns the devices that the topology manager must align for a pod, and the locks that keep them free.
+    async fn lock_pools(&self, pod: &Pod, uid: &str) -> (DevicePools, Vec<OwnedMutexGuard<()>>) {
+        // A pod keeps the devices that it had before a reboot.
+        if !self.placements.allocator.aligns() || self.state().allocations.contains_key(uid) {
+            return Default::default();
+        }
+        let mut resources: BTreeSet<String> = containers(pod)
+            .iter()
+            .flat_map(|found| devices::requested(&found.container).into_keys())
+            .collect();
+        resources.retain(|resource| !dra::provides_resource(pod, resource));
+
+        let mut pools = DevicePools::new();
+        let mut guards = Vec::new();
+        for resource in resources {
+            let lock = self
+                .state()
+                .topologies
+                .get(&resource)
+                .map(|topology| topology.allocation_lock.clone());
+            if let Some(lock) = lock {
+                guards.push(lock.lock_owned().await);
+                let pool = self.state().pool(&resource);
+                pools.insert(resource, pool);
+            }
+        }
+        (pools, guards)
+    }
+
     async fn allocate_all(&self, pod: &Pod, uid: &str) -> Result<(), DeviceError> {
+        let (pools, _guards) = self.lock_pools(pod, uid).await;
+        let placement = self.placements.place(pod, uid, pools)?;
+
         let mut reusable_by_resource: BTreeMap<String, DeviceIds> = BTreeMap::new();
-        for found in containers(pod) {
+        for (index, found) in containers(pod).into_iter().enumerate() {
             for (resource, count) in devices::requested(&found.container) {
                 // An extended resource that an administrator added to the node status has no device plugin. Such a
                 // resource is only counted, and no devices are allocated for it.
@@ -188,7 +238,10 @@ impl Devices {
                     count,
                     reusable,
                 };
-                let chosen = self.allocate_one(&request).await?;
+                let aligned = placement
+                    .get(index)
+                    .and_then(|container| container.devices.get(&resource));
+                let chosen = self.allocate_one(&request, aligned).await?;
                 match found.class {
                     ContainerClass::Init => reusable.extend(chosen),
                     _ => reusable.retain(|device| !chosen.contains(device)),
@@ -198,17 +251,22 @@ impl Devices {
         Ok(())
     }
 
-    async fn allocate_one(&self, request: &DeviceRequest<'_>) -> Result<DeviceIds, DeviceError> {
+    async fn allocate_one(
+        &self,
+        request: &DeviceRequest<'_>,
+        aligned: Option<&DeviceIds>,
+    ) -> Result<DeviceIds, DeviceError> {
         self.wait_for_plugin(request).await;
         let offer = self.state().ledger.offer(request)?;
-        let (reusable, free) = match offer {
+        let (reusable, mut free) = match offer {
             Offer::AlreadyAllocated(devices) => return Ok(devices),
             Offer::Choice { reusable, free } => (reusable, free),
         };
+        free.retain(|id| aligned.is_none_or(|aligned| aligned.contains(id)));
         let plugin = self.plugin(request.resource);
         let plugin =
             plugin.ok_or_else(|| DeviceError::UnknownPlugin(request.resource.to_owned()))?;
-        let preferred = match reusable.len() < request.count {
+        let mut preferred = match reusable.len() < request.count {
             true => {
                 plugin
                     .preferred_allocation(&reusable, &free, request.count)
@@ -216,6 +274,8 @@ impl Devices {
             }
             false => Vec::new(),
         };
+        preferred.retain(|id| free.contains(id));
+        preferred.extend(free);
 
         // Other pods may have taken devices while the plugin was asked for its preferred allocation, so choose from the
         // devices that are free now.
@@ -250,6 +310,9 @@ impl Devices {
 
     /// Checkpoints a pod's allocations so that they survive an agent restart.
     fn save_allocations(&self, uid: &str, directory: &PodDirectory) -> Result<(), DeviceError> {
+        self.placements.save(directory).map_err(|cause| {
+            DeviceError::Checkpoint(FileError::new(&directory.placement(), cause))
+        })?;
         let given = self.state().allocations.get(uid).cloned();
         let Some(given) = given else { return Ok(()) };
         let path = directory.devices();
@@ -257,8 +320,9 @@ impl Devices {
             .map_err(|cause| DeviceError::Checkpoint(FileError::new(&path, cause)))
     }
 
-    /// Releases the pod's devices.
+    /// Releases the pod's devices, CPUs and memory.
     pub fn release(&self, uid: &str, directory: &PodDirectory) {
+        self.placements.release(directory);
         let mut state = self.state();
         state.ledger.release(uid);
         if state.allocations.remove(uid).is_some() {
@@ -310,6 +374,24 @@ impl Devices {
             .collect()
     }
 
+    /// Returns the devices of all containers of a pod, by resource name.
+    pub fn of_pod(&self, uid: &str) -> BTreeMap<String, DeviceIds> {
+        let mut all: BTreeMap<String, DeviceIds> = BTreeMap::new();
+        for (resource, allocation) in self
+            .state()
+            .allocations
+            .get(uid)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .flatten()
+        {
+            all.entry(resource.clone())
+                .or_default()
+                .extend(allocation.devices.clone());
+        }
+        all
+    }
+
     /// Returns the healthy devices, allocated or not, by resource name.
     fn allocatable(&self) -> BTreeMap<String, DeviceIds> {
         self.state().ledger.healthy_devices()
@@ -343,6 +425,7 @@ impl Devices {
         let mut state = self.state();
         for resource in resources {
             state.ledger.remove(resource);
+            state.topologies.remove(resource);
             state.plugins.remove(resource);
         }
         self.save_resources(&state);
@@ -373,13 +456,22 @@ impl Devices {
 
     /// Stores the device list that a plugin sent for `resource`. `number` identifies the plugin's registration. Returns
     /// false, and stores nothing, if a newer registration has replaced it.
-    fn update_devices(&self, resource: &str, number: u64, devices: BTreeMap<String, bool>) -> bool {
+    fn update_devices(&self, resource: &str, number: u64, devices: DeviceList) -> bool {
         let mut state = self.state();
         if !state.is_newest(resource, number) {
             return false;
         }
         let is_new = !state.ledger.has_resource(resource);
-        state.ledger.update_devices(resource, devices);
+        state.ledger.update_devices(resource, devices.is_healthy);
+        if devices.nodes.is_empty() {
+            state.topologies.remove(resource);
+        } else {
+            state
+                .topologies
+                .entry(resource.to_owned())
+                .or_default()
+                .nodes = devices.nodes;
+        }
         if is_new {
             self.save_resources(&state);
         }
@@ -414,6 +506,31 @@ impl Devices {
 }
 
 impl State {
+    fn nodes_of(&self, resource: &str, id: &str) -> IdSet {
+        self.topologies
+            .get(resource)
+            .and_then(|topology| topology.nodes.get(id))
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    fn pool(&self, resource: &str) -> BTreeMap<String, numa::Device> {
+        let in_use = self.ledger.in_use(resource);
+        let healthy = self
+            .ledger
+            .healthy_devices()
+            .remove(resource)
+            .unwrap_or_default();
+        let describe = |id: String| {
+            let device = numa::Device {
+                nodes: self.nodes_of(resource, &id),
+                is_free: !in_use.contains(&id),
+            };
+            (id, device)
+        };
+        healthy.into_iter().map(describe).collect()
+    }
+
     fn is_newest(&self, resource: &str, number: u64) -> bool {
         let registered = self.plugins.get(resource);
         registered.is_some_and(|registered| registered.number == number)

@@ -2,6 +2,7 @@
 
 use super::allocation::ContainerEdits;
 use http::Uri;
+use http::uri::PathAndQuery;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,10 +10,11 @@ use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status, Streaming};
 use trireme_node_lifecycle::devices::DeviceIds;
+use trireme_node_lifecycle::numa::IdSet;
 use trireme_proto::deviceplugin::device_plugin_client::DevicePluginClient;
 use trireme_proto::deviceplugin::{
     AllocateRequest, ContainerAllocateRequest, ContainerPreferredAllocationRequest,
-    DevicePluginOptions, Empty, ListAndWatchResponse, PreStartContainerRequest,
+    DeviceListWithTopology, DevicePluginOptions, Empty, PreStartContainerRequest,
     PreferredAllocationRequest,
 };
 
@@ -82,6 +84,7 @@ impl Timeouts {
 #[derive(Clone)]
 pub(super) struct Plugin {
     resource: Arc<str>,
+    channel: Channel,
     client: DevicePluginClient<Channel>,
     options: DevicePluginOptions,
     timeouts: Timeouts,
@@ -127,6 +130,7 @@ impl Plugin {
 
         let mut plugin = Plugin {
             resource: resource.into(),
+            channel: channel.clone(),
             client: DevicePluginClient::new(channel).max_decoding_message_size(MESSAGE_MAX_BYTES),
             options: DevicePluginOptions::default(),
             timeouts,
@@ -159,8 +163,23 @@ impl Plugin {
 
     /// Calls `ListAndWatch`, which streams the device list whenever it changes.
     pub async fn list_and_watch(&self) -> Result<DeviceStream, DevicePluginError> {
-        let mut client = self.client.clone();
-        let call = client.list_and_watch(Empty {});
+        // The generated client would drop the NUMA nodes.
+        let mut client = tonic::client::Grpc::new(self.channel.clone())
+            .max_decoding_message_size(MESSAGE_MAX_BYTES);
+        let call = async {
+            client
+                .ready()
+                .await
+                .map_err(|error| Status::unavailable(error_chain(&error)))?;
+            let path = PathAndQuery::from_static("/v1beta1.DevicePlugin/ListAndWatch");
+            client
+                .server_streaming(
+                    tonic::Request::new(Empty {}),
+                    path,
+                    tonic_prost::ProstCodec::default(),
+                )
+                .await
+        };
         let stream = self.call_with_timeout("ListAndWatch", self.timeouts.call, call);
         let stream = stream.await.map_err(DevicePluginError::ListAndWatch)?;
         Ok(DeviceStream(stream))
@@ -238,20 +257,41 @@ impl Plugin {
     }
 }
 
+/// All devices of a plugin, by ID.
+#[derive(Clone, Default)]
+pub(super) struct DeviceList {
+    pub is_healthy: BTreeMap<String, bool>,
+    /// The NUMA nodes of the devices that have any.
+    pub nodes: BTreeMap<String, IdSet>,
+}
+
 /// A plugin's `ListAndWatch` stream.
-pub(super) struct DeviceStream(Streaming<ListAndWatchResponse>);
+pub(super) struct DeviceStream(Streaming<DeviceListWithTopology>);
 
 impl DeviceStream {
     /// Returns the next full device list, with each device's health. Returns an error when the stream ends.
-    pub async fn next(&mut self) -> Result<BTreeMap<String, bool>, DevicePluginError> {
+    pub async fn next(&mut self) -> Result<DeviceList, DevicePluginError> {
         let list = match self.0.message().await {
             Ok(Some(list)) => list,
             Ok(None) => return Err(DevicePluginError::StreamClosed),
             Err(status) => return Err(DevicePluginError::ListAndWatch(CallError::Status(status))),
         };
-        let devices = list.devices.into_iter();
-        Ok(devices
-            .map(|device| (device.id, device.health == HEALTHY))
-            .collect())
+
+        let mut devices = DeviceList::default();
+        for device in list.devices {
+            // Some plugins pass on the kernel's -1 for "no NUMA node".
+            let nodes = device.topology.unwrap_or_default().nodes;
+            let nodes: IdSet = nodes
+                .iter()
+                .flat_map(|node| u32::try_from(node.id))
+                .collect();
+            if !nodes.is_empty() {
+                devices.nodes.insert(device.id.clone(), nodes);
+            }
+            devices
+                .is_healthy
+                .insert(device.id, device.health == HEALTHY);
+        }
+        Ok(devices)
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of the device manager against a fake plugin that serves gRPC on a Unix socket.
 
-use super::plugin::{Plugin, Timeouts};
+use super::plugin::{DeviceList, Plugin, Timeouts};
 use super::{ContainerEdits, Devices};
 use crate::host::checkpoint::PodDirectory;
 use hyper::service::service_fn;
@@ -193,9 +193,12 @@ fn pod(uid: &str, containers: &[(&str, u32)]) -> Pod {
     .unwrap()
 }
 
-fn four_devices() -> BTreeMap<String, bool> {
+fn four_devices() -> DeviceList {
     let all = ["a", "b", "c", "d"].into_iter();
-    all.map(|id| (id.to_owned(), true)).collect()
+    DeviceList {
+        is_healthy: all.map(|id| (id.to_owned(), true)).collect(),
+        ..DeviceList::default()
+    }
 }
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
@@ -206,7 +209,7 @@ async fn allocates_restores_and_releases_devices() {
     let data = data.path();
     let fake = FakePlugin::new(Behavior::Works);
     let plugin = fake.serve_and_connect(data, LONG_TIMEOUTS).await;
-    let devices = Devices::open(data, NOW);
+    let devices = Devices::open(data, Arc::default(), NOW);
     let number = devices.register(DONGLE, plugin.clone()).unwrap();
     assert!(devices.update_devices(DONGLE, number, four_devices()));
 
@@ -245,7 +248,7 @@ async fn allocates_restores_and_releases_devices() {
 
     // After a restart, the agent restores the allocations and expects the plugin to register.
     drop(devices);
-    let devices = Devices::open(data, NOW);
+    let devices = Devices::open(data, Arc::default(), NOW);
     assert_eq!(devices.device_counts(NOW).all[DONGLE], (0, 0));
     assert_eq!(devices.prepare("p", "app").await.unwrap(), edits);
     let number = devices.register(DONGLE, plugin.clone()).unwrap();
@@ -287,7 +290,7 @@ async fn failed_allocation_reports_cause_and_releases_devices() {
         let plugin = FakePlugin::new(behavior)
             .serve_and_connect(data.path(), timeouts)
             .await;
-        let devices = Devices::open(data.path(), NOW);
+        let devices = Devices::open(data.path(), Arc::default(), NOW);
         let number = devices.register(DONGLE, plugin).unwrap();
         devices.update_devices(DONGLE, number, four_devices());
         let directory = PodDirectory::new(data.path(), "p");
@@ -306,16 +309,16 @@ async fn newest_plugin_wins_and_expires_after_grace_period() {
     let fake = FakePlugin::new(Behavior::Works);
     let plugin = fake.serve_and_connect(data.path(), LONG_TIMEOUTS).await;
     let listed = plugin.list_and_watch().await.unwrap().next().await.unwrap();
-    let healthy: Vec<bool> = listed.values().copied().collect();
+    let healthy: Vec<bool> = listed.is_healthy.values().copied().collect();
     assert_eq!(healthy, [true, false, false]);
 
-    let devices = Devices::open(data.path(), NOW);
+    let devices = Devices::open(data.path(), Arc::default(), NOW);
     assert!(!devices.has_resource(DONGLE));
     let old = devices.register(DONGLE, plugin.clone()).unwrap();
     assert!(devices.update_devices(DONGLE, old, listed.clone()));
     let new = devices.register(DONGLE, plugin).unwrap();
     assert!(
-        !devices.update_devices(DONGLE, old, BTreeMap::new()),
+        !devices.update_devices(DONGLE, old, DeviceList::default()),
         "a list from the replaced plugin must be ignored"
     );
     assert!(devices.update_devices(DONGLE, new, listed));
@@ -340,7 +343,7 @@ async fn resource_from_a_claim_is_not_allocated_from_the_plugin() {
     let data = tempfile::tempdir().unwrap();
     let fake = FakePlugin::new(Behavior::Works);
     let plugin = fake.serve_and_connect(data.path(), LONG_TIMEOUTS).await;
-    let devices = Devices::open(data.path(), NOW);
+    let devices = Devices::open(data.path(), Arc::default(), NOW);
     let number = devices.register(DONGLE, plugin).unwrap();
     assert!(devices.update_devices(DONGLE, number, four_devices()));
 
@@ -352,4 +355,69 @@ async fn resource_from_a_claim_is_not_allocated_from_the_plugin() {
     let directory = PodDirectory::new(data.path(), "p");
     devices.allocate(&claiming_pod, &directory).await.unwrap();
     assert!(fake.calls().is_empty());
+}
+
+#[tokio::test]
+async fn the_topology_manager_keeps_a_containers_devices_on_one_numa_node() {
+    use trireme_node_lifecycle::numa::{Allocator, Cpu, IdSet, Settings, Topology, TopologyPolicy};
+
+    let mut topology = Topology::default();
+    for id in 0..2 {
+        topology.cpus.insert(
+            id,
+            Cpu {
+                socket: id,
+                numa_node: id,
+                cache: id,
+                core: id,
+            },
+        );
+        topology.nodes.insert(id, Default::default());
+    }
+    let settings = Settings {
+        topology_policy: TopologyPolicy::SingleNumaNode,
+        ..Settings::default()
+    };
+    let data = tempfile::tempdir().unwrap();
+    let devices = Devices::open(
+        data.path(),
+        Allocator::new(topology, settings, 0, 0).unwrap().into(),
+        NOW,
+    );
+
+    let fake = FakePlugin::new(Behavior::Works);
+    let number = devices
+        .register(
+            DONGLE,
+            fake.serve_and_connect(data.path(), LONG_TIMEOUTS).await,
+        )
+        .unwrap();
+    let nodes = [("a", 0), ("b", 1), ("c", 0), ("d", 1)]
+        .map(|(id, node)| (id.to_owned(), IdSet::from_iter([node])));
+    devices.update_devices(
+        DONGLE,
+        number,
+        DeviceList {
+            nodes: nodes.into(),
+            ..four_devices()
+        },
+    );
+
+    let allocate = async |uid, count| {
+        let result = devices
+            .allocate(
+                &pod(uid, &[("app", count)]),
+                &PodDirectory::new(data.path(), uid),
+            )
+            .await;
+        match result {
+            Ok(_) => String::from_iter(devices.of_pod(uid)[DONGLE].clone()),
+            Err(error) => error.to_string(),
+        }
+    };
+    assert!(allocate("large", 3).await.contains("Topology locality"));
+    assert_eq!(
+        tokio::join!(biased; allocate("p", 2), allocate("q", 2)),
+        ("ac".into(), "bd".into())
+    );
 }

@@ -7,6 +7,7 @@
 //! pods/<uid>/claims/<volume>.json    location of a PVC's volume: a directory or a block device
 //! pods/<uid>/mounts/<volume>.json    mount state of a CSI or network volume
 //! pods/<uid>/devices.json    device plugin allocations
+//! pods/<uid>/placement.json    exclusive CPUs and NUMA nodes
 //! pods/<uid>/resourceclaims/<uid>.json    the DRA drivers called for a claim, and its prepared devices
 //! pods/<uid>/exclusive-claims/<uid>    marks a ReadWriteOncePod claim as used by this pod
 //! pods/<uid>/logs/<container>/<attempt>.log    see `pod_logs`
@@ -89,6 +90,10 @@ impl PodDirectory {
 
     pub fn devices(&self) -> PathBuf {
         self.root.join("devices.json")
+    }
+
+    pub fn placement(&self) -> PathBuf {
+        self.root.join("placement.json")
     }
 
     pub fn resource_claims(&self) -> PathBuf {

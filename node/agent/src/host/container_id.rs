@@ -1,11 +1,19 @@
 //! Builds and parses the IDs by which the container runtime identifies this node's containers.
 
+use sha2::{Digest, Sha256};
+
 /// Returns the ID under which the container runtime knows one run of a container. `attempt` increases with each
 /// restart, so IDs are never reused on a node.
 pub(crate) fn container_id(uid: &str, container: &str, attempt: u32) -> String {
     // The ID has at most 36 (UID) + 63 (container name) + 10 (attempt) + 2 (separators) bytes, which is within the
     // runtime's limit of 120.
     format!("{uid}_{container}_{attempt}")
+}
+
+/// Returns the ID that appears in pod statuses, cgroup paths, log links and CRI. Log shippers and security agents
+/// recognize only IDs of 64 hexadecimal digits.
+pub(crate) fn public_id(id: &str) -> String {
+    format!("{:x}", Sha256::digest(id))
 }
 
 /// Splits a container ID into pod UID, container name and attempt.

@@ -19,10 +19,12 @@ pub(crate) struct Pool {
 }
 
 pub(crate) fn pools() -> Vec<Pool> {
-    let entries = std::fs::read_dir("/sys/kernel/mm/hugepages")
-        .into_iter()
-        .flatten()
-        .flatten();
+    pools_in("/sys/kernel/mm/hugepages".as_ref())
+}
+
+/// Returns the pools in the `hugepages` directory of the machine or of a NUMA node.
+pub(crate) fn pools_in(directory: &std::path::Path) -> Vec<Pool> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     entries
         .filter_map(|entry| {
             let page_kib: u64 = entry

@@ -9,11 +9,10 @@
 //! `/var/log` is not writable, that path is an ordinary directory, so containers still start.
 
 use super::checkpoint::{self, PodDirectory};
-use super::container_id::container_id;
+use super::container_id::{container_id, public_id};
 use super::kubelet_dir::{PRIVATE_LOG_DIR, log_dir};
 use k8s_openapi::api::core::v1::Pod;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
-use sha2::{Digest, Sha256};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -57,9 +56,8 @@ pub(crate) fn restore(
 fn link(directory: &PodDirectory, pod: &Pod, container: &str, attempt: u32) -> PathBuf {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let name = pod.metadata.name.as_deref().unwrap_or_default();
-    // Shippers parse the link's name with patterns that require an ID of 64 hexadecimal digits.
-    let id = Sha256::digest(container_id(directory.uid(), container, attempt));
-    let suffix = format!("_{namespace}_{container}-{id:x}.log");
+    let id = public_id(&container_id(directory.uid(), container, attempt));
+    let suffix = format!("_{namespace}_{container}-{id}.log");
     log_dir(directory.data())
         .join(CONTAINERS)
         .join(file_name("", name, &suffix))

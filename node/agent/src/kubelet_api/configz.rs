@@ -7,6 +7,7 @@ use trireme_container::LogSpec;
 
 pub(super) fn settings(config: &AgentConfig) -> Value {
     let log = LogSpec::at("");
+    let managers = config.allocator.settings();
     json!({"kubeletconfig": {
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
@@ -18,6 +19,11 @@ pub(super) fn settings(config: &AgentConfig) -> Value {
         "resolvConf": config.resolv_conf.to_string_lossy(),
         "cgroupDriver": "cgroupfs",
         "cgroupRoot": config.cgroup_root,
+        "cpuManagerPolicy": if managers.has_static_cpus { "static" } else { "none" },
+        "memoryManagerPolicy": if managers.has_static_memory { "Static" } else { "None" },
+        "topologyManagerPolicy": managers.topology_policy.name(),
+        "topologyManagerScope": if managers.has_pod_scope { "pod" } else { "container" },
+        "reservedSystemCPUs": managers.reserved_cpus.to_string(),
         "maxPods": config.max_pods,
         "podPidsLimit": machine::pod_pids_limit(config.pod_max_pids),
         "allowedUnsafeSysctls": config.allowed_unsafe_sysctls,

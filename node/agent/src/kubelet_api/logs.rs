@@ -110,9 +110,28 @@ fn status_of<'a>(snapshot: &'a PodSnapshot, container: &str) -> Option<&'a Conta
         .find(|status| status.name == container)
 }
 
-fn attempt_of(id: Option<&String>) -> Option<u32> {
+/// Returns the attempt that a `containerID` stands for.
+fn attempt_of(snapshot: &PodSnapshot, container: &str, id: Option<&String>) -> Option<u32> {
     let (_, id) = id?.split_once("://")?;
-    container_id::parse(id).map(|(_, _, attempt)| attempt)
+    // Releases up to 0.2.0 reported the runtime's own ID.
+    if let Some((_, _, attempt)) = container_id::parse(id) {
+        return Some(attempt);
+    }
+
+    let record = snapshot.runtime.container(container);
+    match &record.instance {
+        Instance::Running {
+            id: running,
+            attempt,
+            ..
+        } if running == id => Some(*attempt),
+        _ => record
+            .last_exit
+            .iter()
+            .chain(&record.previous_exit)
+            .find(|exit| exit.id == id)
+            .map(|exit| exit.attempt),
+    }
 }
 
 /// Returns the attempt number of the container run whose log is requested. If `previous` is true, selects the run that
@@ -133,7 +152,11 @@ fn select_attempt(
         .last_state
         .as_ref()
         .and_then(|state| state.terminated.as_ref());
-    let last = attempt_of(last.and_then(|result| result.container_id.as_ref()));
+    let last = attempt_of(
+        snapshot,
+        container,
+        last.and_then(|result| result.container_id.as_ref()),
+    );
     if previous {
         return last.ok_or_else(|| LogRequestError::NoPreviousRun {
             container: container.to_owned(),
@@ -157,7 +180,7 @@ fn select_attempt(
         });
     }
 
-    attempt_of(status.container_id.as_ref())
+    attempt_of(snapshot, container, status.container_id.as_ref())
         .or(last)
         .ok_or_else(|| LogRequestError::Terminated {
             container: container.to_owned(),

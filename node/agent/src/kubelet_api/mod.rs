@@ -10,7 +10,7 @@ mod logs;
 mod metrics;
 mod node_logs;
 mod pressure;
-mod streams;
+pub(crate) mod streams;
 mod summary;
 mod usage;
 mod volume_stats;

@@ -79,10 +79,12 @@ fn resize(terminal: Option<Terminal>) -> Option<mpsc::Sender<TerminalSize>> {
     Some(sender)
 }
 
-struct Exec {
-    runtime: Runtime,
-    id: String,
-    command: Vec<String>,
+/// A command to run in the container with the runtime ID `id`.
+#[derive(Clone)]
+pub(crate) struct Exec {
+    pub runtime: Runtime,
+    pub id: String,
+    pub command: Vec<String>,
 }
 
 impl ExecBackend for Exec {

@@ -86,6 +86,10 @@ impl Checkpoints {
         }
     }
 
+    pub fn remove(&self, checkpoint: Checkpoint) {
+        let _ = std::fs::remove_file(self.path(checkpoint.file_name()));
+    }
+
     /// Returns true if the next process would find the checkpoint.
     pub fn exists(&self, checkpoint: Checkpoint) -> bool {
         self.path(BOOT_FILE).exists() && self.path(checkpoint.file_name()).exists()

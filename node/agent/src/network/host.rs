@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use trireme_network::dns::{self, Snapshot};
 use trireme_network::monitor::{Change, Monitor};
 use trireme_network::table::Table;
-use trireme_network::{PodNetwork, PolicyRules, ServiceRules, sysctl};
+use trireme_network::{NetworkError, NodeRoutes, PodNetwork, PolicyRules, ServiceRules, sysctl};
 
 pub(crate) const FIREWALL_CHECK: &str = "the host firewall rules";
 /// The delay before the first check of everything. An agent that reaches a server has replaced the checkpoints by then.
@@ -137,6 +137,26 @@ impl HostNetwork {
             self.firewall_trigger.notify_one();
             self.changed(Checkpoint::Firewall);
         }
+    }
+
+    /// Removes the routes and tunnels, and stops restoring them.
+    pub fn clear_routes(&self) -> Result<(), NetworkError> {
+        self.forget(Checkpoint::Routes);
+        lock(&self.routes).take();
+        NodeRoutes::clear()
+    }
+
+    /// Removes the NetworkPolicy rules, and stops restoring them.
+    pub fn clear_policies(&self) -> Result<(), NetworkError> {
+        self.forget(Checkpoint::Policies);
+        let _no_check = lock(&self.policies);
+        PolicyRules::clear()
+    }
+
+    fn forget(&self, checkpoint: Checkpoint) {
+        lock(&self.written).remove(&checkpoint);
+        lock(&self.inherited_scripts).remove(&checkpoint);
+        self.checkpoints.remove(checkpoint);
     }
 
     /// Schedules the writing of a checkpoint.

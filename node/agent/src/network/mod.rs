@@ -2,6 +2,7 @@
 
 mod backend;
 mod checkpoint;
+pub(crate) mod cni;
 pub(crate) mod data_plane;
 mod firewall;
 pub(crate) mod host;
@@ -27,13 +28,14 @@ use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
-use trireme_network::{AddressPool, Cidr, PodNetwork};
+use trireme_network::{AddressPool, Cidr, NetworkError, PodNetwork};
 
 /// The state that the networking tasks share with each other and with pod workers.
 pub(crate) struct NodeNetwork {
     context: Arc<NodeContext>,
     /// Creates and removes the pods' network namespaces.
     pub pod_network: PodNetwork,
+    pub attachments: cni::attachments::Attachments,
     /// The desired state of the host's network, of DNS and of the load balancer announcements.
     data_plane: Inputs,
     pub services: watch::Receiver<Arc<Services>>,
@@ -72,6 +74,7 @@ impl NodeNetwork {
         records: &[Record],
     ) -> Self {
         NodeNetwork {
+            attachments: cni::attachments::Attachments::open(&context.config.data),
             context,
             pod_network: data_plane.host.pods.clone(),
             data_plane,
@@ -88,6 +91,19 @@ impl NodeNetwork {
             findings: Mutex::default(),
             routed_peers: watch::Sender::default(),
         }
+    }
+
+    /// Removes what the disabled parts of the built-in network have left from an earlier run. Blocks.
+    pub fn clear_disabled_parts(&self) -> Result<(), NetworkError> {
+        let settings = &self.context.config.network;
+        if !settings.has_pod_network {
+            self.data_plane.host.clear_routes()?;
+            self.check_primary_network();
+        }
+        if !settings.has_network_policy {
+            self.data_plane.host.clear_policies()?;
+        }
+        Ok(())
     }
 
     pub fn has_synced_rules(&self) -> bool {

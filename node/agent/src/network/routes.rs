@@ -116,7 +116,9 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         }
 
         settings = network.settings();
-        let Some(settings) = settings.as_ref().filter(|_| listed) else {
+        // The load balancer needs the Nodes even if a CNI plugin routes the pods.
+        let has_routes = listed && network.context.config.network.has_pod_network;
+        let Some(settings) = settings.as_ref().filter(|_| has_routes) else {
             continue;
         };
         let list: Vec<PeerRoute> = peers.values().map(|peer| peer.route.clone()).collect();

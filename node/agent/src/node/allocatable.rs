@@ -1,12 +1,14 @@
 //! Node allocatable: the machine's capacity, less the reserved resources and the eviction thresholds.
 
 use crate::config::{AgentConfig, Reserved};
-use crate::host::huge_pages;
+use crate::error::AgentError;
 use crate::host::machine::{self, Machine};
+use crate::host::{huge_pages, topology};
 use serde_json::{Value, json};
 use trireme_container::{Cgroup, ContainerError, Limits};
 use trireme_model::quantity::Quantity;
 use trireme_node_lifecycle::eviction::Signal;
+use trireme_node_lifecycle::numa::{Allocator, Settings};
 
 impl Reserved {
     /// Returns the default for a machine that also runs a server: a quarter of it, up to one CPU and 2 GiB.
@@ -35,8 +37,42 @@ impl Reserved {
     }
 }
 
+impl AgentConfig {
+    /// Configures the CPU, memory and topology managers. Set `reserved` and `eviction` first.
+    pub fn enable_managers(&mut self, settings: Settings) -> Result<(), AgentError> {
+        if settings == Settings::default() {
+            return Ok(());
+        }
+        if !settings.reserved_cpus.is_empty() {
+            self.reserved.cpu_millis = settings.reserved_cpus.len() as u64 * 1000;
+        }
+
+        let topology = topology::read_topology("/sys/devices/system".as_ref())
+            .map_err(|error| AgentError::io("reading the CPU topology", error))?;
+        let total_memory_bytes = machine::memory_bytes().map_or(0, |(_, total)| total);
+        let reserved_memory_bytes =
+            self.reserved.memory_bytes + self.eviction.minimum(Signal::Memory, total_memory_bytes);
+        let allocator = Allocator::new(
+            topology,
+            settings,
+            self.reserved.cpu_millis,
+            reserved_memory_bytes,
+        );
+        self.allocator = allocator
+            .map_err(|error| AgentError::Config {
+                name: self.name.clone(),
+                detail: error.to_string(),
+            })?
+            .into();
+        Ok(())
+    }
+}
+
 fn quantities(machine: &Machine, config: &AgentConfig, less: Reserved) -> Value {
-    let cpu = (machine.cpus * 1000).saturating_sub(less.cpu_millis);
+    // The agent itself may be confined to the reserved CPUs, and then counts only those.
+    let managed_cpus =
+        config.allocator.allocatable_cpus().len() + config.allocator.settings().reserved_cpus.len();
+    let cpu = (machine.cpus.max(managed_cpus as u64) * 1000).saturating_sub(less.cpu_millis);
     let mut all = json!({
         "cpu": if cpu.is_multiple_of(1000) { (cpu / 1000).to_string() } else { format!("{cpu}m") },
         "memory": format!("{}Ki", machine.memory_bytes.saturating_sub(less.memory_bytes) / 1024),

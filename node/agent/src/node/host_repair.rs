@@ -94,7 +94,7 @@ pub(crate) async fn run(
     }
     let watches = tokio::join!(
         watch_mounts(&mount_trigger),
-        watch_directories(&manager.context.config.data, &prepared, &directory_trigger),
+        watch_directories(&manager, &prepared, &directory_trigger),
     );
     tracing::error!(mounts = %watches.0, directories = %watches.1, "failed to watch the host");
     std::future::pending().await
@@ -117,7 +117,12 @@ async fn watch_mounts(trigger: &Notify) -> io::Error {
 
 /// Triggers a check whenever an entry disappears next to one of the node's directories, or within a log directory. Returns
 /// only if it fails.
-async fn watch_directories(data: &Path, prepared: &Prepared, trigger: &Notify) -> io::Error {
+async fn watch_directories(
+    manager: &PodManager,
+    prepared: &Prepared,
+    trigger: &Notify,
+) -> io::Error {
+    let data = &manager.context.config.data;
     let link = prepared
         .has_kubelet_link
         .then(|| PathBuf::from(kubelet_dir::KUBELET_DIR));
@@ -127,7 +132,8 @@ async fn watch_directories(data: &Path, prepared: &Prepared, trigger: &Notify) -
         .collect();
     watched.extend(pod_logs::directories(data));
     watched.push(data.join(devices::registration::DIRECTORY));
-    watched.push(data.join(devices::pod_resources::server::DIRECTORY));
+    watched.push(manager.device_manager.pod_resources.directory.clone());
+    watched.push(manager.cri_socket.directory.clone());
 
     let with_events = |path| (path, drift::ENTRY_CHANGES);
     let watched: Vec<_> = watched.into_iter().map(with_events).collect();
@@ -149,10 +155,11 @@ fn restore_limits(
 
     let mut cgroups = Vec::new();
     let of_node = super::allocatable::restore(config, &mut cgroups);
+    let of_shared_pool = manager.placements().update_cpusets(&manager.runtime);
     let of_pods = manager.runtime.restore_limits(&mut cgroups);
     let repair = |path| Repair::new(Resource::Cgroup, format!("the limits of the cgroup {path}"));
     repairs.extend(cgroups.into_iter().map(repair));
-    Ok(of_node.and(of_pods)?)
+    Ok(of_node.and(of_shared_pool).and(of_pods)?)
 }
 
 fn restore_mounts(
@@ -200,7 +207,10 @@ fn restore_directories(
     if manager.device_manager.restore_registration_socket() {
         restored("the registration socket for device plugins".to_owned());
     }
-    if manager.device_manager.restore_pod_resources_socket() {
+    if manager.cri_socket.restore() {
+        restored("the CRI socket".to_owned());
+    }
+    if manager.device_manager.pod_resources.restore() {
         restored("the pod-resources socket".to_owned());
     }
 

@@ -1,5 +1,6 @@
 //! Node registration and node status updates.
 
+use crate::config::RuntimeHandlers;
 use crate::context::NodeContext;
 use crate::devices::DeviceManager;
 use crate::devices::registration::remove_expired;
@@ -7,7 +8,6 @@ use crate::host::machine::Machine;
 use crate::images::Images;
 use crate::network::NodeNetwork;
 use crate::node::{allocatable, eviction};
-use crate::security::runtime_class;
 use crate::volumes::VolumeManager;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
@@ -237,16 +237,21 @@ fn status(
         "capacity": allocatable::capacity(machine, &reporter.context.config),
         "allocatable": allocatable::allocatable(machine, &reporter.context.config),
         "conditions": conditions,
-        "runtimeHandlers": runtime_class::HANDLERS.map(|name| json!({
-            "name": name,
-            "features": {"recursiveReadOnlyMounts": true, "userNamespaces": trireme_container::supports_user_namespaces()},
-        })),
+        "runtimeHandlers": runtime_handlers(&reporter.context.config.runtime_handlers),
         "features": {"supplementalGroupsPolicy": true},
         "declaredFeatures": DECLARED_FEATURES,
         "daemonEndpoints": {"kubeletEndpoint": {"Port": reporter.context.config.listen.port()}},
         "images": images(reporter),
         "nodeInfo": node_info(machine, &reporter.context.config.version),
     })
+}
+
+fn runtime_handlers(handlers: &RuntimeHandlers) -> Value {
+    let entries = handlers.all().into_iter().map(|(name, external)| {
+        let has_user_namespaces = external.is_none() && trireme_container::supports_user_namespaces();
+        json!({"name": name, "features": {"recursiveReadOnlyMounts": true, "userNamespaces": has_user_namespaces}})
+    });
+    entries.collect()
 }
 
 fn node_info(machine: &Machine, version: &str) -> Value {

@@ -1,6 +1,6 @@
 //! Pod adoption after an agent restart. The pod's containers keep running undisturbed.
 
-use crate::host::container_id::container_id;
+use crate::host::container_id::{container_id, public_id};
 use crate::pod::backend::{ContainerStates, lost};
 use crate::pod::worker::Worker;
 use trireme_container::{ContainerError, ContainerState};
@@ -92,7 +92,7 @@ fn is_live(state: &ContainerState) -> bool {
 
 /// Returns the result of a start that the previous agent process began.
 fn start_report(uid: &str, name: &str, attempt: u32, state: Option<&ContainerState>) -> Report {
-    let id = container_id(uid, name, attempt);
+    let id = public_id(&container_id(uid, name, attempt));
     let failed = |failure| Report::StartFailed {
         container: name.to_owned(),
         attempt,

@@ -31,6 +31,11 @@ pub trait NodeBackend: Send + Sync {
     /// Checks that this node allows the pod's sysctls and supports its AppArmor and SELinux settings.
     fn check_security(&self, pod: &Pod) -> Result<(), Outcome>;
 
+    /// Returns the resources that Guaranteed pods get for themselves.
+    fn exclusive_resources(&self) -> Vec<&'static str> {
+        Vec::new()
+    }
+
     /// Returns the pods that have a readable checkpoint. Called once, before any pod is opened.
     fn recover(&mut self) -> Vec<RecoveredPod>;
 

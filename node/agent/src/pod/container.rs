@@ -2,7 +2,7 @@
 
 use crate::devices::ContainerEdits;
 use crate::host::checkpoint::PodDirectory;
-use crate::host::container_id::container_id;
+use crate::host::container_id::{container_id, public_id};
 use crate::host::{huge_pages, machine};
 use crate::pod::PodManager;
 use crate::pod::environment::{self, Sources};
@@ -64,7 +64,7 @@ fn cgroup_limits(
 /// Returns a container's effective limits. A limit that the container does not set is inherited from the pod-level
 /// limits, so that processes in the container can read the limit from their own cgroup. Without a CPU request, the
 /// container's CPU shares follow from its effective CPU limit.
-pub(crate) fn effective_limits(pod: &Pod, container: &Container) -> Limits {
+fn effective_limits(pod: &Pod, container: &Container) -> Limits {
     let own = container.resources.as_ref();
     // An ephemeral container is never resized, so only the pod's cgroup limits it.
     let pod_level = pod.spec.as_ref().and_then(|spec| {
@@ -83,7 +83,7 @@ pub(crate) fn effective_limits(pod: &Pod, container: &Container) -> Limits {
 }
 
 /// Returns the limits of the pod cgroup.
-pub(crate) fn pod_limits(pod: &Pod) -> Limits {
+fn pod_limits(pod: &Pod) -> Limits {
     let Some(spec) = &pod.spec else {
         return Limits::default();
     };
@@ -92,6 +92,36 @@ pub(crate) fn pod_limits(pod: &Pod) -> Limits {
         resources::pod_limit(spec, "cpu"),
         resources::pod_limit(spec, "memory"),
     )
+}
+
+impl PodManager {
+    /// Returns the limits of a container's cgroup. As in the kubelet, exclusive CPUs replace the CFS quota, which could
+    /// throttle the container.
+    pub(super) fn container_limits(&self, pod: &Pod, container: &Container) -> Limits {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let mut limits = effective_limits(pod, container);
+        if !self
+            .placements()
+            .of_container(uid, &container.name)
+            .cpus
+            .is_empty()
+        {
+            limits.cpu_quota_us = None;
+        }
+        limits
+    }
+
+    /// Returns the limits of a pod's cgroup, which has no CFS quota if a container has exclusive CPUs.
+    pub(super) fn sandbox_limits(&self, pod: &Pod) -> Limits {
+        let mut limits = pod_limits(pod);
+        if self
+            .placements()
+            .has_exclusive_cpus(pod.metadata.uid.as_deref().unwrap_or_default())
+        {
+            limits.cpu_quota_us = None;
+        }
+        limits
+    }
 }
 
 /// Returns the command line from the container spec, or else from the image, with `$(VAR)` references expanded.
@@ -432,8 +462,11 @@ pub(crate) async fn build_spec(
     ];
     let labels = labels.map(|(name, value)| (name.to_owned(), value));
     let memory_capacity_bytes = machine::memory_bytes().map_or(0, |(_, total)| total);
+    let id = container_id(&uid, &container.name, attempt);
     Ok(ContainerSpec {
-        id: container_id(&uid, &container.name, attempt),
+        public_id: Some(public_id(&id)),
+        id,
+        handler: sandbox.spec.handler.clone(),
         labels: edits.annotations.into_iter().chain(labels).collect(),
         layers: image.layers.clone(),
         namespaces,
@@ -454,7 +487,8 @@ pub(crate) async fn build_spec(
         hooks: edits.hooks,
         limits: Limits {
             huge_page_bytes: huge_pages::container_limits(pod, container),
-            ..effective_limits(pod, container)
+            cpuset: manager.placements().cpuset(&uid, &container.name),
+            ..manager.container_limits(pod, container)
         },
         oom_score_adj: qos::oom_score(pod, container, memory_capacity_bytes),
         tty: container.tty == Some(true),

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use trireme_client::{Change, Client, Informer, InformerOptions};
 use trireme_model::typed::Typed;
 use trireme_model::{import_hold, kinds, meta, mirror_pod};
-use trireme_node_lifecycle::{EventRecord, EventType, Outcome, PodRuntime, admit, manifest};
+use trireme_node_lifecycle::{EventRecord, EventType, Outcome, PodRuntime, admit, manifest, numa};
 
 pub(crate) struct Dispatcher {
     pub context: Arc<WorkerContext>,
@@ -107,7 +107,7 @@ pub(crate) async fn run(
                         dispatcher.remove_orphans(&list).await;
                         // Start admitting resizes only after the initial list of pods is complete. A resize that was
                         // admitted earlier could take node capacity that a pod later in the list needs.
-                        let watch = resize::run(context.clone(), shutdown.clone());
+                        let watch = resize::run(context.clone(), dispatcher.backend.exclusive_resources(), shutdown.clone());
                         dispatcher.background.spawn(watch);
                     }
                 }
@@ -146,7 +146,7 @@ impl Dispatcher {
             return;
         }
 
-        let mut runtime = self.new_runtime();
+        let mut runtime = self.new_runtime(&pod);
         // If the pod's checkpoint was lost, reuse the start time from the pod's status in the API server.
         let reported = pod
             .status
@@ -163,10 +163,13 @@ impl Dispatcher {
         self.start(pod, runtime, None);
     }
 
-    pub fn new_runtime(&self) -> PodRuntime {
+    pub fn new_runtime(&self, pod: &Pod) -> PodRuntime {
         let addresses = self.backend.addresses();
         let mut runtime = PodRuntime::new(&addresses.first.to_string(), trireme_client::now());
         runtime.second_host_ip = addresses.second.map(|ip| ip.to_string());
+        if !self.backend.exclusive_resources().is_empty() && numa::is_eligible(pod) {
+            runtime.require_allocation();
+        }
         runtime
     }
 

@@ -25,6 +25,8 @@ use crate::context::resize_metrics::RetryTrigger;
 use crate::context::token::Tokens;
 use crate::devices::DeviceManager;
 use crate::devices::dra::DraManager;
+use crate::devices::placements::Placements;
+use crate::grpc_socket::GrpcSocket;
 use crate::host::mount_keeper::MountKeeper;
 use crate::images::Images;
 use crate::mesh::ambient::Ambient;
@@ -91,4 +93,23 @@ pub(crate) struct PodManager {
     pub starts: Semaphore,
     /// Signalled when a pod with the fault of a chaos experiment changes.
     pub has_faults: Notify,
+    pub cri_socket: GrpcSocket,
+}
+
+impl PodManager {
+    pub fn placements(&self) -> &Placements {
+        &self.device_manager.devices.placements
+    }
+
+    /// Moves the running containers to the current shared CPU pool. The repair of the host retries after an error.
+    pub async fn update_cpusets(self: &Arc<Self>) {
+        if !self.context.config.allocator.settings().has_static_cpus {
+            return;
+        }
+        let manager = self.clone();
+        let update = move || manager.placements().update_cpusets(&manager.runtime);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(update).await {
+            tracing::warn!(%error, "failed to move a container to the shared CPU pool");
+        }
+    }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use tokio_util::sync::CancellationToken;
 use trireme_node_lifecycle::Report;
-use trireme_node_lifecycle::resize;
+use trireme_node_lifecycle::{numa, resize};
 
 use crate::context::mailbox::PodMessage;
 use crate::context::pod_index::{PodHandle, is_terminal};
@@ -20,12 +20,16 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(180);
 const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Admits the pending resizes that fit on the node, until `shutdown`.
-pub(crate) async fn run(context: Arc<WorkerContext>, shutdown: CancellationToken) {
+pub(crate) async fn run(
+    context: Arc<WorkerContext>,
+    exclusive_resources: Vec<&'static str>,
+    shutdown: CancellationToken,
+) {
     let mut node = context.node.clone();
     let mut allocation = context.allocation_changed.subscribe();
     let mut trigger = RetryTrigger::Periodic;
     loop {
-        admit_pending(&context, trigger).await;
+        admit_pending(&context, &exclusive_resources, trigger).await;
         trigger = tokio::select! {
             Ok(()) = allocation.changed() => *allocation.borrow_and_update(),
             // The kubelet has no trigger for a change to the Node, and finds it at the next periodic retry.
@@ -36,7 +40,11 @@ pub(crate) async fn run(context: Arc<WorkerContext>, shutdown: CancellationToken
     }
 }
 
-async fn admit_pending(context: &WorkerContext, mut trigger: RetryTrigger) {
+async fn admit_pending(
+    context: &WorkerContext,
+    exclusive_resources: &[&str],
+    mut trigger: RetryTrigger,
+) {
     let Some(node) = context.node.borrow().clone() else {
         return;
     };
@@ -67,7 +75,9 @@ async fn admit_pending(context: &WorkerContext, mut trigger: RetryTrigger) {
             .map(|other| other.allocated)
             .collect();
         let others: Vec<&Pod> = others.iter().map(Arc::as_ref).collect();
-        let rejection = resize::admit_resize(&node, &others, &snapshot.pod).err();
+        let rejection = numa::check_resize(exclusive_resources, &snapshot.allocated, &snapshot.pod)
+            .and_then(|()| resize::admit_resize(&node, &others, &snapshot.pod))
+            .err();
         let is_admitted = rejection.is_none();
         let report = Report::ResizeEvaluated {
             requested: Box::new(requested.clone()),

@@ -89,7 +89,7 @@ impl Dispatcher {
     }
 
     async fn start_static(&mut self, pod: Pod) {
-        let mut runtime = self.new_runtime();
+        let mut runtime = self.new_runtime(&pod);
         // Static pods skip the admission check for free node resources, because they take precedence over the other
         // pods on the node.
         if let Err(outcome) = self.backend.check_security(&pod) {

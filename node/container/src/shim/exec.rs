@@ -16,8 +16,9 @@ use crate::error::ContainerError;
 use crate::exec::{ExecSpec, ExecStatus};
 use crate::shim::executor::ExecReport;
 use crate::shim::join::{self, Streams};
+use crate::shim::oci_runtime::OciRuntime;
 use crate::shim::seccomp_bpf::Filter;
-use crate::shim::{reply, signals, start};
+use crate::shim::{reply, signals, start, stdio};
 use crate::spec::{ContainerSpec, Seccomp};
 use crate::state::{RunningState, SPEC_FILE, STATE_FILE, read_json};
 
@@ -74,7 +75,7 @@ fn start_process(
     let process = bundle::process(&spec, &exec.args, &env, user, exec.tty)?;
     // The new process inherits its OOM score from the exec helper.
     start::allowed_oom_score(spec.oom_score_adj);
-    start::chown_pipes(&spec, user, &descriptors);
+    stdio::chown_pipes(&spec, user, &descriptors);
     let mut outputs = Vec::new();
     if exec.outlives_client {
         for write_end in descriptors.iter().skip(1) {
@@ -124,6 +125,18 @@ fn start_in_container(
         id: spec.id.clone(),
     };
     let init = state.ok_or_else(not_running)?.init;
+    if let Some(runtime) = OciRuntime::of(directory, spec) {
+        let pipes = match exec.tty {
+            true => None,
+            false => Some(descriptors.try_into().map_err(|_| no_streams())?),
+        };
+        let (pid, master) = runtime.exec(&process, pipes)?;
+        if let Some((master, size)) = master.as_ref().zip(exec.size) {
+            crate::terminal::set_size(master, size);
+        }
+        return Ok((pid as i32, master));
+    }
+
     let (report, executor) = ExecReport::new(exec.size.filter(|_| exec.tty)).map_err(failed)?;
     let (near, streams) = if exec.tty {
         let (near, far) = control::pair().map_err(failed)?;

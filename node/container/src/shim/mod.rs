@@ -8,10 +8,12 @@ mod idmapped_mounts;
 mod join;
 mod log;
 mod namespaces;
+mod oci_runtime;
 mod pid_init;
 mod seccomp_bpf;
 mod signals;
 mod start;
+mod stdio;
 mod streams;
 mod supervise;
 

@@ -89,18 +89,27 @@ pub(crate) fn reap(watched: i32) -> Option<ChildExit> {
 /// reparented to the host's init process. Until the host reaped that zombie, the container's PID namespace would stay
 /// alive and the container's init process could not finish exiting.
 pub(crate) fn kill_children() {
+    // A subreaper inherits the children of each process that it kills.
+    loop {
+        for pid in children() {
+            // SAFETY: plain system call on a child not yet reaped.
+            unsafe { libc::kill(pid as i32, libc::SIGKILL) };
+        }
+        // SAFETY: plain system call. The loop ends with `ECHILD`.
+        if unsafe { libc::waitpid(-1, std::ptr::null_mut(), 0) } <= 0 {
+            return;
+        }
+    }
+}
+
+/// Returns the PIDs of the children that have not been reaped.
+pub(crate) fn children() -> Vec<u32> {
     let own_pid = std::process::id();
-    let list = std::fs::read_to_string(format!("/proc/self/task/{own_pid}/children"));
-    for pid in list
+    std::fs::read_to_string(format!("/proc/self/task/{own_pid}/children"))
         .unwrap_or_default()
         .split_whitespace()
-        .filter_map(|p| p.parse::<i32>().ok())
-    {
-        // SAFETY: plain system call on a child not yet reaped.
-        unsafe { libc::kill(pid, libc::SIGKILL) };
-    }
-    // SAFETY: plain system call. The loop ends with `ECHILD`.
-    while unsafe { libc::waitpid(-1, std::ptr::null_mut(), 0) } > 0 {}
+        .filter_map(|pid| pid.parse().ok())
+        .collect()
 }
 
 fn decode(status: i32) -> ChildExit {

@@ -1,10 +1,9 @@
 //! Container startup in the shim: sets up the cgroup, rootfs and mounts, and starts the entrypoint through
-//! libcontainer.
+//! libcontainer or another OCI runtime.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::net::UnixListener;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
@@ -22,10 +21,12 @@ use crate::process::ProcessIdentity;
 use crate::shim::diagnosis::Diagnosis;
 use crate::shim::executor::ExecReport;
 use crate::shim::idmapped_mounts::MountStaging;
+use crate::shim::oci_runtime::OciRuntime;
 use crate::shim::signals;
-use crate::spec::{ContainerSpec, MountSource, Propagation, User};
+use crate::shim::stdio::{self, ConsoleSocket, ContainerIo};
+use crate::spec::{ContainerSpec, MountSource, Propagation};
 use crate::state::{RunningState, write_json};
-use crate::{control, mounts, selinux, subpath};
+use crate::{mounts, selinux, subpath};
 
 /// The container ID passed to libcontainer. It only needs to be unique within the container's state directory.
 const OCI_ID: &str = "oci";
@@ -36,15 +37,6 @@ pub(crate) const CONFIG_FILE: &str = "config.json";
 pub(crate) struct Running {
     pub state: RunningState,
     pub io: ContainerIo,
-}
-
-pub(crate) enum ContainerIo {
-    Pipes {
-        stdin: Option<OwnedFd>,
-        stdout: OwnedFd,
-        stderr: OwnedFd,
-    },
-    Terminal(OwnedFd),
 }
 
 /// Creates and starts the container. On error, none of its processes remain.
@@ -83,10 +75,16 @@ pub(crate) fn start(
     let reachable = staging.with_namespace_fds(spec)?;
     let mut config = bundle::config(&reachable, &rootfs, &binds)?;
     config["process"]["oomScoreAdj"] = allowed_oom_score(spec.oom_score_adj).into();
+    if spec.handler.is_some() {
+        bundle::adapt_for_handler(&mut config, spec);
+    }
     write_json(&directory.join(CONFIG_FILE), &config, false)?;
 
     let is_covered = bundle::dev_volume_has_nodes(spec, &binds);
-    let result = launch(directory, spec, &cgroup, is_covered, diagnosis);
+    let result = match OciRuntime::of(directory, spec) {
+        Some(runtime) => launch_with(&runtime, spec, &cgroup).inspect_err(|_| runtime.delete()),
+        None => launch(directory, spec, &cgroup, is_covered, diagnosis),
+    };
     own_mounts.leave()?;
     // Restore the shim's OOM score. libcontainer overwrites it with the container's score before it starts the
     // container.
@@ -280,6 +278,32 @@ fn create_working_directory(
     })
 }
 
+/// Completes the cgroup of a container whose init process waits to be started.
+fn finish_cgroup(spec: &ContainerSpec, cgroup: &Cgroup, pid: u32) -> Result<(), ContainerError> {
+    cgroup.apply(&Limits {
+        cpu_quota_us: spec.limits.cpu_quota_us,
+        cpu_period_us: spec.limits.cpu_period_us,
+        cpuset: spec.limits.cpuset.clone(),
+        ..Limits::default()
+    })?;
+    match spec.handler {
+        // The limits must also hold for a runtime that is configured to ignore cgroups.
+        Some(_) => cgroup.join(pid),
+        None => cgroup.join_unmanaged(pid),
+    }
+}
+
+fn launch_with(
+    runtime: &OciRuntime,
+    spec: &ContainerSpec,
+    cgroup: &Cgroup,
+) -> Result<(u32, ContainerIo), ContainerError> {
+    let (pid, io) = runtime.create()?;
+    finish_cgroup(spec, cgroup, pid)?;
+    runtime.start()?;
+    Ok((pid, io))
+}
+
 fn launch(
     directory: &Path,
     spec: &ContainerSpec,
@@ -295,31 +319,16 @@ fn launch(
     let mut pipes = None;
     let mut console = None;
     if spec.tty {
-        let (listener, path) = listen_for_console(directory)?;
-        builder = builder.with_console_socket(Some(path));
-        console = Some(listener);
+        let socket = ConsoleSocket::listen(directory)?;
+        builder = builder.with_console_socket(Some(&socket.path));
+        console = Some(socket);
     } else {
-        let (stdout, stdout_far) = std::io::pipe().map_err(failed)?;
-        let (stderr, stderr_far) = std::io::pipe().map_err(failed)?;
-        let (stdin_far, stdin) = if spec.stdin {
-            let (reader, writer) = std::io::pipe().map_err(failed)?;
-            (OwnedFd::from(reader), Some(OwnedFd::from(writer)))
-        } else {
-            let null = fs::File::open("/dev/null").map_err(failed)?;
-            (OwnedFd::from(null), None)
-        };
-        let far = [stdin_far, stdout_far.into(), stderr_far.into()];
-        chown_pipes(spec, &spec.user, &far);
-        let [stdin_far, stdout_far, stderr_far] = far;
+        let (near, [stdin, stdout, stderr]) = stdio::pipes(spec).map_err(failed)?;
         builder = builder
-            .with_stdin(stdin_far)
-            .with_stdout(stdout_far)
-            .with_stderr(stderr_far);
-        pipes = Some(ContainerIo::Pipes {
-            stdin,
-            stdout: stdout.into(),
-            stderr: stderr.into(),
-        });
+            .with_stdin(stdin)
+            .with_stdout(stdout)
+            .with_stderr(stderr);
+        pipes = Some(near);
     }
 
     let created = builder
@@ -337,13 +346,7 @@ fn launch(
         true => unmount_dev_cover(pid),
         false => selinux::label_mqueue(spec, pid),
     };
-    let quota = Limits {
-        cpu_quota_us: spec.limits.cpu_quota_us,
-        cpu_period_us: spec.limits.cpu_period_us,
-        ..Limits::default()
-    };
-    let prepared = prepared.and_then(|()| cgroup.apply(&quota));
-    if let Err(error) = prepared.and_then(|()| cgroup.join_unmanaged(pid as u32)) {
+    if let Err(error) = prepared.and_then(|()| finish_cgroup(spec, cgroup, pid as u32)) {
         // SAFETY: plain system call; the process is our unreaped child.
         unsafe { libc::kill(pid, libc::SIGKILL) };
         return Err(error);
@@ -360,7 +363,7 @@ fn launch(
     }
     let io = match (pipes, console) {
         (Some(pipes), _) => pipes,
-        (None, Some(listener)) => ContainerIo::Terminal(receive_console(&listener)?),
+        (None, Some(socket)) => ContainerIo::Terminal(socket.receive()?),
         (None, None) => {
             return Err(ContainerError::create(
                 "neither stdio pipes nor a terminal were created",
@@ -385,47 +388,6 @@ fn unmount_dev_cover(pid: i32) -> Result<(), ContainerError> {
         .and_then(|()| nix::unistd::chdir("/"))
         .and(uncovered)
         .map_err(|e| failed(&e))
-}
-
-/// Changes the owner of the stdio pipes to the container's user, which otherwise cannot open `/dev/stdout`.
-pub(crate) fn chown_pipes(spec: &ContainerSpec, user: &User, pipes: &[OwnedFd]) {
-    let first = spec
-        .namespaces
-        .users
-        .as_ref()
-        .map_or(0, |users| users.first);
-    let owner = rustix::fs::Uid::from_raw(first.saturating_add(user.uid));
-    for pipe in pipes {
-        let is_pipe = rustix::fs::fstat(pipe).is_ok_and(|status| {
-            rustix::fs::FileType::from_raw_mode(status.st_mode) == rustix::fs::FileType::Fifo
-        });
-        if is_pipe {
-            // Ignore a failure to change the pipe's owner. The container's process can still write to the pipe through
-            // its inherited descriptor.
-            let _ = rustix::fs::fchown(pipe, Some(owner), None);
-        }
-    }
-}
-
-/// Creates the console socket on which libcontainer sends the PTY master. The socket is bound through a directory
-/// descriptor, because its full path may exceed the `sockaddr_un` length limit.
-fn listen_for_console(directory: &Path) -> Result<(UnixListener, PathBuf), ContainerError> {
-    let name = format!("console-{}.sock", std::process::id());
-    let path = directory.join(&name);
-    let listener = crate::shim::streams::bind_in(directory, &name)
-        .map_err(|e| ContainerError::io("listen on", &path, e))?;
-    Ok((listener, path))
-}
-
-fn receive_console(listener: &UnixListener) -> Result<OwnedFd, ContainerError> {
-    let failed = |e: &dyn std::fmt::Display| {
-        ContainerError::create(format!("failed to allocate a terminal: {e}"))
-    };
-    let (connection, _) = listener.accept().map_err(|e| failed(&e))?;
-    let received = control::receive(connection.as_raw_fd()).map_err(|e| failed(&e))?;
-    received
-        .and_then(|(_, mut descriptors)| descriptors.pop())
-        .ok_or_else(|| failed(&"no terminal file descriptor was received on the console socket"))
 }
 
 pub(crate) fn start_error(text: String) -> ContainerError {

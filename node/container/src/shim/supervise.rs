@@ -15,9 +15,11 @@ use crate::error::ContainerError;
 use crate::process::ProcessIdentity;
 use crate::shim::diagnosis::Diagnosis;
 use crate::shim::log::LogFile;
+use crate::shim::oci_runtime::OciRuntime;
 use crate::shim::reply;
 use crate::shim::signals::{self, ChildExit};
-use crate::shim::start::{self, ContainerIo, Running};
+use crate::shim::start::{self, Running};
+use crate::shim::stdio::ContainerIo;
 use crate::shim::streams::{self, Client, Input, Output};
 use crate::spec::ContainerSpec;
 use crate::state::{
@@ -172,6 +174,9 @@ fn supervise(
     };
     if let Err(e) = write_json(&directory.join(EXIT_FILE), &exit, false) {
         eprintln!("{e}");
+    }
+    if let Some(runtime) = OciRuntime::of(directory, spec) {
+        runtime.delete();
     }
 }
 

@@ -64,6 +64,7 @@ impl Fixture {
 
     pub async fn sandbox_with(&self, change: impl FnOnce(&mut SandboxSpec)) -> PodSandbox {
         let mut spec = SandboxSpec {
+            handler: None,
             pod_uid: "00000000-test".to_string(),
             hostname: "web-0".to_string(),
             qos: Qos::Burstable,
@@ -88,6 +89,8 @@ impl Fixture {
 
     pub fn spec_in(&self, sandbox: &PodSandbox, id: &str, args: &[&str]) -> ContainerSpec {
         ContainerSpec {
+            public_id: None,
+            handler: None,
             id: id.to_string(),
             labels: Default::default(),
             layers: vec![self.directory.join("layer")],

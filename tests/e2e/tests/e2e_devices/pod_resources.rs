@@ -38,6 +38,7 @@ pub fn check_plugin_devices(cluster: &Cluster, node: &str, allocated: &str) -> R
     let device = |id: &str| ContainerDevices {
         resource_name: "example.com/null".to_owned(),
         device_ids: vec![id.to_owned()],
+        topology: None,
     };
 
     let response = runtime.block_on(client.list(ListPodResourcesRequest {}))?;

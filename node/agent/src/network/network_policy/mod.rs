@@ -288,6 +288,13 @@ async fn wait_until_served(network: &NodeNetwork) {
 
 /// Watches NetworkPolicies and their peers, and syncs the kernel rules, until `shutdown`.
 pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
+    if !network.context.config.network.has_network_policy {
+        network
+            .policies
+            .applied_generation
+            .send_replace(ALL_GENERATIONS);
+        return;
+    }
     tokio::select! {
         () = wait_until_served(&network) => {}
         () = shutdown.cancelled() => return,

@@ -33,8 +33,8 @@ use trireme_client::{Change, Informer, InformerOptions};
 use trireme_model::typed::Typed;
 use trireme_model::{kinds, meta};
 use trireme_network::{
-    Address, AddressPool, Cidr, NetworkError, ServiceRule, ServiceRules, ServiceRulesConfig,
-    SyncReport, sysctl,
+    Address, AddressPool, Cidr, Delegation, NetworkError, ServiceRule, ServiceRules,
+    ServiceRulesConfig, SyncReport, sysctl,
 };
 
 /// Minimum interval between updates of the kernel's Service rules. The first change is applied immediately. Changes
@@ -272,12 +272,19 @@ impl ServiceTables {
     /// Adds the tables of the IP families that the cluster has.
     fn enable(
         &mut self,
+        delegation: Delegation,
         ipv4: Option<ServiceRulesConfig>,
         additional_cidrs: &[Cidr],
         ipv6: Option<ServiceRulesConfig<Ipv6Addr>>,
     ) {
-        self.ipv4 = self.ipv4.take().or(ipv4.map(ServiceRules::new));
-        self.ipv6 = self.ipv6.take().or(ipv6.map(ServiceRules::new));
+        self.ipv4 = self
+            .ipv4
+            .take()
+            .or(ipv4.map(|config| ServiceRules::new(config).with_delegation(delegation)));
+        self.ipv6 = self
+            .ipv6
+            .take()
+            .or(ipv6.map(|config| ServiceRules::new(config).with_delegation(delegation)));
         if let Some(rules) = &mut self.ipv4 {
             for cidr in additional_cidrs {
                 rules.add_cluster_cidr(*cidr);
@@ -327,6 +334,10 @@ async fn sync_rules_loop(
     let mut ipv6_cidrs = network.ipv6.subscribe();
     let mut ipv4_rules = RuleCache::default();
     let mut ipv6_rules = RuleCache::default();
+    let delegation = Delegation {
+        pod_network: !config.network.has_pod_network,
+        services: !config.network.has_service_rules,
+    };
     let mut observed_changes = 0;
     let ipv4_config = pod_cidr.and_then(|pod_cidr| ipv4_config(&network, pod_cidr));
     loop {
@@ -343,10 +354,13 @@ async fn sync_rules_loop(
                     .map(String::as_str),
             };
             let additional_cidrs = network.additional_cluster_cidrs();
-            let mut ipv4: Vec<Arc<ServiceRule>> = ipv4_rules.rules(&view, topology);
+            let mut ipv4: Vec<Arc<ServiceRule>> = Vec::new();
+            if !delegation.services {
+                ipv4 = ipv4_rules.rules(&view, topology);
+            }
             let mut ipv6: Vec<Arc<ServiceRule<Ipv6Addr>>> = Vec::new();
             let cidrs = *ipv6_cidrs.borrow_and_update();
-            if cidrs.is_some() {
+            if cidrs.is_some() && !delegation.services {
                 ipv6 = ipv6_rules.rules(&view, topology);
             }
             listeners.give_way(&mut ipv4);
@@ -362,7 +376,12 @@ async fn sync_rules_loop(
             let synced = tokio::task::spawn_blocking(move || {
                 let start = Instant::now();
                 let mut tables = lock(&host.services);
-                tables.enable(ipv4_config, &additional_cidrs, cidrs.and_then(ipv6_config));
+                tables.enable(
+                    delegation,
+                    ipv4_config,
+                    &additional_cidrs,
+                    cidrs.and_then(ipv6_config),
+                );
                 let result = tables.sync(&ipv4, &ipv6);
                 metrics::RULE_SYNC_DURATION
                     .observe(&Default::default(), start.elapsed().as_secs_f64());

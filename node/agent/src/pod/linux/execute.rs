@@ -1,59 +1,28 @@
 //! Executes the actions that were planned for a pod, such as preparing volumes or starting a container. Each action
 //! runs in its own task and reports its result to the pod's worker.
 
+use super::sandbox::{create_sandbox, remove_sandbox};
 use super::{LinuxPod, resize, signal, start};
 use crate::context::downward_api::DownwardValues;
 use crate::context::mailbox::{PodMessage, Sandboxed};
 use crate::context::metrics;
-use crate::devices::dra;
+use crate::devices::{DeviceError, dra};
 use crate::host::checkpoint::PodDirectory;
 use crate::host::container_id::container_id;
-use crate::host::huge_pages;
-use crate::host::{machine, pod_logs};
+use crate::host::pod_logs;
 use crate::mesh::{ambient, intercept};
-use crate::network::ipam::IpamError;
-use crate::network::network_policy::PolicyTimeout;
+use crate::pod::PodManager;
 use crate::pod::backend::PodState;
 use crate::pod::probe::{self, Target};
-use crate::pod::{PodManager, container, hosts};
-use crate::security::runtime_class::{self, RuntimeClassError};
-use crate::security::userns::UserNamespaceError;
 use crate::volumes;
 use k8s_openapi::api::core::v1::{Pod, Volume};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use trireme_container::{ContainerError, Limits, SandboxSpec};
-use trireme_network::{AnnotationError, NetworkError};
-use trireme_node_lifecycle::{Action, HookKind, ProbeKind, Report, StartFailure, manifest};
+use trireme_node_lifecycle::{Action, HookKind, ProbeKind, Report, StartFailure};
 
 /// Delay before retrying a failed sandbox removal.
 const REMOVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A failure to create or remove a pod's sandbox and network.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum SandboxError {
-    #[error(transparent)]
-    RuntimeClass(#[from] RuntimeClassError),
-    #[error(transparent)]
-    UserNamespace(#[from] UserNamespaceError),
-    #[error(transparent)]
-    MeshAnnotation(#[from] AnnotationError),
-    #[error(transparent)]
-    Ipam(#[from] IpamError),
-    #[error(transparent)]
-    Network(#[from] NetworkError),
-    #[error(transparent)]
-    NetworkPolicy(#[from] PolicyTimeout),
-    #[error(transparent)]
-    Runtime(#[from] ContainerError),
-    /// The pod's `/etc/hosts`, `/etc/hostname` or `/etc/resolv.conf` could not be written.
-    #[error(transparent)]
-    EtcFiles(#[from] std::io::Error),
-    #[error(transparent)]
-    Task(#[from] tokio::task::JoinError),
-}
 
 /// Returns the downward API values that are not in the Pod object.
 pub(crate) fn downward_values(manager: &PodManager, state: &PodState) -> DownwardValues {
@@ -120,6 +89,7 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
                 let devices = &context.manager.device_manager.devices;
                 match devices.allocate(&context.pod, &context.directory).await {
                     Ok(health) => {
+                        context.manager.update_cpusets().await;
                         context
                             .report(Report::DevicesAllocated(health.clone()))
                             .await;
@@ -129,6 +99,9 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
                         if current_health != health {
                             context.report(Report::DeviceHealth(current_health)).await;
                         }
+                    }
+                    Err(DeviceError::Placement(error)) => {
+                        context.report(Report::PlacementFailed(error)).await
                     }
                     Err(error) => {
                         context
@@ -141,6 +114,9 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
         Action::ReleaseDevices => {
             let devices = &context.manager.device_manager.devices;
             devices.release(&context.uid, &context.directory);
+            state
+                .tasks
+                .spawn(async move { context.manager.update_cpusets().await });
         }
         Action::PrepareVolumes => {
             state.tasks.spawn(async move {
@@ -157,7 +133,8 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
         }
         Action::CreateSandbox => {
             state.tasks.spawn(async move {
-                match metrics::time("run_podsandbox", create_sandbox(&context)).await {
+                let creation = create_sandbox(&context.manager, &context.pod, &context.directory);
+                match metrics::time("run_podsandbox", creation).await {
                     Ok(sandboxed) => {
                         let _ = context
                             .sender
@@ -178,7 +155,9 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
                 for removal in removals {
                     let _ = removal.await;
                 }
-                while let Err(error) = remove_sandbox(&context.manager, &context.uid).await {
+                while let Err(error) =
+                    remove_sandbox(&context.manager, &context.pod, &context.uid).await
+                {
                     tracing::warn!(
                         uid = context.uid,
                         error = error.to_string(),
@@ -339,20 +318,6 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
     }
 }
 
-/// Returns the paths at or below which a pod's sandbox has its mounts.
-pub(super) fn sandbox_mounts(manager: &PodManager, uid: &str) -> [PathBuf; 2] {
-    [
-        manager.runtime.pod_directory(uid),
-        manager.network.pod_network.path(uid),
-    ]
-}
-
-pub(super) fn release_sandbox_mounts(manager: &PodManager, uid: &str) {
-    for path in sandbox_mounts(manager, uid) {
-        manager.mounts.release(&path);
-    }
-}
-
 async fn prepare_volumes(context: &Context) -> Report {
     if let Err(error) = dra::prepare(&context.manager.dra, &context.pod, &context.directory).await {
         return Report::ClaimsFailed(error.to_string());
@@ -384,126 +349,5 @@ pub(super) async fn set_up_volumes(
     .await?;
     context.manager.mounts.protect(context.directory.volumes());
     volumes::csi::expand::watch_claims(&context.manager.volumes, &context.pod);
-    Ok(())
-}
-
-async fn create_sandbox(context: &Context) -> Result<Sandboxed, SandboxError> {
-    let manager = &context.manager;
-    let pod = &context.pod;
-    let spec = pod.spec.clone().unwrap_or_default();
-    if let Some(class) = spec.runtime_class_name.as_deref() {
-        runtime_class::check(&manager.context.client, class).await?;
-    }
-
-    let host_network = spec.host_network == Some(true);
-    let (hostname, _) = hosts::hostname_and_fqdn(
-        pod,
-        &manager.context.config.name,
-        &manager.context.config.cluster_domain,
-    );
-    let sysctls = spec
-        .security_context
-        .iter()
-        .flat_map(|c| c.sysctls.iter().flatten());
-    let first_user = match spec.host_users {
-        Some(false) => Some(manager.users.allocate(&context.uid, &context.directory)?),
-        _ => None,
-    };
-    let sandbox_spec = SandboxSpec {
-        pod_uid: context.uid.clone(),
-        hostname,
-        qos: container::qos_of(pod),
-        limits: Limits {
-            pids: machine::pod_pids_limit(manager.context.config.pod_max_pids),
-            ..container::pod_limits(pod)
-        },
-        host_network,
-        host_ipc: spec.host_ipc == Some(true),
-        host_pid: spec.host_pid == Some(true),
-        share_process_namespace: spec.share_process_namespace == Some(true),
-        sysctls: sysctls
-            .filter(|sysctl| !sysctl.name.starts_with("net."))
-            .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
-            .collect(),
-        first_user,
-    };
-
-    let network = async |existing_netns: Option<PathBuf>| -> Result<_, SandboxError> {
-        if host_network {
-            return Ok((None, manager.network.addresses()));
-        }
-        let mut interception = intercept::rules_for(pod)?;
-        if let Some(rules) = interception
-            .as_mut()
-            .filter(|_| intercept::captures_dns(pod))
-        {
-            rules.captured_dns = hosts::first_nameserver(&manager.context.config, pod);
-        }
-        let addresses = manager.network.allocate(&context.uid).await?;
-        let generation = manager
-            .network
-            .policies
-            .set_pod(&context.uid, Some((&**pod, addresses)));
-        let network = manager.network.pod_network.clone();
-        let uid = context.uid.clone();
-        let path = tokio::task::spawn_blocking(move || {
-            let namespace = network.setup_in(&uid, addresses, existing_netns.as_deref())?;
-            // Install the traffic interception rules before any container starts, so that no connection bypasses the
-            // sidecar.
-            if let Some(interception) = interception {
-                interception.apply(&namespace)?;
-            }
-            Ok::<_, NetworkError>(namespace)
-        })
-        .await??;
-        // NetworkPolicies must also apply before any container starts.
-        if !manifest::is_static(pod) {
-            // Static pods do not wait for the NetworkPolicy rules, because they must be able to start without
-            // an API server.
-            manager
-                .network
-                .policies
-                .wait_until_applied(generation)
-                .await?;
-        }
-        Ok((Some(path), addresses))
-    };
-
-    let sandbox = async {
-        let start = std::time::Instant::now();
-        let created = manager.runtime.create_sandbox(&sandbox_spec).await;
-        metrics::CGROUP_DURATION
-            .observe(&metrics::operation("create"), start.elapsed().as_secs_f64());
-        created
-    };
-    let (network, sandbox) = if first_user.is_some() {
-        // The pod's network namespace must be owned by the pod's user namespace. The sandbox creates the user
-        // namespace, so create the sandbox before the network.
-        let sandbox = sandbox.await?;
-        (network(sandbox.network()).await, Ok(sandbox))
-    } else {
-        tokio::join!(network(None), sandbox)
-    };
-
-    let (netns, addresses) = network?;
-    let sandbox = sandbox?;
-    huge_pages::limit(pod, &sandbox.cgroup_parent)?;
-    hosts::write(&manager.context.config, pod, &addresses, &context.directory)?;
-    Ok(Sandboxed {
-        sandbox: Arc::new(sandbox),
-        netns,
-        addresses,
-    })
-}
-
-/// Removes a pod's sandbox and network, after its containers have been removed.
-pub(crate) async fn remove_sandbox(manager: &PodManager, uid: &str) -> Result<(), SandboxError> {
-    release_sandbox_mounts(manager, uid);
-    let removal = manager.runtime.remove_sandbox(uid);
-    metrics::time("remove_podsandbox", removal).await?;
-    let network = manager.network.pod_network.clone();
-    let owner = uid.to_owned();
-    tokio::task::spawn_blocking(move || network.teardown(&owner)).await??;
-    manager.network.release(uid);
     Ok(())
 }

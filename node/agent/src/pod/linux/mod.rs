@@ -3,6 +3,7 @@
 mod execute;
 pub(crate) mod node;
 mod resize;
+mod sandbox;
 mod signal;
 mod start;
 pub(crate) mod volume_refresh;
@@ -83,6 +84,13 @@ impl PodBackend for LinuxPod {
             self.manager.mounts.protect(self.directory.volumes());
         }
 
+        if state.runtime.any_alive() && self.manager.placements().is_missing(&state.pod, &state.uid)
+        {
+            let message = "The pod has no exclusive CPUs or memory under the node's current settings. Recreate it to get them.";
+            let event = EventRecord::warning("NoExclusiveResources", message.to_owned(), None);
+            self.manager.context.events.pod(&state.pod, event);
+        }
+
         // The cache of service account tokens does not survive an agent restart.
         self.refresh.due_at = Some(trireme_client::now());
         Box::pin(async move {
@@ -110,7 +118,8 @@ impl PodBackend for LinuxPod {
             self.set_sandbox(state, sandbox);
             if self.sandbox.is_none()
                 && !has_live_containers
-                && let Err(error) = execute::remove_sandbox(&self.manager, &state.uid).await
+                && let Err(error) =
+                    sandbox::remove_sandbox(&self.manager, &state.pod, &state.uid).await
             {
                 tracing::warn!(
                     uid = state.uid,
@@ -204,7 +213,7 @@ impl PodBackend for LinuxPod {
             manager.tokens.remove_pod(uid);
             manager.users.release(uid);
             manager.mounts.release(&self.directory.volumes());
-            execute::release_sandbox_mounts(manager, uid);
+            sandbox::release_sandbox_mounts(manager, uid);
             manager.ambient.release(uid);
             manager.network.policies.set_pod(uid, None);
             let directory = self.directory.clone();
@@ -244,15 +253,10 @@ impl LinuxPod {
             .filter(|sandbox| sandbox.is_intact())?;
         let mut netns = None;
         if state.pod.spec.as_ref().and_then(|spec| spec.host_network) != Some(true) {
-            let network = self.manager.network.pod_network.clone();
-            netns = Some(network.path(&state.uid));
-            let attachments = tokio::task::spawn_blocking(move || network.list())
-                .await
-                .ok()?
-                .ok()?;
-            attachments.iter().find(|attachment| {
-                attachment.pod_uid == state.uid && attachment.address.is_some()
-            })?;
+            if !sandbox::has_network(&self.manager, &state.uid).await {
+                return None;
+            }
+            netns = Some(self.manager.network.pod_network.path(&state.uid));
         }
         let addresses = ipv6::addresses(ip, state.runtime.second_ip.as_deref())?;
         Some(Sandboxed {
@@ -275,7 +279,7 @@ impl LinuxPod {
             }
             all.insert(state.uid.clone(), rules.clone()).as_ref() != Some(&rules)
         });
-        for path in execute::sandbox_mounts(&self.manager, &state.uid) {
+        for path in sandbox::sandbox_mounts(&self.manager, &state.uid) {
             match sandbox {
                 Some(_) => self.manager.mounts.protect(path),
                 None => self.manager.mounts.release(&path),

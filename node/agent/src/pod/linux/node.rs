@@ -79,6 +79,15 @@ impl NodeBackend for LinuxNode {
         lsm::admit(pod, machine::security_modules())
     }
 
+    fn exclusive_resources(&self) -> Vec<&'static str> {
+        self.manager
+            .context
+            .config
+            .allocator
+            .settings()
+            .exclusive_resources()
+    }
+
     fn recover(&mut self) -> Vec<RecoveredPod> {
         let mut pods = Vec::new();
         for (uid, checkpoint) in take(&mut self.records) {
@@ -117,6 +126,8 @@ impl NodeBackend for LinuxNode {
                     tracing::warn!(uid, %error, "failed to remove an orphaned pod sandbox");
                 }
             }
+            self.manager.network.attachments.keep_only(&recovered);
+            self.manager.update_cpusets().await;
             let network = self.manager.network.pod_network.clone();
             let cleanup = tokio::task::spawn_blocking(move || {
                 for attachment in network.list()? {

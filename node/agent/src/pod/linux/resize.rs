@@ -9,7 +9,6 @@ use trireme_node_lifecycle::resize::{Allocation, Resized};
 use super::execute::Context;
 use crate::context::resize_metrics;
 use crate::host::container_id::container_id;
-use crate::pod::container::{effective_limits, pod_limits};
 
 /// The reason that new resource limits could not be applied.
 #[derive(Debug, thiserror::Error)]
@@ -78,7 +77,7 @@ fn try_apply_resize(
         result.last = last;
         return Ok(());
     };
-    let pod_target = pod_limits(&context.pod);
+    let pod_target = context.manager.sandbox_limits(&context.pod);
     let widened = max_limits(&before, &pod_target);
     runtime.resize_sandbox(&context.uid, &widened)?;
     result.widened = true;
@@ -95,7 +94,12 @@ fn try_apply_resize(
     for (name, attempt) in containers {
         if let Some(spec) = specs.iter().find(|spec| spec.name == *name) {
             let id = container_id(&context.uid, name, *attempt);
-            updates.push((name, *attempt, id, effective_limits(&context.pod, spec)));
+            updates.push((
+                name,
+                *attempt,
+                id,
+                context.manager.container_limits(&context.pod, spec),
+            ));
         }
     }
     // Check the new limits of all containers before applying any of them, so that a rejected limit does not leave the

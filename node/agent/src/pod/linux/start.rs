@@ -4,7 +4,7 @@ use super::LinuxPod;
 use super::execute::{Context, set_up_volumes};
 use crate::context::metrics;
 use crate::devices::{cdi, dra};
-use crate::host::container_id::container_id;
+use crate::host::container_id::{container_id, public_id};
 use crate::network::services;
 use crate::pod::backend::{PodState, lost};
 use crate::pod::container;
@@ -151,7 +151,7 @@ pub(crate) async fn start(context: &Context, spec: &Container, attempt: u32) {
                 .report(Report::Started {
                     container: spec.name.clone(),
                     attempt,
-                    id,
+                    id: public_id(&id),
                     at,
                 })
                 .await;
@@ -243,8 +243,16 @@ async fn try_start(
     )
     .await?;
 
-    let Ok(_permit) = manager.starts.acquire().await else {
-        return Err(StartFailure::create("the agent is shutting down"));
+    // A handler that hangs must not delay the containers of other runtimes.
+    let _permit = match runtime_spec.handler {
+        Some(_) => None,
+        None => Some(
+            manager
+                .starts
+                .acquire()
+                .await
+                .map_err(|_| StartFailure::create("the agent is shutting down"))?,
+        ),
     };
     let mut mounts = spec.volume_mounts.iter().flatten();
     let _unchanging =
@@ -273,6 +281,10 @@ async fn try_start(
     );
     match started {
         Ok(started) => {
+            // The shared CPU pool may have changed during the start.
+            if runtime_spec.limits.cpuset != manager.placements().cpuset(&context.uid, &spec.name) {
+                manager.update_cpusets().await;
+            }
             let groups = runtime_spec
                 .user
                 .supplemental_gids
@@ -288,7 +300,7 @@ async fn try_start(
             Ok(started.started_at)
         }
         Err(ContainerError::Start { message }) => Err(StartFailure::Run {
-            id: id.to_owned(),
+            id: public_id(id),
             message,
         }),
         Err(ContainerError::InvalidSpec { field, message }) if field != "command" => {

@@ -1,0 +1,20 @@
+//! CNI plugins: an external primary network, and secondary networks with the API of Multus.
+
+pub(crate) mod attachments;
+mod config_files;
+pub(crate) mod error;
+pub(crate) mod maintenance;
+pub(crate) mod plan;
+mod plugin;
+mod record;
+mod setup;
+
+use futures_util::future::BoxFuture;
+use std::path::Path;
+
+/// Calls DEL for all pods of a stopped node, whose data directory is `data`. Errors are logged.
+pub fn remove_cni_attachments(data: &Path) -> BoxFuture<'static, ()> {
+    let attachments = attachments::Attachments::open(data);
+    attachments.keep_only(&Default::default());
+    Box::pin(async move { attachments.retry_deletions().await })
+}
