@@ -14,10 +14,10 @@ pip install build grpcio-reflection mypy==2.5.0 pytest pytest-timeout ruff==0.17
 python proto/generate_k8s.py --check
 (cd tests/apiserver-parity && ruff check && ruff format --check && mypy .)
 lint_config=tests/apiserver-parity/pyproject.toml
-import_tests=(tests/e2e/tests/e2e_import/*.py cli/src/import/datastore/generate.py)
-ruff check --config "$lint_config" "${import_tests[@]}"
-ruff format --check --config "$lint_config" "${import_tests[@]}"
-mypy --config-file "$lint_config" "${import_tests[@]}"
+test_scripts=(tests/e2e/tests/e2e_{extensions,import}/*.py cli/src/import/datastore/generate.py)
+ruff check --config "$lint_config" "${test_scripts[@]}"
+ruff format --check --config "$lint_config" "${test_scripts[@]}"
+mypy --config-file "$lint_config" "${test_scripts[@]}"
 cp -rL clients/python "$work/package"
 cp proto/generate_k8s.py lib/rules/src/openapi/enums.py scripts/release/trace_functions.py "$work/package"
 cd "$work/package"

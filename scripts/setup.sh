@@ -44,6 +44,7 @@ apache2-utils|htpasswd for the test registry
 binutils|measures object code for the build budget
 curl|a plain HTTP client
 jq|reads JSON in tests
+libyajl2|the JSON library of crun
 bird2|a BGP router for the data center test
 iptables|a legacy host firewall for tests
 chromium|browser for the dashboard tests

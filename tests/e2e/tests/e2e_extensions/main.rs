@@ -1,0 +1,8 @@
+//! The node's extension points, with Debian's CNI plugins and OCI runtimes.
+
+mod cpu_manager;
+mod cri;
+mod lab;
+mod primary_network;
+mod runtimes;
+mod secondary_networks;

@@ -1,0 +1,199 @@
+//! An external primary network on two nodes: the bridge plugin on one, ptp on the other, and static routes between them.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use e2e::ChildGuard;
+use nix::sys::signal::Signal;
+use serde_json::json;
+
+use crate::lab::{Lab, NODE, peer, wait_for, wait_for_text};
+
+const OTHER_NODE: &str = "node-2";
+/// As with Calico, the subnets are in the cluster CIDR, but are not the nodes' pod CIDRs.
+const NODES: [(&str, &str, &str); 2] = [
+    (NODE, "bridge", "10.42.201.0/24"),
+    (OTHER_NODE, "ptp", "10.42.202.0/24"),
+];
+
+#[test]
+fn services_policies_and_the_mesh_work_on_an_external_network() -> Result<()> {
+    Lab::run("2", |lab| {
+        let result = (|| {
+            switch_to_cni(lab)?;
+            let service = check_traffic(lab)?;
+            check_port_forward(lab)?;
+            check_mesh(lab)?;
+            check_disabled_rules(lab, &service)
+        })();
+        result.and(leave(lab))
+    })
+}
+
+fn switch_to_cni(lab: &Lab) -> Result<()> {
+    lab.start(&lab.pod("client"))?;
+    for (node, plugin, subnet) in NODES {
+        let directory = lab.path(&format!("{node}.d"));
+        lab.restart_agent(
+            node,
+            &[
+                "--disable-pod-network",
+                "--cni-conf-dir",
+                &directory,
+                "--cni-bin-dir",
+                &peer("cni"),
+            ],
+        )?;
+        let ready = || {
+            lab.kubectl(&format!(
+                r#"get node {node} -o jsonpath={{.status.conditions[?(@.type=="Ready")]}}"#
+            ))
+        };
+        wait_for_text("no CNI configuration exists", ready)?;
+
+        let ipam = json!({"type": "host-local", "dataDir": lab.path("ipam"), "subnet": subnet, "routes": [{"dst": "0.0.0.0/0"}]});
+        let config = json!({"cniVersion": "1.0.0", "name": plugin, "plugins": [{"type": plugin, "isGateway": true, "hairpinMode": true, "ipam": ipam}]});
+        std::fs::create_dir(&directory)?;
+        std::fs::write(format!("{directory}/10-pods.conflist"), config.to_string())?;
+        wait_for_text(r#""status":"True""#, ready)?;
+
+        for (other, _, other_subnet) in NODES.iter().filter(|(other, ..)| *other != node) {
+            lab.on_node(
+                node,
+                &format!(
+                    "ip route add {other_subnet} via {}",
+                    lab.machine(other, "address")?
+                ),
+            )?;
+        }
+        let masquerade = "ip saddr 10.42.0.0/16 ip daddr != 10.42.0.0/16 masquerade";
+        lab.on_node(node, &format!("nft 'table ip cni {{ chain out {{ type nat hook postrouting priority 101; {masquerade}; }}; }}'"))?;
+    }
+
+    // An existing pod moves to the new network.
+    wait_for_text("10.42.201.", || lab.field("client", ".status.podIP"))?;
+    lab.wait_until_ready("client")
+}
+
+/// Creates a Service for a pod, and returns its address from DNS.
+fn expose(lab: &Lab, pod: &str) -> Result<String> {
+    lab.kubectl(&format!("expose pod {pod} --port 8080"))?;
+    wait_for("DNS", || {
+        lab.exec(
+            "client",
+            &format!("entry=$(getent hosts {pod}); echo ${{entry%% *}}"),
+        )
+    })
+}
+
+/// Returns the address of the Service `near`.
+fn check_traffic(lab: &Lab) -> Result<String> {
+    let mut far = lab.pod("far");
+    far["spec"]["nodeName"] = OTHER_NODE.into();
+    lab.start(&far)?;
+    lab.start(&lab.pod("near"))?;
+
+    let mut service = String::new();
+    for server in ["client", "far", "near"] {
+        service = expose(lab, server)?;
+        wait_for_text(server, || lab.get("client", &service))?;
+    }
+    Ok(service)
+}
+
+fn check_port_forward(lab: &Lab) -> Result<()> {
+    let mut forward = ChildGuard(
+        lab.kubectl
+            .command(&["port-forward", "far", ":8080"])
+            .stdout(Stdio::piped())
+            .spawn()?,
+    );
+    let mut lines =
+        BufReader::new(forward.0.stdout.take().context("kubectl has no output")?).lines();
+    let line = lines.next().context("kubectl has exited")??;
+    let address = line
+        .split(' ')
+        .nth(2)
+        .context("kubectl printed no address")?;
+    ensure!(
+        Command::new("curl")
+            .args(["-s", "--noproxy", "*", address])
+            .output()?
+            .stdout
+            == b"far\n"
+    );
+    Ok(())
+}
+
+fn check_mesh(lab: &Lab) -> Result<()> {
+    lab.apply(&json!({"apiVersion": "security.istio.io/v1", "kind": "PeerAuthentication", "metadata": {"name": "default"}, "spec": {"mtls": {"mode": "STRICT"}}}))?;
+    for (name, node, label, value) in [
+        ("sidecar", NODE, "sidecar.istio.io/inject", "true"),
+        ("ambient", OTHER_NODE, "istio.io/dataplane-mode", "ambient"),
+    ] {
+        let mut pod = lab.pod(name);
+        pod["metadata"]["labels"][label] = value.into();
+        pod["spec"]["nodeName"] = node.into();
+        pod["spec"]["containers"][0]["readinessProbe"] =
+            json!({"httpGet": {"port": 8080}, "periodSeconds": 1});
+        lab.start(&pod)?;
+    }
+
+    for (client, server) in [("sidecar", "ambient"), ("ambient", "sidecar")] {
+        let service = expose(lab, server)?;
+        wait_for_text(server, || lab.get(client, &service))?;
+        ensure!(
+            lab.get("client", &service).is_err(),
+            "{server} accepts plaintext"
+        );
+    }
+    Ok(())
+}
+
+fn check_disabled_rules(lab: &Lab, service: &str) -> Result<()> {
+    let address = lab.field("near", ".status.podIP")?;
+    let wait_until_unreachable = |target: &str| {
+        wait_for("a dropped request", || {
+            lab.get("client", target)
+                .err()
+                .map(drop)
+                .context("it succeeded")
+        })
+    };
+    lab.apply(&json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "deny"}, "spec": {"podSelector": {"matchLabels": {"app": "near"}}}}))?;
+    wait_until_unreachable(&address)?;
+
+    lab.restart_agent(NODE, &["--disable-network-policy"])?;
+    wait_for_text("near", || lab.get("client", service))?;
+
+    lab.restart_agent(NODE, &["--disable-service-rules"])?;
+    wait_for("the removal of the Service rules", || {
+        lab.on_node(NODE, &format!("! nft list ruleset | grep -F {service}"))
+    })?;
+    ensure!(lab.get("client", &address)? == "near");
+    lab.exec("client", "getent hosts near")?;
+    ensure!(lab.field("near", ".status.containerStatuses[0].restartCount")? == "0");
+    Ok(())
+}
+
+/// `trireme leave` calls DEL, and removes the network namespaces in `/var/run/netns`.
+fn leave(lab: &Lab) -> Result<()> {
+    for (node, ..) in NODES {
+        lab.cluster.stop_machine(node, Signal::SIGTERM)?;
+        lab.on_node(
+            node,
+            &format!(
+                "{} leave --keep-state --data {}",
+                e2e::cluster::trireme()?.display(),
+                lab.machine(node, "data")?
+            ),
+        )?;
+    }
+    ensure!(
+        NODES
+            .iter()
+            .all(|(_, network, _)| lab.leases(network).is_empty())
+    );
+    Ok(())
+}
