@@ -174,6 +174,11 @@ pub(crate) fn config(
 
 /// Adapts the result of [`config`] to other runtimes than libcontainer, which need the propagation of each volume.
 pub(crate) fn adapt_for_handler(config: &mut Value, spec: &ContainerSpec) {
+    // crun 1.8 rejects later versions, and no field needs one.
+    config["ociVersion"] = "1.0.2".into();
+    // gVisor does not read the name from the namespace.
+    config["hostname"] = json!(spec.namespaces.hostname);
+
     let root_propagation = &mut config["linux"]["rootfsPropagation"];
     *root_propagation = json!(if *root_propagation == "shared" {
         "rshared"

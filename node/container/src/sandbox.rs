@@ -78,6 +78,7 @@ impl PodSandbox {
                 .filter(|_| !self.spec.host_network),
             ipc: self.ipc.clone(),
             uts: self.uts.clone(),
+            hostname: self.uts.as_ref().map(|_| self.spec.hostname.clone()),
             pid: self.pid.clone(),
             users: self.users.clone(),
         }

@@ -116,6 +116,9 @@ pub struct Namespaces {
     pub network: Option<PathBuf>,
     pub ipc: Option<PathBuf>,
     pub uts: Option<PathBuf>,
+    /// The host name in the `uts` namespace.
+    #[serde(default)]
+    pub hostname: Option<String>,
     #[serde(default)]
     pub pid: PidNamespace,
     /// The pod's user namespace, if the pod has one. The user namespace owns the pod's other namespaces.

@@ -147,6 +147,7 @@ impl MountStaging {
         };
         let original = &spec.namespaces;
         let namespaces = Namespaces {
+            hostname: original.hostname.clone(),
             network: original
                 .network
                 .as_ref()

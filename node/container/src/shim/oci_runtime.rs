@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use nix::mount::{MntFlags, umount2};
+use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -18,6 +20,7 @@ use serde_json::Value;
 
 use crate::bundle::DEFAULT_PATH;
 use crate::error::{ContainerError, os_message};
+use crate::hierarchy::{self, Layout};
 use crate::shim::signals;
 use crate::shim::stdio::{self, ConsoleSocket, ContainerIo};
 use crate::spec::{ContainerSpec, Handler};
@@ -65,6 +68,9 @@ impl<'a> OciRuntime<'a> {
     pub fn create(&self) -> Result<(u32, ContainerIo), ContainerError> {
         let mut call = Call::new(self, "create")?;
         call.command.arg("--bundle").arg(self.directory);
+        if self.handler.name == "crun" || self.handler.path.ends_with("crun") {
+            hide_hybrid_hierarchy(&mut call.command);
+        }
         if self.spec.tty {
             let (pid, master) = call.spawn_with_terminal()?;
             return Ok((pid, ContainerIo::Terminal(master)));
@@ -232,6 +238,23 @@ impl<'a> Call<'a> {
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.scratch);
+    }
+}
+
+/// crun rejects a cgroup v1 host whose v2 hierarchy has any controller. The shim manages that hierarchy itself, so crun
+/// need not see it. Call this in the shim's own mount namespace, from which the unmount does not reach the host.
+fn hide_hybrid_hierarchy(command: &mut Command) {
+    if let Layout::Hybrid {
+        unified: Some(mount_point),
+        ..
+    } = hierarchy::layout()
+    {
+        let hide = move || {
+            unshare(CloneFlags::CLONE_NEWNS)?;
+            Ok(umount2(mount_point, MntFlags::MNT_DETACH)?)
+        };
+        // SAFETY: the shim has one thread, and the closure makes only system calls.
+        unsafe { command.pre_exec(hide) };
     }
 }
 
