@@ -212,7 +212,16 @@ pub(crate) async fn run(
     // last task that uses it, so that the handle is dropped when that task ends. Only `pod_manager` is kept, and it is
     // dropped at shutdown.
     let mut tasks = tokio::task::JoinSet::new();
+    let until_shutdown = |task: futures_util::future::BoxFuture<'static, ()>| {
+        let stop = shutdown.clone();
+        async move { _ = stop.run_until_cancelled(task).await }
+    };
     tasks.spawn(event_writer.run());
+    if !context.config.network.has_pod_network {
+        // This comes before the first status update, so that the node is never ready without a network.
+        let checks = cni::maintenance::follow_configuration(network.clone());
+        tasks.spawn(until_shutdown(Box::pin(checks)));
+    }
     tasks.spawn(ipam::watch_pod_cidrs(
         network.clone(),
         range_file,
@@ -258,10 +267,6 @@ pub(crate) async fn run(
         notices.announcer,
         shutdown.clone(),
     ));
-    let until_shutdown = |task: futures_util::future::BoxFuture<'static, ()>| {
-        let stop = shutdown.clone();
-        async move { _ = stop.run_until_cancelled(task).await }
-    };
     tasks.spawn(until_shutdown(Box::pin(loadbalancer::bgp::run(
         network.clone(),
         notices.bgp_failures,

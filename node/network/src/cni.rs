@@ -1,18 +1,29 @@
-//! The routes and sysctls that pods need next to the work of CNI plugins.
+//! The routes, rules and sysctls that pods need next to the work of CNI plugins.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
+
 use std::path::Path;
 use std::process::Command;
 
 use crate::netlink::{Netlink, Route, RouteDetail};
-use crate::{Address, Cidr, NetworkError, run_in, sysctl};
+use crate::pod::{POD_GATEWAY_IPV6, POD_INTERFACE};
+use crate::{Address, Cidr, NetworkError, nft, run_in, sysctl};
 
 /// Adds routes that keep traffic to `destinations` on its current path when the pod's default route changes.
 pub fn pin_routes<A: Address>(netns: &Path, destinations: &[Cidr<A>]) -> Result<(), NetworkError> {
     run_in(netns, || {
         let mut pod = Netlink::open()?;
         for destination in destinations.iter().map(Cidr::subnet) {
-            if let Some(current) = pod.route_to(destination.address())? {
+            // The first address of the cluster CIDR can be in the pod's own subnet, which has no gateway.
+            let routes = [
+                pod.route_to(destination.address())?,
+                pod.route_to(destination.last())?,
+            ];
+            if let Some(current) = routes
+                .into_iter()
+                .flatten()
+                .find(|route| route.gateway.is_some())
+            {
                 pod.add_route(
                     &Route {
                         destination,
@@ -46,6 +57,46 @@ fn replace_default_route<A: Address>(interface: &str, gateway: A) -> Result<(), 
         link: pod.link(interface)?.index,
     };
     pod.add_route(&route, RouteDetail::default())
+}
+
+/// Prepares the IPv6 link-local addresses on the interface of an external primary network.
+///
+/// Pods on a bridge could use them to bypass NetworkPolicies and the mesh, so they are restricted to ICMPv6. Replies to
+/// the node's probes, which have a link-local source, must take the default route.
+pub fn restrict_link_local(netns: &Path) -> Result<(), NetworkError> {
+    const TRANSPORT: &str = "meta l4proto { tcp, udp, sctp }";
+    let script = format!(
+        "table ip6 trireme_link_local {{
+\tchain input {{
+\t\ttype filter hook prerouting priority -300; policy accept;
+\t\tiifname {POD_INTERFACE:?} ip6 daddr {{ fe80::/10, ff02::/16 }} {TRANSPORT} drop
+\t}}
+\tchain output {{
+\t\ttype filter hook output priority 0; policy accept;
+\t\toifname {POD_INTERFACE:?} ip6 saddr fe80::/10 {TRANSPORT} drop
+\t}}
+}}
+"
+    );
+    run_in(netns, || {
+        if sysctl::read("net/ipv6/conf/all/disable_ipv6").is_none() {
+            return Ok(());
+        }
+        nft::apply("the pod's rules for link-local addresses", &script)?;
+
+        let mut pod = Netlink::open()?;
+        let documentation_address = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
+        match pod.route_to(documentation_address)? {
+            Some(default) => pod.add_route(
+                &Route {
+                    destination: Cidr::single(POD_GATEWAY_IPV6),
+                    ..default
+                },
+                RouteDetail::default(),
+            ),
+            None => Ok(()),
+        }
+    })?
 }
 
 /// Passes the traffic between the pods of a bridge through nftables, so that Services and NetworkPolicies apply to it.

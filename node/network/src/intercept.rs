@@ -23,9 +23,9 @@ use std::path::Path;
 use netlink_packet_route::address::AddressScope;
 
 use crate::namespace::run_in;
-use crate::netlink::Netlink;
+use crate::netlink::{Entry, Netlink};
 use crate::nft;
-use crate::pod::POD_GATEWAY;
+use crate::pod::{POD_GATEWAY, POD_INTERFACE};
 use crate::{Address, Cidr, CidrError, NetworkError};
 
 /// The UID and GID of the sidecar proxy.
@@ -289,10 +289,17 @@ impl Interception {
     }
 }
 
-/// Returns true if the pod has an IPv6 route through a gateway.
+/// Returns true if the pod has an IPv6 address in its primary network, other than a link-local one.
 fn has_ipv6(pod: &mut Netlink) -> Result<bool, NetworkError> {
-    let routes = pod.own_routes::<Ipv6Addr>()?;
-    Ok(routes.iter().any(|route| route.gateway.is_some()))
+    let primary = pod.find_link(POD_INTERFACE)?.map(|link| link.index);
+    Ok(pod.inventory()?.entries.iter().any(|entry| match entry {
+        Entry::Address {
+            link,
+            address: std::net::IpAddr::V6(address),
+            ..
+        } => Some(*link) == primary && !address.is_unicast_link_local(),
+        _ => false,
+    }))
 }
 
 /// Parses a comma-separated list. An empty string yields no items.

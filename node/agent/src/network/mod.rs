@@ -98,7 +98,6 @@ impl NodeNetwork {
         let settings = &self.context.config.network;
         if !settings.has_pod_network {
             self.data_plane.host.clear_routes()?;
-            self.check_primary_network();
         }
         if !settings.has_network_policy {
             self.data_plane.host.clear_policies()?;

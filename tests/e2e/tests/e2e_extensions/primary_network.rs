@@ -32,7 +32,9 @@ fn services_policies_and_the_mesh_work_on_an_external_network() -> Result<()> {
 }
 
 fn switch_to_cni(lab: &Lab) -> Result<()> {
-    lab.start(&lab.pod("client"))?;
+    let mut client = lab.pod("client");
+    client["spec"]["tolerations"] = json!([{"operator": "Exists"}]);
+    lab.start(&client)?;
     for (node, plugin, subnet) in NODES {
         let directory = lab.path(&format!("{node}.d"));
         lab.restart_agent(
@@ -163,6 +165,14 @@ fn check_disabled_rules(lab: &Lab, service: &str) -> Result<()> {
     };
     lab.apply(&json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "deny"}, "spec": {"podSelector": {"matchLabels": {"app": "near"}}}}))?;
     wait_until_unreachable(&address)?;
+    let link_local = lab.exec(
+        "near",
+        "busybox ip address show eth0 | busybox grep -o 'fe80[^/]*'",
+    )?;
+    ensure!(lab.get("client", &format!("[{link_local}%eth0]")).is_err());
+
+    // The running pods survive the loss of the configuration.
+    std::fs::remove_dir_all(lab.path(&format!("{NODE}.d")))?;
 
     lab.restart_agent(NODE, &["--disable-network-policy"])?;
     wait_for_text("near", || lab.get("client", service))?;
@@ -174,6 +184,10 @@ fn check_disabled_rules(lab: &Lab, service: &str) -> Result<()> {
     ensure!(lab.get("client", &address)? == "near");
     lab.exec("client", "getent hosts near")?;
     ensure!(lab.field("near", ".status.containerStatuses[0].restartCount")? == "0");
+    ensure!(
+        !lab.kubectl(&format!("get node {NODE}"))?
+            .contains("NotReady")
+    );
     Ok(())
 }
 

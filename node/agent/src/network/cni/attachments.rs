@@ -15,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 use tokio::sync::RwLock;
-use trireme_network::namespace;
+use trireme_network::pod::POD_INTERFACE;
+use trireme_network::{NetworkError, namespace};
 use trireme_node_lifecycle::cni::Network;
 
 const DIRECTORY: &str = "cni";
@@ -119,13 +120,21 @@ impl Attachments {
         mut record: Record,
         netns: &Path,
         planned: Vec<Attachment>,
+        before_secondary: &(dyn Fn() -> Result<(), NetworkError> + Sync),
     ) -> Result<Vec<Attachment>, CniError> {
         let _exclusive = self.record_locks.get(&record.id).write_owned().await;
         if let Some(earlier_attempt) = self.get(&record.id) {
             self.delete(earlier_attempt).await;
         }
 
+        let first_secondary = planned
+            .iter()
+            .position(|attachment| attachment.interface != POD_INTERFACE);
         for (index, mut attachment) in planned.into_iter().enumerate() {
+            if first_secondary == Some(index) {
+                before_secondary()?;
+            }
+
             let _shared = self
                 .network_locks
                 .get(&attachment.network.name)

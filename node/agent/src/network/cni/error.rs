@@ -27,6 +27,14 @@ pub(crate) enum CniError {
     Plugin { network: String, cause: PluginError },
     #[error("the plugins of network {network} did not assign {expected}")]
     NotAssigned { network: String, expected: String },
+    #[error("network {network}: failed to use the gateway {gateway}: {cause}")]
+    Gateway {
+        network: String,
+        gateway: std::net::IpAddr,
+        cause: NetworkError,
+    },
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
     #[error("failed to write the network status annotation: {0}")]
     Status(trireme_client::Error),
     #[error("a bridge needs the kernel module br_netfilter for Services and NetworkPolicies: {0}")]

@@ -85,6 +85,10 @@ impl Plugins<'_> {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
+        // An ADD that outlived the agent could finish after the next agent's DEL.
+        //
+        // SAFETY: the closure makes only a system call.
+        unsafe { process.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?)) };
 
         let timeout = if command == "ADD" {
             ADD_TIMEOUT

@@ -5,6 +5,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use trireme_network::namespace;
+use trireme_network::pod::POD_INTERFACE;
 use trireme_node_lifecycle::cni::{AddResult, Network, Object, Plugin};
 
 /// One network of a pod.
@@ -37,6 +38,12 @@ pub(super) struct Record {
 }
 
 impl Record {
+    pub fn has_primary(&self) -> bool {
+        self.attachments
+            .iter()
+            .any(|attachment| attachment.interface == POD_INTERFACE)
+    }
+
     pub fn is_current_for(&self, pod_uid: &str) -> bool {
         self.pod_uid == pod_uid && self.netns.is_some()
     }

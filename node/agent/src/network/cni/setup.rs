@@ -12,11 +12,11 @@ use std::net::IpAddr;
 use std::path::Path;
 use trireme_client::PatchType;
 use trireme_model::kinds;
-use trireme_network::cni::{pin_routes, set_default_route};
+use trireme_network::cni::{pin_routes, restrict_link_local, set_default_route};
 use trireme_network::pod::POD_INTERFACE;
 use trireme_network::{Address, Addresses, Cidr, NetworkError};
 use trireme_node_lifecycle::cni::{STATUS_ANNOTATION, Selection};
-use trireme_node_lifecycle::manifest;
+use trireme_node_lifecycle::{EventRecord, manifest};
 
 /// The name of the built-in network in the status annotation.
 const BUILT_IN_NETWORK: &str = "trireme";
@@ -31,17 +31,17 @@ impl NodeNetwork {
         netns: &Path,
         built_in: Option<Addresses>,
     ) -> Result<Addresses, CniError> {
-        if let Some(addresses) = built_in {
-            if plan.attachments.is_empty() {
-                return Ok(addresses);
-            }
-            self.pin_cluster_routes(netns)?;
+        if let Some(addresses) = built_in
+            && plan.attachments.is_empty()
+        {
+            return Ok(addresses);
         }
 
         let record = self.new_record(pod, &plan, netns);
+        let pin_routes = || self.pin_cluster_routes(netns);
         let mut attached = self
             .attachments
-            .attach(record, netns, plan.attachments)
+            .attach(record, netns, plan.attachments, &pin_routes)
             .await?;
         let (addresses, mut primary_status) = match built_in {
             Some(addresses) => {
@@ -53,7 +53,11 @@ impl NodeNetwork {
             }
             None => {
                 let primary = attached.remove(0);
-                (self.primary_addresses(&primary)?, primary.status())
+                let addresses = self.primary_addresses(&primary)?;
+                self.warn_if_outside_cluster(pod, addresses);
+                let path = netns.to_owned();
+                tokio::task::spawn_blocking(move || restrict_link_local(&path)).await??;
+                (addresses, primary.status())
             }
         };
         primary_status["default"] = true.into();
@@ -71,10 +75,7 @@ impl NodeNetwork {
     /// Returns true if a pod is attached to an external primary network.
     pub fn has_cni_primary(&self, uid: &str) -> bool {
         let records = self.attachments.select(|record| record.is_current_for(uid));
-        records
-            .iter()
-            .flat_map(|record| &record.attachments)
-            .any(|attachment| attachment.interface == POD_INTERFACE)
+        records.iter().any(Record::has_primary)
     }
 
     fn new_record(&self, pod: &Pod, plan: &Plan, netns: &Path) -> Record {
@@ -102,7 +103,7 @@ impl NodeNetwork {
         }
     }
 
-    /// Keeps the traffic to pods, Services, DNS and the node on the built-in network, whatever routes the plugins add.
+    /// Keeps the traffic to pods, Services, DNS and the node on the primary network, whatever routes are added later.
     fn pin_cluster_routes(&self, netns: &Path) -> Result<(), NetworkError> {
         let config = &self.context.config;
         let hosts = || self.addresses().iter().chain([config.cluster_dns]);
@@ -133,6 +134,23 @@ impl NodeNetwork {
             })?,
             second: second.first().copied(),
         })
+    }
+
+    fn warn_if_outside_cluster(&self, pod: &Pod, addresses: Addresses) {
+        let mut cidrs = self.additional_cluster_cidrs();
+        cidrs.extend(self.context.config.ipv4_cidrs().map(|(pods, _)| pods));
+        if let Some(address) = addresses.ipv4()
+            && !cidrs.iter().any(|cidr| cidr.contains(address))
+        {
+            let cluster_cidr = &self.context.config.cluster_cidr;
+            let message = format!(
+                "{address} is outside the cluster CIDR {cluster_cidr}, so host firewalls and Services may treat the pod as an external client"
+            );
+            self.context.events.pod(
+                pod,
+                EventRecord::warning("AddressOutsideCluster", message, None),
+            );
+        }
     }
 
     async fn publish_statuses(&self, pod: &Pod, statuses: Value) -> Result<(), CniError> {
@@ -198,7 +216,13 @@ fn finish_secondary(
     }
 
     for gateway in &selection.default_route {
-        set_default_route(netns, &selection.interface, *gateway)?;
+        set_default_route(netns, &selection.interface, *gateway).map_err(|cause| {
+            CniError::Gateway {
+                network: selection.id(),
+                gateway: *gateway,
+                cause,
+            }
+        })?;
         status["gateway"] = json!(selection.default_route);
     }
     Ok(status)

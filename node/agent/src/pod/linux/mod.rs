@@ -214,6 +214,17 @@ impl PodBackend for LinuxPod {
             manager.users.release(uid);
             manager.mounts.release(&self.directory.volumes());
             sandbox::release_sandbox_mounts(manager, uid);
+            // A sandbox that was lost, and was not replaced before the pod ended, has never been removed.
+            let pod = manager
+                .pods
+                .get(uid)
+                .map(|handle| handle.snapshot.borrow().pod.clone());
+            if let Some(pod) = pod
+                && sandbox::has_remains(manager, uid)
+                && let Err(error) = sandbox::remove_sandbox(manager, &pod, uid).await
+            {
+                tracing::warn!(uid, %error, "failed to remove a lost pod sandbox");
+            }
             manager.ambient.release(uid);
             manager.network.policies.set_pod(uid, None);
             let directory = self.directory.clone();
@@ -254,6 +265,12 @@ impl LinuxPod {
         let mut netns = None;
         if state.pod.spec.as_ref().and_then(|spec| spec.host_network) != Some(true) {
             if !sandbox::has_network(&self.manager, &state.uid).await {
+                // The routes of a replaced network would capture addresses that the new one assigns.
+                if let Err(error) =
+                    sandbox::remove_network(&self.manager, &state.pod, &state.uid).await
+                {
+                    tracing::warn!(uid = state.uid, %error, "failed to remove a pod's previous network");
+                }
                 return None;
             }
             netns = Some(self.manager.network.pod_network.path(&state.uid));

@@ -170,19 +170,9 @@ async fn create_network(
         .set_pod(uid, built_in.map(|addresses| (pod, addresses)));
     let pod_network = network.pod_network.clone();
     let owner = uid.to_owned();
-    let netns = spawn_blocking(move || {
-        let netns = match built_in {
-            Some(addresses) => {
-                pod_network.setup_in(&owner, addresses, existing_netns.as_deref())?
-            }
-            None => pod_network.setup_empty(&owner, existing_netns.as_deref())?,
-        };
-        // Install the traffic interception rules before any container starts, so that no connection bypasses the
-        // sidecar.
-        if let Some(interception) = interception {
-            interception.apply(&netns)?;
-        }
-        Ok::<_, NetworkError>(netns)
+    let netns = spawn_blocking(move || match built_in {
+        Some(addresses) => pod_network.setup_in(&owner, addresses, existing_netns.as_deref()),
+        None => pod_network.setup_empty(&owner, existing_netns.as_deref()),
     })
     .await??;
 
@@ -191,6 +181,13 @@ async fn create_network(
         undo_cni(manager, pod, uid).await?;
     }
     let addresses = attached?;
+
+    // Install the traffic interception rules before any container starts, so that no connection bypasses the sidecar.
+    // They depend on the IP families of the interfaces.
+    if let Some(interception) = interception {
+        let netns = netns.clone();
+        spawn_blocking(move || interception.apply(&netns)).await??;
+    }
 
     // NetworkPolicies must also apply before any container starts. Static pods must start without an API server.
     let generation = network.policies.set_pod(uid, Some((pod, addresses)));
@@ -208,7 +205,11 @@ async fn undo_cni(manager: &PodManager, pod: &Pod, uid: &str) -> Result<(), Sand
     }
 }
 
-async fn remove_network(manager: &PodManager, pod: &Pod, uid: &str) -> Result<(), SandboxError> {
+pub(super) async fn remove_network(
+    manager: &PodManager,
+    pod: &Pod,
+    uid: &str,
+) -> Result<(), SandboxError> {
     for error in manager.network.attachments.detach(uid).await {
         let message = format!("{error}; retrying in the background");
         manager.context.events.pod(
@@ -235,6 +236,14 @@ pub(super) async fn has_network(manager: &PodManager, uid: &str) -> bool {
     attachments
         .iter()
         .any(|attachment| attachment.pod_uid == uid && attachment.address.is_some())
+}
+
+/// Returns true if any part of a pod's sandbox or network exists.
+pub(super) fn has_remains(manager: &PodManager, uid: &str) -> bool {
+    manager.network.attachments.has_pod(uid)
+        || sandbox_mounts(manager, uid)
+            .iter()
+            .any(|path| path.exists())
 }
 
 /// Removes a pod's sandbox and network, after its containers have been removed.
