@@ -83,8 +83,21 @@ pub struct Handler {
     /// The `handler` of a RuntimeClass.
     pub name: String,
     pub path: PathBuf,
-    /// Flags that precede every subcommand.
-    pub flags: Vec<String>,
+}
+
+impl Handler {
+    /// Returns true if the name of the handler or of its binary contains `word`. The binary can be a wrapper script.
+    pub(crate) fn is_named(&self, word: &str) -> bool {
+        self.name.contains(word)
+            || self
+                .path
+                .file_name()
+                .is_some_and(|name| name.to_string_lossy().contains(word))
+    }
+
+    pub fn is_gvisor(&self) -> bool {
+        self.is_named("runsc") || self.is_named("gvisor")
+    }
 }
 
 /// SELinux labels, which must be valid in the host's policy. All are `None` on a host without SELinux.
@@ -468,8 +481,38 @@ impl ContainerSpec {
                 "the maximum log file size and file count must be positive",
             );
         }
+        if self.handler.as_ref().is_some_and(Handler::is_gvisor)
+            && let Some(feature) = self.feature_that_gvisor_lacks()
+        {
+            return invalid(
+                "runtimeClassName",
+                &format!("gVisor does not support {feature}"),
+            );
+        }
         capability_names(&self.capabilities, self.privileged)?;
         Ok(())
+    }
+
+    /// gVisor would ignore most of these features without an error.
+    fn feature_that_gvisor_lacks(&self) -> Option<&'static str> {
+        if self.namespaces.pid != PidNamespace::Private {
+            Some("hostPID, shareProcessNamespace or a target container")
+        } else if self
+            .mounts
+            .iter()
+            .any(|mount| mount.propagation == Propagation::Bidirectional)
+        {
+            Some("Bidirectional mount propagation")
+        } else if self.hooks.iter().any(|hook| {
+            matches!(
+                hook.hook_name.as_str(),
+                "createContainer" | "startContainer"
+            )
+        }) {
+            Some("CDI devices with createContainer or startContainer hooks")
+        } else {
+            None
+        }
     }
 
     /// Returns the name of the container's cgroup, which is also its ID for an OCI runtime.

@@ -1,7 +1,8 @@
 //! RuntimeClass support: finds the OCI runtime of a pod's handler.
 
 use crate::config::RuntimeHandlers;
-use k8s_openapi::api::core::v1::PodSpec;
+use crate::mesh::intercept;
+use k8s_openapi::api::core::v1::Pod;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use trireme_client::Client;
@@ -39,10 +40,6 @@ pub(crate) enum RuntimeClassError {
     },
 }
 
-fn is_gvisor(handler: &Handler) -> bool {
-    handler.name == "runsc" || handler.path.ends_with("runsc")
-}
-
 impl RuntimeHandlers {
     /// Returns the node's handlers. The empty name is the default, and a handler without a binary is libcontainer.
     pub(crate) fn all(&self) -> BTreeMap<String, Option<Handler>> {
@@ -73,16 +70,10 @@ impl RuntimeHandlers {
             };
         };
 
-        let mut handler = Handler {
+        let handler = Handler {
             name: name.to_owned(),
             path,
-            flags: Vec::new(),
         };
-        if is_gvisor(&handler) {
-            // Each container is a sandbox. With its own network stack, the first one would take the pod's address away
-            // from the others, from its own restarts and from the mesh.
-            handler.flags.push("--network=host".to_owned());
-        }
         match handler.path.is_file() {
             true => Ok(Some(handler)),
             false => Err(RuntimeClassError::MissingBinary(handler)),
@@ -102,9 +93,10 @@ fn detect(name: &str) -> Option<PathBuf> {
 pub(crate) async fn handler(
     client: &Client,
     handlers: &RuntimeHandlers,
-    spec: &PodSpec,
+    pod: &Pod,
 ) -> Result<Option<Handler>, RuntimeClassError> {
-    let class = match spec.runtime_class_name.as_deref() {
+    let spec = pod.spec.as_ref();
+    let class = match spec.and_then(|spec| spec.runtime_class_name.as_deref()) {
         None | Some("") => serde_json::Value::Null,
         Some(name) => client
             .get(kinds::RUNTIME_CLASS, "", name)
@@ -118,12 +110,11 @@ pub(crate) async fn handler(
         return Ok(None);
     };
 
-    let feature = if spec.host_users == Some(false) {
+    let feature = if spec.and_then(|spec| spec.host_users) == Some(false) {
         "user namespaces"
-    } else if is_gvisor(&handler)
-        && [spec.share_process_namespace, spec.host_pid].contains(&Some(true))
-    {
-        "shareProcessNamespace or hostPID"
+    } else if handler.is_gvisor() && intercept::is_intercepted(pod) {
+        // The rules exempt the sidecar by its UID, but all of gVisor's sockets belong to root.
+        "mesh sidecars; use ambient mode"
     } else {
         return Ok(Some(handler));
     };

@@ -29,6 +29,7 @@ const DISCARD_BUFFER_BYTES: usize = 16 * 1024;
 /// The started process.
 struct Process {
     pid: i32,
+    container: ContainerSpec,
     exec: ExecSpec,
     /// Readable when a child has exited.
     children: OwnedFd,
@@ -44,7 +45,7 @@ pub(crate) fn run(directory: &Path, request_path: &Path, control: OwnedFd) -> i3
     // SAFETY: `umask` takes no pointers and cannot fail.
     unsafe { libc::umask(0o022) };
     let result = start_process(directory, request_path, &control);
-    let process = match result {
+    let mut process = match result {
         Ok(process) => process,
         Err(error) => {
             signals::kill_children();
@@ -52,7 +53,13 @@ pub(crate) fn run(directory: &Path, request_path: &Path, control: OwnedFd) -> i3
             return 1;
         }
     };
-    reply(&control, &HelperReply::Exited(process.wait(&control)), &[]);
+    let status = process.wait(&control);
+    reply(&control, &HelperReply::Exited(status), &[]);
+    if let Some(runtime) = OciRuntime::of(directory, &process.container)
+        && let Err(error) = runtime.finish_exec(status.signal.is_some())
+    {
+        eprintln!("{error}");
+    }
     0
 }
 
@@ -96,6 +103,7 @@ fn start_process(
     }
     Ok(Process {
         pid,
+        container: spec,
         exec,
         children,
         outputs,
@@ -172,7 +180,7 @@ fn start_in_container(
 
 impl Process {
     /// Waits for the process to exit. Kills or abandons it if the node agent closes the control socket first.
-    fn wait(mut self, control: &OwnedFd) -> ExecStatus {
+    fn wait(&mut self, control: &OwnedFd) -> ExecStatus {
         let mut is_attached = true;
         loop {
             if let Some(exit) = signals::reap(self.pid) {

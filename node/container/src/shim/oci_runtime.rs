@@ -23,7 +23,7 @@ use crate::error::{ContainerError, os_message};
 use crate::hierarchy::{self, Layout};
 use crate::shim::signals;
 use crate::shim::stdio::{self, ConsoleSocket, ContainerIo};
-use crate::spec::{ContainerSpec, Handler};
+use crate::spec::{ContainerSpec, Handler, Seccomp};
 use crate::state::write_json;
 use crate::terminal;
 
@@ -33,6 +33,10 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The amount of a runtime's log or output that is searched for an error message.
 const MAX_OUTPUT_BYTES: u64 = 256 << 10;
+
+/// Each container is a sandbox. With its own network stack, the first one would take the pod's address away from the others
+/// and from its own restarts.
+const GVISOR_NETWORK_FLAG: &str = "--network=host";
 
 #[derive(Debug, thiserror::Error)]
 enum Failure {
@@ -68,7 +72,7 @@ impl<'a> OciRuntime<'a> {
     pub fn create(&self) -> Result<(u32, ContainerIo), ContainerError> {
         let mut call = Call::new(self, "create")?;
         call.command.arg("--bundle").arg(self.directory);
-        if self.handler.name == "crun" || self.handler.path.ends_with("crun") {
+        if self.handler.is_named("crun") {
             hide_hybrid_hierarchy(&mut call.command);
         }
         if self.spec.tty {
@@ -103,12 +107,39 @@ impl<'a> OciRuntime<'a> {
         call.command
             .args(["--detach", "--process"])
             .arg(process_file);
+        if self.handler.is_gvisor() {
+            call.command
+                .arg("--internal-pid-file")
+                .arg(self.guest_pid_file());
+        }
         match pipes {
             Some(pipes) => Ok((call.spawn_with_pipes(pipes)?, None)),
             None => call
                 .spawn_with_terminal()
                 .map(|(pid, master)| (pid, Some(master))),
         }
+    }
+
+    fn guest_pid_file(&self) -> PathBuf {
+        self.directory
+            .join(format!("exec-{}.pid", std::process::id()))
+    }
+
+    /// Finishes this process's [`OciRuntime::exec`]. With gVisor, the host's process only represents one in the sandbox,
+    /// which survives if the former `was_killed`.
+    pub fn finish_exec(&self, was_killed: bool) -> Result<(), ContainerError> {
+        let Ok(guest_pid) = fs::read_to_string(self.guest_pid_file()) else {
+            return Ok(());
+        };
+        let _ = fs::remove_file(self.guest_pid_file());
+        if !was_killed {
+            return Ok(());
+        }
+
+        let mut call = Call::new(self, "kill")?;
+        call.command
+            .args(["--pid", guest_pid.trim(), self.spec.public_id(), "KILL"]);
+        run_with_timeout(&mut call.command, DELETE_TIMEOUT).map_err(|failure| call.error(failure))
     }
 
     /// Lets the runtime release what it holds. A failure is only logged, because the agent removes the container's
@@ -148,12 +179,18 @@ impl<'a> Call<'a> {
         // A wrapper such as nvidia-container-runtime searches for runc and for its hooks.
         let own_directory = runtime.handler.path.parent().unwrap_or(Path::new("/"));
         let mut command = Command::new(&runtime.handler.path);
+        if runtime.handler.is_gvisor() {
+            command.arg(GVISOR_NETWORK_FLAG);
+            // gVisor ignores profiles by default. The sandbox itself takes the place of `RuntimeDefault`.
+            if let Seccomp::Localhost(_) = runtime.spec.seccomp {
+                command.arg("--oci-seccomp");
+            }
+        }
         command
             .env(
                 "PATH",
                 format!("{}:{DEFAULT_PATH}", own_directory.display()),
             )
-            .args(&runtime.handler.flags)
             .arg("--root")
             .arg(runtime.directory.join("oci"))
             .arg("--log")

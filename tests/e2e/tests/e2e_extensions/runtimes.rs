@@ -111,6 +111,33 @@ fn check_restart(lab: &Lab, pod: &str) -> Result<()> {
 }
 
 #[test]
+fn gvisor_applies_seccomp_and_kills_probes_that_time_out() -> Result<()> {
+    Lab::run("1", |lab| {
+        lab.restart_agent(NODE, &[])?;
+        let profiles = format!("{}/seccomp", lab.machine(NODE, "data")?);
+        let profile = json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO"}]});
+        std::fs::create_dir_all(&profiles)?;
+        std::fs::write(format!("{profiles}/no-mkdir"), profile.to_string())?;
+
+        let mut pod = pod_with_handler(lab, "runsc")?;
+        let container = &mut pod["spec"]["containers"][0];
+        container["command"][2] = "busybox mkdir /new; sleep 3600".into();
+        container["securityContext"] =
+            json!({"seccompProfile": {"type": "Localhost", "localhostProfile": "no-mkdir"}});
+        container["readinessProbe"] = json!({"periodSeconds": 2, "exec": {"command": ["sh", "-c", "echo -n x >> /probes; exec sleep 777"]}});
+        lab.apply(&pod)?;
+
+        wait_for_text("not permitted", || lab.kubectl("logs runsc"))?;
+        wait_for_text("xxxx", || lab.exec("runsc", "cat /probes"))?;
+        wait_for("the end of the earlier probes", || {
+            let processes = lab.exec("runsc", "busybox ps")?;
+            ensure!(processes.matches("sleep 777").count() <= 1, "{processes}");
+            Ok(())
+        })
+    })
+}
+
+#[test]
 fn a_detected_wrapper_adds_a_gpu() -> Result<()> {
     Lab::run("1", |lab| {
         lab.script("nvidia-container-runtime", GPU_WRAPPER)?;

@@ -69,7 +69,7 @@ pub(super) async fn create_sandbox(
     let handler = runtime_class::handler(
         &manager.context.client,
         &manager.context.config.runtime_handlers,
-        &spec,
+        pod,
     )
     .await?;
 
