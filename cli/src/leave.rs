@@ -116,7 +116,9 @@ pub async fn run(options: Options) -> Result<()> {
             .cgroup_root
             .or_else(|| node_record::cgroup_root_in(&data));
         remove_containers(&root.unwrap_or_else(|| format!("/trireme/{name}")))?;
-        trireme_agent::remove_cni_attachments(&data).await;
+        for failure in trireme_agent::remove_cni_attachments(&data).await {
+            eprintln!("warning: a pod's address may remain allocated: {failure}");
+        }
         trireme_network::teardown::clear(&data.join("netns"))?;
         if let Ok(address) = cluster_dns.parse::<IpAddr>() {
             trireme_network::dns::release_address(address)?;

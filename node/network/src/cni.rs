@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::netlink::{Netlink, Route, RouteDetail};
-use crate::pod::{POD_GATEWAY_IPV6, POD_INTERFACE};
+use crate::pod::{POD_GATEWAY, POD_GATEWAY_IPV6, POD_INTERFACE};
 use crate::{Address, Cidr, NetworkError, nft, run_in, sysctl};
 
 /// Adds routes that keep traffic to `destinations` on its current path when the pod's default route changes.
@@ -59,10 +59,28 @@ fn replace_default_route<A: Address>(interface: &str, gateway: A) -> Result<(), 
     pod.add_route(&route, RouteDetail::default())
 }
 
-/// Prepares the IPv6 link-local addresses on the interface of an external primary network.
-///
-/// Pods on a bridge could use them to bypass NetworkPolicies and the mesh, so they are restricted to ICMPv6. Replies to
-/// the node's probes, which have a link-local source, must take the default route.
+/// Sends the replies to the node's probes, whose source addresses are link-local, through the pod's current gateways.
+pub fn pin_probe_routes(netns: &Path) -> Result<(), NetworkError> {
+    pin_routes(netns, &[Cidr::single(POD_GATEWAY)])?;
+    run_in(netns, || {
+        let mut pod = Netlink::open()?;
+        let documentation_address = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
+        match pod.route_to(documentation_address) {
+            Ok(Some(default)) => pod.add_route(
+                &Route {
+                    destination: Cidr::single(POD_GATEWAY_IPV6),
+                    ..default
+                },
+                RouteDetail::default(),
+            ),
+            // The lookup fails on a kernel without IPv6.
+            Ok(None) | Err(_) => Ok(()),
+        }
+    })?
+}
+
+/// Restricts the IPv6 link-local address of a pod's primary interface to ICMPv6. Pods on a bridge could otherwise use it
+/// to bypass NetworkPolicies and the mesh.
 pub fn restrict_link_local(netns: &Path) -> Result<(), NetworkError> {
     const TRANSPORT: &str = "meta l4proto { tcp, udp, sctp }";
     let script = format!(
@@ -82,20 +100,7 @@ pub fn restrict_link_local(netns: &Path) -> Result<(), NetworkError> {
         if sysctl::read("net/ipv6/conf/all/disable_ipv6").is_none() {
             return Ok(());
         }
-        nft::apply("the pod's rules for link-local addresses", &script)?;
-
-        let mut pod = Netlink::open()?;
-        let documentation_address = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
-        match pod.route_to(documentation_address)? {
-            Some(default) => pod.add_route(
-                &Route {
-                    destination: Cidr::single(POD_GATEWAY_IPV6),
-                    ..default
-                },
-                RouteDetail::default(),
-            ),
-            None => Ok(()),
-        }
+        nft::apply("the pod's rules for link-local addresses", &script)
     })?
 }
 

@@ -208,7 +208,7 @@ impl Interception {
             "table ip {TABLE}\ndelete table ip {TABLE}\ntable ip {TABLE} {{\n\tchain inbound {{\n\
              \t\ttype nat hook prerouting priority -100; policy accept;\n\
              \t\tmeta l4proto != tcp return\n\
-             \t\tip saddr {POD_GATEWAY} return\n"
+             \t\tiifname {POD_INTERFACE:?} ip saddr {POD_GATEWAY} return\n"
         );
         let mut rule = |line: String| {
             let _ = writeln!(script, "\t\t{line}");

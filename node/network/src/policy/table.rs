@@ -145,6 +145,14 @@ pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
         write_policy_chain(&mut text, number, chain);
     }
 
+    // Pods on a CNI plugin's bridge resolve each other's addresses. A routed packet has a lower hop limit.
+    let neighbor_discovery = match A::BITS {
+        128 => {
+            "\t\ticmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } ip6 hoplimit 255 accept\n"
+        }
+        _ => "",
+    };
+
     // Drop packets from a pod that have a spoofed source address. Egress policies are selected by source address, so
     // such packets would otherwise be evaluated against another pod's policies, or against no policy at all.
     let _ = write!(
@@ -152,14 +160,14 @@ pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
         "\tchain leaving {{
 \t\ttype filter hook forward priority 0; policy accept;
 \t\tct state & {ESTABLISHED_OR_RELATED} != 0 accept
-\t\tip saddr . ip daddr @itself accept
+{neighbor_discovery}\t\tip saddr . ip daddr @itself accept
 \t\tiifname \"{LINK_PREFIX}*\" fib saddr . iif oif missing drop
 \t\tip saddr vmap @egress
 \t}}
 \tchain arriving {{
 \t\ttype filter hook forward priority 0; policy accept;
 \t\tct state & {ESTABLISHED_OR_RELATED} != 0 accept
-\t\tip saddr . ip daddr @itself accept
+{neighbor_discovery}\t\tip saddr . ip daddr @itself accept
 \t\tip daddr vmap @ingress
 \t}}
 }}

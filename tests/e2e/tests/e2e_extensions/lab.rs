@@ -45,18 +45,29 @@ pub fn wait_for_text(expected: &str, mut read: impl FnMut() -> Result<String>) -
 
 impl Lab {
     pub fn run(node_count: &str, test: impl FnOnce(&Lab) -> Result<()>) -> Result<()> {
+        Lab::run_with(node_count, &[], test)
+    }
+
+    /// Runs a test on a cluster with one server and these variables for `trireme up`.
+    pub fn run_with(
+        node_count: &str,
+        environment: &[(&str, &str)],
+        test: impl FnOnce(&Lab) -> Result<()>,
+    ) -> Result<()> {
         let registry = Registry::start(58, None)?;
         let image = registry.push_busybox("busybox", "v1", None)?;
         let mirrors = json!({"mirrors": {registry.host(): {"endpoint": [format!("http://{}", registry.host())]}}});
         let registries = registry.scratch_file("registries.yaml", &mirrors.to_string())?;
-        let cluster = Cluster::up(&[
-            "--servers",
-            "1",
-            "--nodes",
-            node_count,
-            "--registries",
-            &registries.to_string_lossy(),
-        ])?;
+        let cluster = Cluster::up_with(
+            &[
+                "--servers=1",
+                "--nodes",
+                node_count,
+                "--registries",
+                &registries.to_string_lossy(),
+            ],
+            environment,
+        )?;
 
         let lab = Lab {
             kubectl: cluster.kubectl("1.37")?,

@@ -27,8 +27,78 @@ fn services_policies_and_the_mesh_work_on_an_external_network() -> Result<()> {
             check_mesh(lab)?;
             check_disabled_rules(lab, &service)
         })();
-        result.and(leave(lab))
+        result.and(leave(lab, &[NODE, OTHER_NODE]))
     })
+}
+
+#[test]
+fn policies_and_the_mesh_cover_ipv6_on_a_bridge() -> Result<()> {
+    let environment = [
+        ("TRIREME_CLUSTER_CIDR", "fd42::/56,10.42.0.0/16"),
+        ("TRIREME_SERVICE_CIDR", "fd43::/112,10.43.0.0/16"),
+    ];
+    Lab::run_with("1", &environment, |lab| {
+        check_ipv6(lab).and(leave(lab, &[NODE]))
+    })
+}
+
+fn check_ipv6(lab: &Lab) -> Result<()> {
+    let ipam = json!({"type": "host-local", "dataDir": lab.path("ipam")});
+    let primary = json!({"cniVersion": "1.0.0", "name": "bridge", "type": "bridge", "isDefaultGateway": true, "capabilities": {"ipRanges": true}, "ipam": ipam});
+    std::fs::create_dir(lab.path("net.d"))?;
+    std::fs::write(lab.path("net.d/10-pods.conf"), primary.to_string())?;
+    lab.restart_agent(
+        NODE,
+        &[
+            "--disable-pod-network",
+            "--cni-conf-dir",
+            &lab.path("net.d"),
+            "--cni-bin-dir",
+            &peer("cni"),
+        ],
+    )?;
+    lab.on_node(NODE, "nft 'table ip6 cni { chain out { type nat hook postrouting priority 101; oifname eth0 ip6 saddr fd42::/56 masquerade; }; }'")?;
+
+    // The secondary network's default route must not capture the replies to probes.
+    let ipam = json!({"type": "static", "addresses": [{"address": "fd78::2/64"}], "routes": [{"dst": "::/0", "gw": "fd78::1"}]});
+    crate::secondary_networks::define(
+        lab,
+        "lan",
+        "1.0.0",
+        &[json!({"type": "bridge", "bridge": "lan0", "ipam": ipam})],
+    )?;
+    let mut meshed = crate::secondary_networks::pod_in(lab, "meshed", "lan");
+    meshed["metadata"]["labels"]["sidecar.istio.io/inject"] = "true".into();
+    require_mtls(lab)?;
+    deny_ingress(lab, "client")?;
+    for pod in [lab.pod("client"), lab.pod("plain"), meshed] {
+        lab.start(&pod)?;
+    }
+
+    let get = |client, server| {
+        lab.get(
+            client,
+            &format!("[{}]", lab.field(server, ".status.podIP")?),
+        )
+    };
+    wait_for_text("plain", || get("client", "plain"))?;
+    ensure!(
+        get("plain", "client").is_err(),
+        "the policy is not enforced"
+    );
+    ensure!(
+        get("plain", "meshed").is_err(),
+        "the sidecar accepts plaintext"
+    );
+    Ok(())
+}
+
+fn require_mtls(lab: &Lab) -> Result<()> {
+    lab.apply(&json!({"apiVersion": "security.istio.io/v1", "kind": "PeerAuthentication", "metadata": {"name": "default"}, "spec": {"mtls": {"mode": "STRICT"}}}))
+}
+
+fn deny_ingress(lab: &Lab, pod: &str) -> Result<()> {
+    lab.apply(&json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "deny"}, "spec": {"podSelector": {"matchLabels": {"app": pod}}}}))
 }
 
 fn switch_to_cni(lab: &Lab) -> Result<()> {
@@ -129,7 +199,7 @@ fn check_port_forward(lab: &Lab) -> Result<()> {
 }
 
 fn check_mesh(lab: &Lab) -> Result<()> {
-    lab.apply(&json!({"apiVersion": "security.istio.io/v1", "kind": "PeerAuthentication", "metadata": {"name": "default"}, "spec": {"mtls": {"mode": "STRICT"}}}))?;
+    require_mtls(lab)?;
     for (name, node, label, value) in [
         ("sidecar", NODE, "sidecar.istio.io/inject", "true"),
         ("ambient", OTHER_NODE, "istio.io/dataplane-mode", "ambient"),
@@ -163,7 +233,7 @@ fn check_disabled_rules(lab: &Lab, service: &str) -> Result<()> {
                 .context("it succeeded")
         })
     };
-    lab.apply(&json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "deny"}, "spec": {"podSelector": {"matchLabels": {"app": "near"}}}}))?;
+    deny_ingress(lab, "near")?;
     wait_until_unreachable(&address)?;
     let link_local = lab.exec(
         "near",
@@ -192,8 +262,8 @@ fn check_disabled_rules(lab: &Lab, service: &str) -> Result<()> {
 }
 
 /// `trireme leave` calls DEL, and removes the network namespaces in `/var/run/netns`.
-fn leave(lab: &Lab) -> Result<()> {
-    for (node, ..) in NODES {
+fn leave(lab: &Lab, nodes: &[&str]) -> Result<()> {
+    for node in nodes {
         lab.cluster.stop_machine(node, Signal::SIGTERM)?;
         lab.on_node(
             node,

@@ -18,7 +18,7 @@ fn run(test: impl FnOnce(&Lab) -> Result<()>) -> Result<()> {
     })
 }
 
-fn define(lab: &Lab, name: &str, version: &str, plugins: &[Value]) -> Result<()> {
+pub fn define(lab: &Lab, name: &str, version: &str, plugins: &[Value]) -> Result<()> {
     lab.apply(&json!({
         "apiVersion": "k8s.cni.cncf.io/v1",
         "kind": "NetworkAttachmentDefinition",
@@ -32,7 +32,7 @@ fn bridge(lab: &Lab) -> Value {
     json!({"type": "bridge", "bridge": "lan0", "ipam": ipam, "capabilities": {"ips": true}})
 }
 
-fn pod_in(lab: &Lab, name: &str, networks: &str) -> Value {
+pub fn pod_in(lab: &Lab, name: &str, networks: &str) -> Value {
     let mut pod = lab.pod(name);
     pod["metadata"]["annotations"] = json!({"k8s.v1.cni.cncf.io/networks": networks});
     pod

@@ -186,14 +186,10 @@ impl Attachments {
         }
     }
 
-    /// Calls each DEL that is scheduled or has failed, and logs the errors.
-    pub async fn retry_deletions(&self) {
-        for error in self
-            .delete_matching(&|record| record.deleting_since.is_some())
+    /// Calls each DEL that is scheduled or has failed, and returns the errors.
+    pub async fn retry_deletions(&self) -> Vec<CniError> {
+        self.delete_matching(&|record| record.deleting_since.is_some())
             .await
-        {
-            tracing::warn!(%error, "failed to remove a pod from a network");
-        }
     }
 
     async fn delete_matching(&self, filter: &(dyn Fn(&Record) -> bool + Sync)) -> Vec<CniError> {

@@ -49,7 +49,9 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, pods: Arc<PodIndex>) {
     let retry_deletions = async {
         loop {
             sleep(DELETION_RETRY_INTERVAL).await;
-            network.attachments.retry_deletions().await;
+            for error in network.attachments.retry_deletions().await {
+                tracing::warn!(%error, "failed to remove a pod from a network");
+            }
         }
     };
     let check_and_collect = async {

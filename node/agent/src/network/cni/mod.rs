@@ -12,9 +12,16 @@ mod setup;
 use futures_util::future::BoxFuture;
 use std::path::Path;
 
-/// Calls DEL for all pods of a stopped node, whose data directory is `data`. Errors are logged.
-pub fn remove_cni_attachments(data: &Path) -> BoxFuture<'static, ()> {
+/// Calls DEL for all pods of a stopped node, whose data directory is `data`. Returns a message for each failure.
+pub fn remove_cni_attachments(data: &Path) -> BoxFuture<'static, Vec<String>> {
     let attachments = attachments::Attachments::open(data);
     attachments.keep_only(&Default::default());
-    Box::pin(async move { attachments.retry_deletions().await })
+    Box::pin(async move {
+        attachments
+            .retry_deletions()
+            .await
+            .iter()
+            .map(ToString::to_string)
+            .collect()
+    })
 }

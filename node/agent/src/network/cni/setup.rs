@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use trireme_client::PatchType;
 use trireme_model::kinds;
-use trireme_network::cni::{pin_routes, restrict_link_local, set_default_route};
+use trireme_network::cni::{pin_probe_routes, pin_routes, restrict_link_local, set_default_route};
 use trireme_network::pod::POD_INTERFACE;
 use trireme_network::{Address, Addresses, Cidr, NetworkError};
 use trireme_node_lifecycle::cni::{STATUS_ANNOTATION, Selection};
@@ -55,6 +55,9 @@ impl NodeNetwork {
                 let primary = attached.remove(0);
                 let addresses = self.primary_addresses(&primary)?;
                 self.warn_if_outside_cluster(pod, addresses);
+                if attached.is_empty() {
+                    pin_probe_routes(netns)?;
+                }
                 let path = netns.to_owned();
                 tokio::task::spawn_blocking(move || restrict_link_local(&path)).await??;
                 (addresses, primary.status())
@@ -106,6 +109,10 @@ impl NodeNetwork {
     /// Keeps the traffic to pods, Services, DNS and the node on the primary network, whatever routes are added later.
     fn pin_cluster_routes(&self, netns: &Path) -> Result<(), NetworkError> {
         let config = &self.context.config;
+        if !config.network.has_pod_network {
+            pin_probe_routes(netns)?;
+        }
+
         let hosts = || self.addresses().iter().chain([config.cluster_dns]);
         if let Some((pods, services)) = config.ipv4_cidrs() {
             let mut destinations = vec![pods, services];
