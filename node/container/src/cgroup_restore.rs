@@ -9,6 +9,7 @@ use crate::error::ContainerError;
 use crate::hierarchy::is_unified;
 use crate::runtime::Runtime;
 use crate::sandbox::{PODS_DIR, PodSandbox, SANDBOX_FILE};
+use crate::spec::ContainerSpec;
 use crate::state::{ContainerState, SPEC_FILE, read_json, write_json};
 
 /// The kernel rounds a memory limit down to whole pages, which have at most this size.
@@ -84,6 +85,28 @@ impl Cgroup {
     }
 }
 
+/// Applies a container's new cpuset. What it no longer restricts returns to the pod's value.
+fn apply_cpuset(spec: &ContainerSpec, previous: Cpuset) -> Result<(), ContainerError> {
+    let pod = Cgroup::new(&spec.cgroup_parent);
+    let inherited = |file: &str| {
+        pod.read("cpuset", &format!("{file}.effective"))
+            .or_else(|| pod.read("cpuset", file))
+    };
+    let wanted = spec.limits.cpuset.clone().unwrap_or_default();
+    let cpuset = Cpuset {
+        cpus: wanted
+            .cpus
+            .or_else(|| previous.cpus.and(inherited("cpuset.cpus"))),
+        mems: wanted
+            .mems
+            .or_else(|| previous.mems.and(inherited("cpuset.mems"))),
+    };
+    Cgroup::new(spec.cgroup_path()).apply(&Limits {
+        cpuset: Some(cpuset),
+        ..Limits::default()
+    })
+}
+
 impl Runtime {
     /// Gives each running container the cpuset that `cpuset_of` returns for its ID. Calls do not overlap.
     pub fn update_cpusets(
@@ -100,9 +123,8 @@ impl Runtime {
             }
 
             let spec = &mut container.spec;
-            spec.limits.cpuset = cpuset;
-            let updated = Cgroup::new(spec.cgroup_path())
-                .apply(&spec.limits)
+            let previous = std::mem::replace(&mut spec.limits.cpuset, cpuset);
+            let updated = apply_cpuset(spec, previous.unwrap_or_default())
                 .and_then(|()| write_json(&self.directory(&spec.id).join(SPEC_FILE), spec, false));
             if self.running(&spec.id).is_ok() {
                 result = result.and(updated);

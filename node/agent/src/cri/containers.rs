@@ -55,9 +55,11 @@ pub(super) fn summary(run: &Run) -> cri::Container {
         }
         _ => Default::default(),
     };
+    // The beginning of a start is not recorded, so the event before it stands in.
     let created_at = run
         .started_at
-        .or(run.exit.as_ref().map(|exit| exit.finished_at));
+        .or(record.last_exit.as_ref().map(|exit| exit.finished_at))
+        .or(run.sandbox.snapshot.runtime.start_time);
     cri::Container {
         id: run.id.clone(),
         pod_sandbox_id: run.sandbox.id.clone(),
@@ -71,7 +73,7 @@ pub(super) fn summary(run: &Run) -> cri::Container {
         }),
         image_ref,
         state: state(run).into(),
-        created_at: nanoseconds(created_at.unwrap_or_else(trireme_client::now)),
+        created_at: created_at.map_or(0, nanoseconds),
         labels: labels(run),
         annotations: [(
             "io.kubernetes.container.restartCount".into(),

@@ -137,9 +137,14 @@ impl Placements {
 
     /// Moves the running containers to the current shared pool. Blocks.
     pub fn update_cpusets(&self, runtime: &Runtime) -> Result<(), ContainerError> {
-        if !self.allocator.settings().has_static_cpus {
-            return Ok(());
+        match self.allocator.settings().has_static_cpus {
+            true => self.apply(runtime),
+            false => Ok(()),
         }
+    }
+
+    /// Gives the running containers their cpusets, and removes those of a policy that has been disabled. Blocks.
+    pub fn apply(&self, runtime: &Runtime) -> Result<(), ContainerError> {
         runtime.update_cpusets(&|id| {
             let (uid, name, _) = container_id::parse(id)?;
             self.cpuset(uid, name)

@@ -82,6 +82,7 @@ fn start_process(
     let process = bundle::process(&spec, &exec.args, &env, user, exec.tty)?;
     // The new process inherits its OOM score from the exec helper.
     start::allowed_oom_score(spec.oom_score_adj);
+    start::reset_cpu_affinity(&spec);
     stdio::chown_pipes(&spec, user, &descriptors);
     let mut outputs = Vec::new();
     if exec.outlives_client {

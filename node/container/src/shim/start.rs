@@ -59,6 +59,7 @@ pub(crate) fn start(
     if let Some(rules) = bundle::device_rules(spec)? {
         cgroup.restrict_devices(&rules)?;
     }
+    reset_cpu_affinity(spec);
     let shared = shared_trees(spec)?;
     let own_mounts = MountNamespace::enter(spec)?;
     let mut staging = MountStaging::prepare(directory, spec)?;
@@ -420,6 +421,22 @@ fn best_error(
         cause = inner.source();
     }
     ContainerError::create(format!("unable to start container process: {text}"))
+}
+
+/// Lets the cpuset alone decide where a container runs, if it has one. Since Linux 6.2, a process otherwise keeps the
+/// affinity that it has inherited from the agent.
+pub(crate) fn reset_cpu_affinity(spec: &ContainerSpec) {
+    if spec
+        .limits
+        .cpuset
+        .as_ref()
+        .is_some_and(|cpuset| cpuset.cpus.is_some())
+    {
+        // One bit for each of the 8,192 CPUs that Linux supports.
+        let all = [u64::MAX; 128];
+        // SAFETY: the mask is readable for the given size.
+        unsafe { libc::sched_setaffinity(0, size_of_val(&all), all.as_ptr().cast()) };
+    }
 }
 
 /// Sets the shim's `oom_score_adj` to -998, just above the value that exempts a process from the OOM killer. The shim

@@ -1,9 +1,10 @@
 //! The static CPU and memory policies, as the kernel reports them to a container.
 
 use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, NODE, wait_for, wait_for_text};
+use crate::lab::{Lab, NODE, wait_for_text};
 
 fn guaranteed(lab: &Lab, name: &str, cpus: usize) -> Value {
     let mut pod = lab.pod(name);
@@ -47,11 +48,7 @@ fn a_guaranteed_pod_has_its_cpu_until_it_is_deleted() -> Result<()> {
         lab.start(&guaranteed(lab, "exclusive", 1))?;
         ensure!(allowed_cpus(lab, "exclusive")? == "0");
         ensure!(allowed_cpus(lab, "shared")? == reserved);
-        let quota = lab.exec(
-            "exclusive",
-            "cd /sys/fs/cgroup; cat cpu.max || cat cpu/cpu.cfs_quota_us",
-        )?;
-        ensure!(quota == "-1" || quota.starts_with("max"), "{quota}");
+        ensure!(!has_quota(lab, "exclusive")?);
 
         lab.restart_agent(NODE, &[])?;
         lab.start(&lab.pod("later"))?;
@@ -67,9 +64,39 @@ fn a_guaranteed_pod_has_its_cpu_until_it_is_deleted() -> Result<()> {
         })?;
 
         lab.kubectl("delete pod exclusive")?;
-        wait_for("the return of the CPU", || {
-            ensure!(allowed_cpus(lab, "shared")? == online.trim());
-            Ok(())
-        })
+        wait_for_text(online.trim(), || allowed_cpus(lab, "shared"))?;
+
+        // A container does not inherit the affinity of the agent.
+        lab.on_node(
+            NODE,
+            &format!("taskset -apc {reserved} {}", lab.cluster.pid_of(NODE)?),
+        )?;
+        lab.start(&lab.pod("unconfined"))?;
+        ensure!(allowed_cpus(lab, "unconfined")? == online.trim());
+
+        check_disabled_policy(lab, flags.len(), online.trim())
     })
+}
+
+/// Removes the agent's last flags, and expects the running containers to get all CPUs and their quotas back.
+fn check_disabled_policy(lab: &Lab, flag_count: usize, online: &str) -> Result<()> {
+    lab.start(&guaranteed(lab, "second", 1))?;
+    let mut arguments = lab.cluster.stop_machine(NODE, Signal::SIGKILL)?;
+    arguments.truncate(arguments.len() - flag_count);
+    lab.cluster
+        .start_machine(NODE, &e2e::cluster::trireme()?, &arguments)?;
+
+    for pod in ["shared", "second"] {
+        wait_for_text(online, || allowed_cpus(lab, pod))?;
+    }
+    ensure!(has_quota(lab, "second")?);
+    Ok(())
+}
+
+fn has_quota(lab: &Lab, pod: &str) -> Result<bool> {
+    let quota = lab.exec(
+        pod,
+        "cd /sys/fs/cgroup; cat cpu.max || cat cpu/cpu.cfs_quota_us",
+    )?;
+    Ok(quota != "-1" && !quota.starts_with("max"))
 }

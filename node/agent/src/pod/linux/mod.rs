@@ -29,10 +29,10 @@ use std::io;
 use std::sync::Arc;
 use tokio::task::JoinHandle;
 use trireme_chaos::Fault;
-use trireme_container::{ContainerState, PodSandbox};
+use trireme_container::{ContainerError, ContainerState, Limits, PodSandbox};
 use trireme_model::dra::claims_of;
 use trireme_node_lifecycle::{
-    Action, EventRecord, Instance, PodRuntime, Report, SandboxState, VolumeState,
+    Action, EventRecord, Instance, PodRuntime, Report, SandboxState, VolumeState, numa,
 };
 use volume_refresh::VolumeRefresh;
 
@@ -89,6 +89,10 @@ impl PodBackend for LinuxPod {
             let message = "The pod has no exclusive CPUs or memory under the node's current settings. Recreate it to get them.";
             let event = EventRecord::warning("NoExclusiveResources", message.to_owned(), None);
             self.manager.context.events.pod(&state.pod, event);
+        }
+
+        if let Err(error) = self.restore_cpu_quotas(state) {
+            tracing::warn!(uid = state.uid, %error, "failed to restore the CPU limits of a pod");
         }
 
         // The cache of service account tokens does not survive an agent restart.
@@ -237,6 +241,38 @@ impl PodBackend for LinuxPod {
 }
 
 impl LinuxPod {
+    /// Limits the containers of a pod that has lost the exclusive CPUs which replaced their CFS quotas.
+    fn restore_cpu_quotas(&self, state: &PodState) -> Result<(), ContainerError> {
+        let manager = &self.manager;
+        let pod = &state.allocated_pod;
+        let pod_limits = manager.sandbox_limits(pod);
+        let has_no_quota = self.recovered_sandbox.as_ref().is_some_and(|sandbox| {
+            sandbox.is_intact() && sandbox.spec.limits.cpu_quota_us.is_none()
+        });
+        if !has_no_quota || !numa::is_eligible(pod) || pod_limits.cpu_quota_us.is_none() {
+            return Ok(());
+        }
+
+        let quota = |limits: Limits| Limits {
+            cpu_quota_us: limits.cpu_quota_us,
+            ..Limits::default()
+        };
+        manager
+            .runtime
+            .resize_sandbox(&state.uid, &quota(pod_limits))?;
+        for (name, record) in &state.runtime.containers {
+            if let Instance::Running { attempt, .. } = record.instance
+                && let Some(container) = state.container(name)
+            {
+                let limits = quota(manager.container_limits(pod, &container));
+                manager
+                    .runtime
+                    .resize(&container_id(&state.uid, name, attempt), &limits)?;
+            }
+        }
+        Ok(())
+    }
+
     fn add_claim_health(&mut self, state: &PodState, status: &mut PodStatus) {
         // Claims are prepared and released together with the volumes.
         if state.runtime.volumes != VolumeState::Ready || claims_of(&state.pod).next().is_none() {

@@ -127,7 +127,9 @@ impl NodeBackend for LinuxNode {
                 }
             }
             self.manager.network.attachments.keep_only(&recovered);
-            self.manager.update_cpusets().await;
+            if let Err(error) = self.manager.placements().apply(runtime) {
+                tracing::warn!(%error, "failed to update the cpuset of a container");
+            }
             let network = self.manager.network.pod_network.clone();
             let cleanup = tokio::task::spawn_blocking(move || {
                 for attachment in network.list()? {
