@@ -97,7 +97,7 @@ pub fn restrict_link_local(netns: &Path) -> Result<(), NetworkError> {
 "
     );
     run_in(netns, || {
-        if sysctl::read("net/ipv6/conf/all/disable_ipv6").is_none() {
+        if !sysctl::kernel_has_ipv6() {
             return Ok(());
         }
         nft::apply("the pod's rules for link-local addresses", &script)

@@ -90,6 +90,8 @@ pub struct Interception {
     pub inbound_ports: Option<Vec<u16>>,
     /// Inbound ports that are never intercepted. Takes precedence over `inbound_ports`.
     pub excluded_inbound_ports: Vec<u16>,
+    /// Interfaces whose traffic is never intercepted.
+    pub excluded_interfaces: Vec<String>,
     /// If true, the proxy's own connections are identified by [`PROXY_MARK`] instead of [`PROXY_USER`].
     pub by_mark: bool,
     /// The DNS server whose UDP queries are redirected to the proxy.
@@ -115,6 +117,8 @@ pub enum InvalidItem {
     Cidr(#[from] CidrError),
     #[error("{0:?} is not a port (1 to 65535)")]
     Port(String),
+    #[error("{0:?} is not an interface name")]
+    Interface(String),
 }
 
 impl Interception {
@@ -150,6 +154,11 @@ impl Interception {
             excluded_outbound_ports: ports("excludeOutboundPorts")?,
             inbound_ports,
             excluded_inbound_ports: ports("excludeInboundPorts")?,
+            excluded_interfaces: list(
+                "excludeInterfaces",
+                annotation("excludeInterfaces").unwrap_or_default(),
+                interface,
+            )?,
             by_mark: false,
             captured_dns: None,
         })
@@ -169,6 +178,8 @@ impl Interception {
                 let source = Cidr::single(PASS_THROUGH_SOURCE_IPV6);
                 pod.add_address(loopback, source, AddressScope::Host)?;
                 script += &self.script::<Ipv6Addr>(|ranges| &ranges.ipv6);
+            } else if has_secondary_ipv6(&mut pod)? {
+                script += &self.ipv6_guard_script();
             }
             nft::apply("the pod's traffic interception rules", &script)
         })?
@@ -181,7 +192,8 @@ impl Interception {
     pub fn remove(namespace: &Path) -> Result<(), NetworkError> {
         let mut script = format!("table ip {TABLE}\ndelete table ip {TABLE}\n");
         run_in(namespace, move || {
-            if has_ipv6(&mut Netlink::open()?)? {
+            let mut pod = Netlink::open()?;
+            if has_ipv6(&mut pod)? || has_secondary_ipv6(&mut pod)? {
                 script += &Ipv6Addr::translate_rules(script.clone());
             }
             nft::apply(
@@ -201,18 +213,15 @@ impl Interception {
         Vec::from(owners.map(|owner| format!("meta {owner} {PROXY_USER}")))
     }
 
-    /// Returns the nft script that installs the traffic interception rules for the IP family `A`. `select_family` picks
-    /// that family's CIDRs out of a `Ranges` value.
-    fn script<A: Address>(&self, select_family: fn(&Ranges) -> &[Cidr<A>]) -> String {
-        let mut script = format!(
-            "table ip {TABLE}\ndelete table ip {TABLE}\ntable ip {TABLE} {{\n\tchain inbound {{\n\
-             \t\ttype nat hook prerouting priority -100; policy accept;\n\
-             \t\tmeta l4proto != tcp return\n\
-             \t\tiifname {POD_INTERFACE:?} ip saddr {POD_GATEWAY} return\n"
-        );
+    /// Returns the rules that apply `action` to the inbound connections that belong to the mesh.
+    fn inbound_rules(&self, action: &str) -> String {
+        let mut script = String::new();
         let mut rule = |line: String| {
             let _ = writeln!(script, "\t\t{line}");
         };
+        for name in &self.excluded_interfaces {
+            rule(format!("iifname {name:?} return"));
+        }
         rule(format!("tcp dport {} return", set(&PROXY_PORTS)));
         if !self.excluded_inbound_ports.is_empty() {
             rule(format!(
@@ -222,13 +231,37 @@ impl Interception {
         }
 
         match &self.inbound_ports {
-            None => rule(format!("meta l4proto tcp redirect to :{INBOUND_PORT}")),
+            None => rule(format!("meta l4proto tcp {action}")),
             Some(ports) if ports.is_empty() => {}
-            Some(ports) => rule(format!(
-                "tcp dport {} redirect to :{INBOUND_PORT}",
-                set(ports)
-            )),
+            Some(ports) => rule(format!("tcp dport {} {action}", set(ports))),
         }
+
+        script
+    }
+
+    /// Returns the script for a pod whose proxy has no IPv6, but whose secondary interfaces do, if only through their
+    /// link-local addresses. Such connections would bypass mTLS and authorization, so they are dropped.
+    fn ipv6_guard_script(&self) -> String {
+        format!(
+            "table ip6 {TABLE}\ndelete table ip6 {TABLE}\ntable ip6 {TABLE} {{\n\tchain inbound {{\n\
+             \t\ttype filter hook input priority 0; policy accept;\n\
+             \t\tiifname \"lo\" return\n\
+             \t\ttcp flags & (syn | ack) != syn return\n\
+             {}\t}}\n}}\n",
+            self.inbound_rules("drop")
+        )
+    }
+
+    /// Returns the nft script that installs the traffic interception rules for the IP family `A`. `select_family` picks
+    /// that family's CIDRs out of a `Ranges` value.
+    fn script<A: Address>(&self, select_family: fn(&Ranges) -> &[Cidr<A>]) -> String {
+        let mut script = format!(
+            "table ip {TABLE}\ndelete table ip {TABLE}\ntable ip {TABLE} {{\n\tchain inbound {{\n\
+             \t\ttype nat hook prerouting priority -100; policy accept;\n\
+             \t\tmeta l4proto != tcp return\n\
+             \t\tiifname {POD_INTERFACE:?} ip saddr {POD_GATEWAY} return\n"
+        );
+        script += &self.inbound_rules(&format!("redirect to :{INBOUND_PORT}"));
 
         script.push_str(
             "\t}\n\tchain outbound {\n\t\ttype nat hook output priority -100; policy accept;\n",
@@ -237,6 +270,9 @@ impl Interception {
             let _ = writeln!(script, "\t\t{line}");
         };
         rule("meta l4proto != tcp return".to_owned());
+        for name in &self.excluded_interfaces {
+            rule(format!("oifname {name:?} return"));
+        }
         rule(format!(
             "oifname \"lo\" ip saddr {PASS_THROUGH_SOURCE} return"
         ));
@@ -300,6 +336,26 @@ fn has_ipv6(pod: &mut Netlink) -> Result<bool, NetworkError> {
         } => Some(*link) == primary && !address.is_unicast_link_local(),
         _ => false,
     }))
+}
+
+/// Returns true if the pod has a secondary interface, and the kernel has IPv6.
+fn has_secondary_ipv6(pod: &mut Netlink) -> Result<bool, NetworkError> {
+    let has_secondary = pod
+        .links()?
+        .iter()
+        .any(|link| link.is_up && !["lo", POD_INTERFACE].contains(&link.name.as_str()));
+    Ok(has_secondary && crate::sysctl::kernel_has_ipv6())
+}
+
+fn interface(text: &str) -> Result<String, InvalidItem> {
+    let is_valid = text.len() < libc::IFNAMSIZ
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+    match is_valid {
+        true => Ok(text.to_owned()),
+        false => Err(InvalidItem::Interface(text.to_owned())),
+    }
 }
 
 /// Parses a comma-separated list. An empty string yields no items.

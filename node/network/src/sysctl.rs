@@ -125,3 +125,7 @@ pub fn restore(restored: &mut Vec<String>) -> Result<(), NetworkError> {
     }
     result
 }
+
+pub(crate) fn kernel_has_ipv6() -> bool {
+    read("net/ipv6/conf/all/disable_ipv6").is_some()
+}

@@ -93,7 +93,7 @@ fn check_ipv6(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn require_mtls(lab: &Lab) -> Result<()> {
+pub fn require_mtls(lab: &Lab) -> Result<()> {
     lab.apply(&json!({"apiVersion": "security.istio.io/v1", "kind": "PeerAuthentication", "metadata": {"name": "default"}, "spec": {"mtls": {"mode": "STRICT"}}}))
 }
 

@@ -89,6 +89,42 @@ fn pods_join_a_chain_of_plugins_and_leave_it() -> Result<()> {
 }
 
 #[test]
+fn the_mesh_covers_a_secondary_interface_unless_it_is_excluded() -> Result<()> {
+    run(|lab| {
+        define(lab, "lan", "1.0.0", &[bridge(lab)])?;
+        crate::primary_network::require_mtls(lab)?;
+        lab.start(&pod_in(lab, "client", "lan"))?;
+        for (name, excluded) in [("covered", ""), ("excluded", "net1")] {
+            let mut pod = pod_in(lab, name, "lan");
+            pod["metadata"]["labels"]["sidecar.istio.io/inject"] = "true".into();
+            pod["metadata"]["annotations"]["traffic.sidecar.istio.io/excludeInterfaces"] =
+                excluded.into();
+            lab.start(&pod)?;
+        }
+
+        for (pattern, scope) in [("192[0-9.]*/", ""), ("fe80.*/", "%net1")] {
+            let get = |server| {
+                let address = lab.exec(
+                    server,
+                    &format!(
+                        "busybox ip address show net1 | busybox grep -o '{pattern}' | cut -d / -f 1"
+                    ),
+                )?;
+                lab.exec(
+                    "client",
+                    &format!(
+                        r"printf 'GET / HTTP/1.0\r\n\r\n' | nc -w 2 {address}{scope} 8080 || true"
+                    ),
+                )
+            };
+            wait_for_text("excluded", || get("excluded"))?;
+            ensure!(!get("covered")?.contains("covered"), "{pattern}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn gc_lists_the_live_attachments_and_a_failed_del_is_retried() -> Result<()> {
     // Debian 12's plugins predate version 1.1 of the specification.
     const RECORDER: &str =
