@@ -63,7 +63,7 @@ fn a_guaranteed_pod_has_its_cpu_until_it_is_deleted() -> Result<()> {
             lab.field("exclusive", ".status.conditions[*].reason")
         })?;
 
-        lab.kubectl("delete pod exclusive")?;
+        check_static_pods_wait(lab)?;
         wait_for_text(online.trim(), || allowed_cpus(lab, "shared"))?;
 
         // A container does not inherit the affinity of the agent.
@@ -76,6 +76,24 @@ fn a_guaranteed_pod_has_its_cpu_until_it_is_deleted() -> Result<()> {
 
         check_disabled_policy(lab, flags.len(), online.trim())
     })
+}
+
+/// Two static pods wait for the CPU of the pod `exclusive`. One is removed, and the other gets the CPU when it is free.
+fn check_static_pods_wait(lab: &Lab) -> Result<()> {
+    let manifests = lab.machine(NODE, "data")? + "/manifests";
+    for name in ["removed", "waiting"] {
+        std::fs::write(
+            format!("{manifests}/{name}.json"),
+            guaranteed(lab, name, 1).to_string(),
+        )?;
+        lab.wait_for_event(&format!("{name}-{NODE}"), "TopologyAffinityError")?;
+    }
+    std::fs::remove_file(format!("{manifests}/removed.json"))?;
+    lab.kubectl(&format!("wait pod/removed-{NODE} --for=delete"))?;
+
+    lab.kubectl("delete pod exclusive")?;
+    lab.wait_until_ready(&format!("waiting-{NODE}"))?;
+    Ok(std::fs::remove_file(format!("{manifests}/waiting.json"))?)
 }
 
 /// Removes the agent's last flags, and expects the running containers to get all CPUs and their quotas back.

@@ -19,10 +19,15 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use trireme_node_lifecycle::{Action, HookKind, ProbeKind, Report, StartFailure};
+use trireme_node_lifecycle::devices::DeviceHealth;
+use trireme_node_lifecycle::{
+    Action, EventRecord, HookKind, ProbeKind, Report, StartFailure, manifest,
+};
 
 /// Delay before retrying a failed sandbox removal.
 const REMOVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before a static pod tries again to get exclusive resources. It also delays the removal of such a pod.
+const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Returns the downward API values that are not in the Pod object.
 pub(crate) fn downward_values(manager: &PodManager, state: &PodState) -> DownwardValues {
@@ -87,7 +92,7 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
         Action::AllocateDevices => {
             state.tasks.spawn(async move {
                 let devices = &context.manager.device_manager.devices;
-                match devices.allocate(&context.pod, &context.directory).await {
+                match allocate(&context).await {
                     Ok(health) => {
                         context.manager.update_cpusets().await;
                         context
@@ -315,6 +320,35 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
         | Action::RestartAll
         | Action::DeleteObject
         | Action::CleanUp => {}
+    }
+}
+
+/// Allocates the pod's devices, CPUs and memory. A static pod waits for room, because no controller would replace it.
+async fn allocate(context: &Context) -> Result<DeviceHealth, DeviceError> {
+    let manager = &context.manager;
+    let is_ending = || {
+        manager
+            .pods
+            .get(&context.uid)
+            .is_none_or(|handle| handle.snapshot.borrow().runtime.termination.is_some())
+    };
+    loop {
+        match manager
+            .device_manager
+            .devices
+            .allocate(&context.pod, &context.directory)
+            .await
+        {
+            Err(DeviceError::Placement(error))
+                if manifest::is_static(&context.pod) && !is_ending() =>
+            {
+                let event =
+                    EventRecord::warning(error.reason(), format!("{error}; retrying"), None);
+                manager.context.events.pod(&context.pod, event);
+                tokio::time::sleep(PLACEMENT_RETRY_INTERVAL).await;
+            }
+            result => return result,
+        }
     }
 }
 
