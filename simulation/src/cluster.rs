@@ -11,6 +11,7 @@ mod container;
 mod deploy;
 mod enrollment;
 mod fork;
+mod huge_pages;
 mod idle;
 mod invariants;
 mod kubelet;

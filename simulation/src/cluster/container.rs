@@ -36,7 +36,13 @@ pub struct Container {
 
 /// Starts a program whose tasks all end with it.
 pub fn spawn_process(program: impl Future<Output = ()> + 'static) -> AbortOnDropHandle<()> {
-    let process = async { LocalSet::new().run_until(program).await };
+    let process = async {
+        // As a task, the program is polled when it is woken, and not whenever one of the other tasks is.
+        let tasks = LocalSet::new();
+        let main = tasks.spawn_local(program);
+        // The panic hook has already ended the simulation if the task failed.
+        let _ = tasks.run_until(main).await;
+    };
     AbortOnDropHandle::new(tokio::spawn(SendWrapper::new(process.boxed_local())))
 }
 

@@ -6,6 +6,8 @@ use std::process::ExitStatus;
 
 use anyhow::{Context, Result};
 
+use super::huge_pages;
+
 /// The process in which [`fork`] returns.
 #[derive(PartialEq)]
 pub enum Side {
@@ -19,6 +21,7 @@ pub fn for_each<T>(items: &[T]) -> Result<&T> {
     let (last, others) = items.split_last().context("nothing to simulate")?;
     for item in others {
         if fork()? == Side::Copy {
+            huge_pages::restore();
             return Ok(item);
         }
     }

@@ -36,6 +36,8 @@ use crate::server::{self, Server};
 use crate::sim::{self, Exit, TcpListener, TcpStream};
 
 pub const HISTORY: Duration = Duration::from_secs(30);
+/// Exceeds the duration of most scenarios.
+const INTEGRITY_CHECK_INTERVAL_MS: u64 = 3_600_000;
 const LOOPBACK: &str = "127.0.0.1";
 
 pub struct Credentials {
@@ -121,16 +123,26 @@ impl Credentials {
     }
 }
 
+fn timing(world: &World) -> Timing {
+    let mut timing = Timing {
+        // The mesh CA needs the finalized cluster version.
+        finalize_ms: 1,
+        ..Timing::default()
+    };
+    if world.job.suite.is_none() {
+        // No fault of a scenario damages a disk or loses single packets. The election timeouts stay the same.
+        timing.compare_ms = INTEGRITY_CHECK_INTERVAL_MS;
+        timing.scrub_ms = INTEGRITY_CHECK_INTERVAL_MS;
+        timing.heartbeat_ms *= 2;
+    }
+    timing
+}
+
 pub async fn run(world: Rc<World>, machine: u64) -> Exit {
     let server = Server {
         machine,
         machines: world.machines.clone(),
-
-        // The mesh CA needs the finalized cluster version.
-        timing: Timing {
-            finalize_ms: 1,
-            ..Timing::default()
-        },
+        timing: timing(&world),
         history: HISTORY,
         token_key_pem: world.credentials.token_key_pem.clone(),
         record: world.record.clone(),
