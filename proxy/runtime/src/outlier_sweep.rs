@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
+use trireme_proxy_core::upstream::LiveConfig;
 
 use crate::shared::Shared;
 
@@ -15,6 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Runs outlier detection sweeps and never returns.
 pub async fn run(shared: Arc<Shared>) {
     let mut rng = ChaCha8Rng::seed_from_u64(shared.seed());
+    let mut configurations = shared.subscribe();
     loop {
         let now = shared.now();
         let delay = match shared.live().next_sweep() {
@@ -25,8 +27,17 @@ pub async fn run(shared: Arc<Shared>) {
                 continue;
             }
             Some(due) => due.since(now).min(POLL_INTERVAL),
-            None => POLL_INTERVAL,
+            None => {
+                // A proxy without outlier detection needs no timer. The sender lives as long as `shared`.
+                let _ = configurations.wait_for(has_outlier_detection).await;
+                POLL_INTERVAL
+            }
         };
         tokio::time::sleep(delay).await;
     }
+}
+
+fn has_outlier_detection(config: &Arc<LiveConfig>) -> bool {
+    let mut clusters = config.snapshot().clusters.values();
+    clusters.any(|cluster| cluster.outlier.is_some())
 }
