@@ -12,6 +12,7 @@ use crate::finding::StaticFindings;
 use crate::json::{items, text};
 use crate::manifests::{Container, sleep_time};
 use crate::{Application, Bytes, Manifests, Millis, Scenario, Workload};
+pub(crate) use dependencies::shared_config_maps;
 
 /// Parts of the names of images whose pods keep their own data, so that a second replica would have other data.
 pub(crate) const DATABASE_IMAGES: [&str; 18] = [
@@ -64,7 +65,7 @@ pub(crate) fn fill(
     manifests: &Manifests,
     findings: &mut StaticFindings,
 ) {
-    let shared_config = dependencies::shared_config_maps(manifests);
+    let shared_config = shared_config_maps(manifests);
     for workload in manifests.pod_owners() {
         let is_omitted = |field: &str| written[&workload.id][field].is_null();
         let application = scenario
@@ -111,14 +112,17 @@ pub(crate) fn fill(
 }
 
 /// Returns the Services that a Job's settings name, as `SERVICE[:PORT]`. The simulation does not call them.
-pub(crate) fn job_dependencies(manifests: &Manifests, job: &Workload) -> Vec<String> {
+pub(crate) fn job_dependencies(
+    manifests: &Manifests,
+    job: &Workload,
+    shared_config: &BTreeSet<String>,
+) -> Vec<String> {
     let settings = config::settings(manifests, job);
-    let shared_config = dependencies::shared_config_maps(manifests);
     dependencies::find(
         manifests,
         job,
         &settings,
-        &shared_config,
+        shared_config,
         &mut StaticFindings::default(),
     )
 }

@@ -298,6 +298,12 @@ impl Manifests {
         self.find(kind, id).map(|source| &source.object)
     }
 
+    /// Like [`Manifests::object`], but ignores the stand-ins for objects that the input lacks.
+    pub(crate) fn input_object(&self, kind: &str, id: &str) -> Option<&Value> {
+        let source = self.find(kind, id)?;
+        (source.location != WHOLE_INPUT).then_some(&source.object)
+    }
+
     /// Returns a ConfigMap, or a Secret without its values.
     pub(crate) fn config(&self, kind: &str, namespace: &str, name: &str) -> Option<&Value> {
         let skipped = self.skipped.get(&format!("{kind} {namespace}/{name}"));

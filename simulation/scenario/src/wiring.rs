@@ -14,13 +14,13 @@ mod stateful;
 mod tests;
 mod webhooks;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
 use crate::finding::StaticFindings;
 use crate::json::{items, text};
-use crate::{InputError, Manifests, Scenario};
+use crate::{InputError, Manifests, Scenario, inference};
 
 /// The inputs and the output of the checks.
 struct Checker<'a> {
@@ -31,6 +31,8 @@ struct Checker<'a> {
     has_operator: bool,
     /// The `port` field of each reference from a route to a Service, by the Service's ID.
     routed_ports: BTreeMap<String, Vec<&'a Value>>,
+    /// The IDs of the ConfigMaps that several workloads read.
+    shared_config: BTreeSet<String>,
 }
 
 /// Runs all checks. The scenario's applications and load must be complete.
@@ -45,6 +47,7 @@ pub(crate) fn check(manifests: &Manifests, scenario: &Scenario, findings: &mut S
 
     let mut checker = Checker {
         routed_ports,
+        shared_config: inference::shared_config_maps(manifests),
         manifests,
         scenario,
         findings,

@@ -106,6 +106,10 @@ fn findings_point_into_charts_and_kustomizations() {
         "chart/templates/web.yaml",
         &with_missing(&["{{ .Values.config }}"]),
     );
+    workspace.write(
+        "chart/templates/capabilities.yaml",
+        r#"{{ if not (.Capabilities.APIVersions.Has "policy/v1/PodDisruptionBudget") }}{{ fail "unknown kind" }}{{ end }}"#,
+    );
     workspace.write("values.yaml", "config: absent");
     workspace.write("base/web.yaml", &with_missing(&["absent"]));
     workspace.write("base/kustomization.yaml", "resources: [web.yaml]");

@@ -56,7 +56,7 @@ pub(super) fn is_remote_url(value: &str) -> bool {
 }
 
 /// Returns the IDs of the ConfigMaps that several workloads read. They do not show which workload uses an address.
-pub(super) fn shared_config_maps(manifests: &Manifests) -> BTreeSet<String> {
+pub(crate) fn shared_config_maps(manifests: &Manifests) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     let mut shared = BTreeSet::new();
     for workload in manifests.workloads() {

@@ -87,10 +87,10 @@ impl Checker<'_> {
         let account = manifests.id_in(job.namespace(), text(&job.pod_spec()["serviceAccountName"]));
         require(
             &job.pod_field("serviceAccountName"),
-            manifests.object("ServiceAccount", &account),
+            manifests.input_object("ServiceAccount", &account),
         );
 
-        for dependency in inference::job_dependencies(manifests, job) {
+        for dependency in inference::job_dependencies(manifests, job, &self.shared_config) {
             if let Ok(target) = manifests.target(&dependency) {
                 require(
                     "metadata.annotations",

@@ -57,20 +57,25 @@ fn job(annotations: &str, containers: &str) -> String {
 }
 
 fn load(template: &str, value: &str) -> Manifests {
+    let (manifests, _) = load_with_scenario(template, value);
+    manifests
+}
+
+fn load_with_scenario(template: &str, value: &str) -> (Manifests, Scenario) {
     let text = template.replace("VALUE", value);
     let mut manifests = Manifests::new(
         Source::parse("app.yaml", text.as_bytes(), drop).unwrap(),
         None,
     )
     .unwrap();
-    Scenario::load(
+    let scenario = Scenario::load(
         "scenario.yaml",
         b"{}",
         &mut manifests,
         LoadOptions::default(),
     )
     .unwrap();
-    manifests
+    (manifests, scenario)
 }
 
 #[track_caller]
@@ -105,6 +110,44 @@ fn a_pre_install_hook_cannot_use_the_objects_of_its_release() {
             field,
         );
     }
+}
+
+#[test]
+fn a_service_account_outside_the_input_is_not_part_of_the_release() {
+    let hook = job("helm.sh/hook: pre-install", CONTAINER)
+        .replace("containers:", "serviceAccountName: migration, containers:");
+    let account = "---\n{apiVersion: v1, kind: ServiceAccount, metadata: {name: migration}}\n";
+    let is_too_early = |objects: &str| {
+        let manifests = load(&(web() + &hook + "VALUE"), objects);
+        let mut mistakes = manifests.findings.mistakes();
+        mistakes.any(|mistake| mistake.explanation.contains("after this hook"))
+    };
+    assert!(is_too_early(account));
+    assert!(!is_too_early(""));
+}
+
+#[test]
+fn a_controller_that_uses_recreate_is_a_single_writer() {
+    let pod_spec = format!("serviceAccountName: operator, containers: [{CONTAINER}]");
+    let controller = workload(
+        "Deployment",
+        "operator",
+        "strategy: {type: VALUE}",
+        &pod_spec,
+    );
+    let binding = "---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {name: operator}
+subjects: [{kind: ServiceAccount, name: operator}]
+";
+    let is_single_writer = |objects: &str, strategy: &str| {
+        let (_, scenario) = load_with_scenario(&(controller.clone() + objects), strategy);
+        scenario.application("operator").single_writer
+    };
+    assert!(is_single_writer(binding, "Recreate"));
+    assert!(!is_single_writer(binding, "RollingUpdate"));
+    assert!(!is_single_writer("", "Recreate"));
 }
 
 #[test]

@@ -177,6 +177,18 @@ impl Pods<'_> {
             ensure!(start.elapsed() >= Duration::from_secs(1), "the request was not delayed");
             Ok(())
         })?;
+        self.during(
+            "HTTPChaos",
+            "target: Response, port: 8080, replace: {code: 204}",
+            || {
+                let response = self.get("/")?;
+                ensure!(
+                    !response.to_lowercase().contains("content-length"),
+                    "{response}"
+                );
+                contains(&response, "HTTP/1.1 204")
+            },
+        )?;
         self.during("HTTPChaos", r#"target: Response, port: 8080, code: 200, replace: {code: 418}, patch: {body: {type: JSON, value: '{"message":"patched"}'}}"#, || {
             contains(&self.get("/")?, "HTTP/1.1 418")?;
             contains(&self.get("/")?, r#""message":"patched""#)?;
