@@ -60,7 +60,7 @@ pub use exec::{
 pub use hierarchy::missing_controllers;
 pub use mounts::{MountCopy, MountPoint, is_shared, mount_points, remove_tree, share, unshare};
 pub use release_pages::release_code_pages;
-pub use runtime::{ContainerExit, Runtime, RuntimeConfig, Started};
+pub use runtime::{Runtime, RuntimeConfig, Started};
 pub use sandbox::{PodSandbox, SandboxSpec};
 pub use selinux::LABEL_ATTRIBUTE;
 pub use shim::shim_main;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 use tokio::process::Command;
-use tokio::sync::{broadcast, watch};
+use tokio::sync::watch;
 
 use crate::attach::{self, AttachHandle};
 use crate::cgroup::{Cgroup, Stats};
@@ -42,13 +42,6 @@ pub struct RuntimeConfig {
     pub shim_args: Vec<String>,
 }
 
-/// Notification that a container has exited.
-#[derive(Debug, Clone, PartialEq)]
-pub struct ContainerExit {
-    pub id: String,
-    pub exit: Exit,
-}
-
 /// A container whose entrypoint has started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Started {
@@ -63,9 +56,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const EXEC_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a killed container to be reaped. It is only exceeded if processes are stuck in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Capacity of the exit notification channel. A subscriber that falls further behind than this misses notifications and
-/// must call `list`.
-const EXIT_QUEUE: usize = 1024;
 pub(crate) const CONTAINERS_DIR: &str = "containers";
 
 /// Handle to the container runtime. It is cheap to clone and must be used within a tokio runtime.
@@ -76,7 +66,6 @@ pub struct Runtime {
 
 struct Inner {
     config: RuntimeConfig,
-    exits: broadcast::Sender<ContainerExit>,
     /// For each container that has not been deleted, a channel that receives its exit status. The key is the container
     /// ID.
     watchers: Mutex<BTreeMap<String, watch::Receiver<Option<Exit>>>>,
@@ -93,11 +82,9 @@ impl Runtime {
             let containers = config.state_dir.join(CONTAINERS_DIR);
             fs::create_dir_all(&containers)
                 .map_err(|e| ContainerError::io("create", &containers, e))?;
-            let (exits, _) = broadcast::channel(EXIT_QUEUE);
             let runtime = Runtime {
                 inner: Arc::new(Inner {
                     config,
-                    exits,
                     watchers: Mutex::new(BTreeMap::new()),
                     warmup_deadline: Mutex::default(),
                 }),
@@ -111,12 +98,6 @@ impl Runtime {
 
     pub fn config(&self) -> &RuntimeConfig {
         &self.inner.config
-    }
-
-    /// Subscribes to future container exits. A receiver that gets a `Lagged` error has missed exits and must call
-    /// `list` to catch up.
-    pub fn exits(&self) -> broadcast::Receiver<ContainerExit> {
-        self.inner.exits.subscribe()
     }
 
     fn watchers(&self) -> MutexGuard<'_, BTreeMap<String, watch::Receiver<Option<Exit>>>> {
@@ -178,7 +159,6 @@ impl Runtime {
 
     fn watch(&self, spec: ContainerSpec, shim: ShimProcess, sender: watch::Sender<Option<Exit>>) {
         let directory = self.directory(&spec.id);
-        let exits = self.inner.exits.clone();
         tokio::spawn(async move {
             shim.exited().await;
             let id = spec.id.clone();
@@ -187,8 +167,7 @@ impl Runtime {
                 .unwrap_or_else(|e| lost_exit(&id, &e.to_string(), None));
             // Ignore send errors. They only mean that there is no receiver, and the container's exit is also recorded
             // on disk.
-            let _ = sender.send(Some(exit.clone()));
-            let _ = exits.send(ContainerExit { id, exit });
+            let _ = sender.send(Some(exit));
         });
     }
 

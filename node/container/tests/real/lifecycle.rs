@@ -14,7 +14,6 @@ cases![
     start_errors_are_descriptive,
     create_errors_are_descriptive,
     logs_rotate,
-    exits_are_broadcast,
     orphans_do_not_delay_exit,
 ];
 
@@ -290,19 +289,6 @@ async fn logs_rotate() {
         numbers.iter().copied().eq(first..=20000),
         "lines lost or out of order"
     );
-    fixture.finish().await;
-}
-
-async fn exits_are_broadcast() {
-    let fixture = Fixture::new().await;
-    let mut exits = fixture.runtime.exits();
-    fixture
-        .runtime
-        .create_and_start(&fixture.spec("brief", "exit 4"))
-        .await
-        .expect("start");
-    let exit = exits.recv().await.expect("exit");
-    assert_eq!((exit.id.as_str(), exit.exit.exit_code), ("brief", 4));
     fixture.finish().await;
 }
 
