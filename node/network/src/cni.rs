@@ -37,7 +37,7 @@ pub fn pin_routes<A: Address>(netns: &Path, destinations: &[Cidr<A>]) -> Result<
     })?
 }
 
-/// Replaces the pod's default route in the gateway's IP family.
+/// Replaces the pod's default routes in the gateway's IP family.
 pub fn set_default_route(
     netns: &Path,
     interface: &str,
@@ -56,6 +56,7 @@ fn replace_default_route<A: Address>(interface: &str, gateway: A) -> Result<(), 
         gateway: Some(gateway),
         link: pod.link(interface)?.index,
     };
+    pod.delete_default_routes::<A>()?;
     pod.add_route(&route, RouteDetail::default())
 }
 

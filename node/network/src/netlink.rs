@@ -542,6 +542,23 @@ impl Netlink {
         )
     }
 
+    /// Deletes all default routes of an IP family from the main table, including those of other programs.
+    pub fn delete_default_routes<A: Address>(&mut self) -> Result<(), NetworkError> {
+        let mut any_default = RouteMessage::default();
+        any_default.header.address_family = AddressFamily::from(A::FAMILY_NUMBER);
+        any_default.header.table = RouteHeader::RT_TABLE_MAIN;
+        any_default.header.scope = RouteScope::NoWhere;
+
+        // Each request deletes one route.
+        loop {
+            let request = RouteNetlinkMessage::DelRoute(any_default.clone());
+            let deleted = self.change("delete a default route".to_owned(), request, 0);
+            if deleted.is_err() {
+                return tolerate(deleted, &[libc::ESRCH]);
+            }
+        }
+    }
+
     /// Returns the routes in the main table that have Trireme's protocol number.
     pub fn own_routes<A: Address>(&mut self) -> Result<Vec<Route<A>>, NetworkError> {
         self.own_routes_in(RouteHeader::RT_TABLE_MAIN)

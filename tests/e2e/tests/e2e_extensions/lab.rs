@@ -45,11 +45,12 @@ pub fn wait_for_text(expected: &str, mut read: impl FnMut() -> Result<String>) -
 
 impl Lab {
     pub fn run(node_count: &str, test: impl FnOnce(&Lab) -> Result<()>) -> Result<()> {
-        Lab::run_with(node_count, &[], test)
+        Lab::run_with("1", node_count, &[], test)
     }
 
-    /// Runs a test on a cluster with one server and these variables for `trireme up`.
+    /// Runs a test on a cluster with these variables for `trireme up`.
     pub fn run_with(
+        server_count: &str,
         node_count: &str,
         environment: &[(&str, &str)],
         test: impl FnOnce(&Lab) -> Result<()>,
@@ -60,7 +61,8 @@ impl Lab {
         let registries = registry.scratch_file("registries.yaml", &mirrors.to_string())?;
         let cluster = Cluster::up_with(
             &[
-                "--servers=1",
+                "--servers",
+                server_count,
                 "--nodes",
                 node_count,
                 "--registries",
@@ -116,17 +118,18 @@ impl Lab {
         e2e::drift::shell(&PathBuf::from(self.machine(node, "namespace")?), script)
     }
 
-    /// Kills a node's agent, and starts it with further flags and with the downloaded runtimes in its `PATH`.
+    /// Kills a node's agent, and starts it with further flags.
     pub fn restart_agent(&self, node: &str, flags: &[&str]) -> Result<()> {
         let mut arguments = self.cluster.stop_machine(node, Signal::SIGKILL)?;
         arguments.extend(flags.iter().map(|flag| flag.to_string()));
+        self.start_agent(node, &arguments)
+    }
+
+    /// Starts a node's agent with the downloaded runtimes in its `PATH`.
+    pub fn start_agent(&self, node: &str, arguments: &[String]) -> Result<()> {
         let search_path = format!("{}:{}:{}", self.path(""), peer(""), std::env::var("PATH")?);
-        self.cluster.start_machine_with(
-            node,
-            &trireme()?,
-            &arguments,
-            &[("PATH", &search_path)],
-        )?;
+        self.cluster
+            .start_machine_with(node, &trireme()?, arguments, &[("PATH", &search_path)])?;
         wait_for_text("ok", || {
             self.kubectl(&format!("get --raw /api/v1/nodes/{node}/proxy/healthz"))
         })

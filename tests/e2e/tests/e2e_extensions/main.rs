@@ -2,6 +2,7 @@
 
 mod cpu_manager;
 mod cri;
+mod failover;
 mod lab;
 mod primary_network;
 mod runtimes;

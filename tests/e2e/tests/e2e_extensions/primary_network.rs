@@ -37,7 +37,7 @@ fn policies_and_the_mesh_cover_ipv6_on_a_bridge() -> Result<()> {
         ("TRIREME_CLUSTER_CIDR", "fd42::/56,10.42.0.0/16"),
         ("TRIREME_SERVICE_CIDR", "fd43::/112,10.43.0.0/16"),
     ];
-    Lab::run_with("1", &environment, |lab| {
+    Lab::run_with("1", "1", &environment, |lab| {
         check_ipv6(lab).and(leave(lab, &[NODE]))
     })
 }

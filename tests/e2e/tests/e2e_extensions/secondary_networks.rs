@@ -27,7 +27,7 @@ pub fn define(lab: &Lab, name: &str, version: &str, plugins: &[Value]) -> Result
     }))
 }
 
-fn bridge(lab: &Lab) -> Value {
+pub fn bridge(lab: &Lab) -> Value {
     let ipam = json!({"type": "host-local", "dataDir": lab.path("ipam"), "subnet": "192.0.2.0/24"});
     json!({"type": "bridge", "bridge": "lan0", "ipam": ipam, "capabilities": {"ips": true}})
 }
@@ -43,15 +43,18 @@ fn pods_join_a_chain_of_plugins_and_leave_it() -> Result<()> {
     run(|lab| {
         let tuning =
             json!({"type": "tuning", "dataDir": lab.path("tuning"), "capabilities": {"mac": true}});
-        define(lab, "lan", "1.0.0", &[bridge(lab), tuning])?;
+        let mut routed = bridge(lab);
+        routed["ipam"]["routes"] = json!([{"dst": "0.0.0.0/0", "gw": "192.0.2.254"}]);
+        define(lab, "lan", "1.0.0", &[routed, tuning])?;
         let fixed = json!([{"name": "lan", "interface": "data0", "ips": ["192.0.2.77/24"], "mac": "02:00:00:00:00:77", "default-route": ["192.0.2.1"]}]);
         lab.start(&pod_in(lab, "client", "lan"))?;
         lab.start(&pod_in(lab, "server", &fixed.to_string()))?;
 
         wait_for_text("server", || lab.get("client", "192.0.2.77"))?;
+        let default_routes = lab.exec("server", "busybox ip route | busybox grep default")?;
         ensure!(
-            lab.exec("server", "busybox ip route")?
-                .contains("default via 192.0.2.1 dev data0")
+            default_routes == "default via 192.0.2.1 dev data0",
+            "{default_routes}"
         );
         ensure!(lab.get("server", &lab.field("client", ".status.podIP")?)? == "client");
         lab.exec("server", "getent hosts kubernetes")?;
