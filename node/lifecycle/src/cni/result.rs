@@ -9,7 +9,7 @@ use trireme_model::json::items;
 /// The pod annotation that lists the interfaces of all networks.
 pub const STATUS_ANNOTATION: &str = "k8s.v1.cni.cncf.io/network-status";
 
-/// What a plugin has printed, in any version of the specification. It is passed on unchanged.
+/// The result of ADD, in any version of the specification. It is passed on unchanged.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct AddResult(pub Value);
 

@@ -1,4 +1,4 @@
-//! What a pod requests from its networks: Multus's network annotation, host ports and bandwidth.
+//! The network settings of a pod: Multus's network annotation, host ports and bandwidth.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

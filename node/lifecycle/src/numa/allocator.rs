@@ -206,7 +206,7 @@ fn check_cpu_settings(topology: &Topology, settings: &Settings) -> Result<(), Se
 
 /// A pod whose first containers are placed.
 ///
-/// What an init container has used is still free for the next ones. They must take it first, or the pod would hold more
+/// Later containers reuse the resources of an init container. They must take those first, or the pod would hold more
 /// than the scheduler has counted.
 struct Draft<'a> {
     allocator: &'a Allocator,

@@ -1,4 +1,4 @@
-//! What containers request from the managers, and what they get.
+//! The requests of containers for CPUs, memory and devices, and their assignments.
 
 use std::collections::BTreeMap;
 
