@@ -30,6 +30,11 @@ pub(super) fn staging_path(node: &Path, volume: &str) -> PathBuf {
     node.join(DEVICES_DIR).join("staging").join(volume)
 }
 
+/// Returns the directory of the metadata of a block volume, shared by all pods.
+pub(super) fn data_path(node: &Path, volume: &str) -> PathBuf {
+    node.join(DEVICES_DIR).join(volume).join("data")
+}
+
 /// Returns the path at which a CSI driver publishes a raw block volume for one pod.
 pub(super) fn publish_path(pod: &PodDirectory, volume: &str) -> PathBuf {
     let volume = pod.data().join(DEVICES_DIR).join("publish").join(volume);

@@ -157,6 +157,17 @@ impl Fixture {
         Ok(Path::new(data).join("plugins").join(DRIVER))
     }
 
+    /// Returns the number of `vol_data.json` files on `node` that name a volume.
+    fn volume_data_count(&self, node: &str, volume: &str) -> Result<usize> {
+        let data = self.driver_dir(node)?.join("../..");
+        let found = Command::new("grep")
+            .args(["-rl", "--include=vol_data.json"])
+            .arg(format!(r#""volumeHandle":"{volume}""#))
+            .args([data.join("pods"), data.join("plugins")])
+            .output()?;
+        Ok(String::from_utf8(found.stdout)?.lines().count())
+    }
+
     fn calls(&self, node: &str, call: &str) -> Result<usize> {
         let calls = std::fs::read_to_string(self.driver_dir(node)?.join("calls"))?;
         Ok(calls.lines().filter(|line| line.starts_with(call)).count())
@@ -283,6 +294,10 @@ impl Fixture {
         ensure!(
             self.calls(&node, "NodeStageVolume")? == 1,
             "the volume must be staged once per node"
+        );
+        ensure!(
+            self.volume_data_count(&node, &volume)? == 3,
+            "the staging path and both target paths must have a vol_data.json"
         );
         Ok((node, volume))
     }
@@ -441,6 +456,7 @@ impl Fixture {
             ensure!(remaining.is_empty(), "{remaining}");
             Ok(())
         })?;
+        ensure!(self.volume_data_count(node, volume)? == 0);
         self.kubectl.ok(&["delete", "pvc", "data"])?;
         eventually("the volume is released", TIMEOUT, || {
             let volume = self.kubectl.json(&["get", "pv", volume])?;

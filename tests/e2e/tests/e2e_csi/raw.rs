@@ -32,7 +32,7 @@ impl Fixture {
     pub(crate) fn check_raw_block_volume(&self) -> Result<()> {
         self.kubectl.apply(&MANIFEST.replace("IMAGE", IMAGE))?;
         let volume = self.provision("disk")?;
-        self.attach(&volume)?;
+        let node = self.attach(&volume)?;
         eventually("the pod wrote to its disk", TIMEOUT, || {
             let read = "test -b /dev/disk && head -c 4 /dev/disk";
             let output = self.kubectl.ok(&["exec", "raw", "--", "sh", "-c", read])?;
@@ -43,6 +43,10 @@ impl Fixture {
         let size = ["exec", "raw", "--", "blockdev", "--getsize64", "/dev/disk"];
         let size = self.kubectl.ok(&size)?;
         ensure!(size.trim() == (2u64 << 30).to_string(), "{size}");
-        self.delete_pod_and_volume("raw", "disk", &volume)
+
+        ensure!(self.volume_data_count(&node, &volume)? == 1);
+        self.delete_pod_and_volume("raw", "disk", &volume)?;
+        ensure!(self.volume_data_count(&node, &volume)? == 0);
+        Ok(())
     }
 }

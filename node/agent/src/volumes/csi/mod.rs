@@ -12,6 +12,7 @@ mod error;
 pub(crate) mod expand;
 pub(crate) mod registration;
 pub(crate) mod republish;
+mod volume_data;
 
 pub(crate) use error::CsiError;
 
@@ -218,16 +219,18 @@ impl MountRequest<'_> {
         let previous_step = entry.record.step;
         entry.set_step(Step::Begun)?;
 
-        let others = entry.others(&manager.context.config.data);
+        let node = &manager.context.config.data;
+        let others = entry.others(node);
         if let Some(staging) = staging(manager, &driver, volume)
             && !others.iter().any(|other| other.is_mounted())
         {
             let path = staging.clone();
             blocking(move || std::fs::create_dir_all(path)).await?;
+            volume_data::write(node, volume, &staging).await;
             let request = NodeStageVolumeRequest {
                 volume_id: volume.handle.clone(),
                 publish_context: publish_context.clone(),
-                staging_target_path: driver_path(&manager.context.config.data, &staging),
+                staging_target_path: driver_path(node, &staging),
                 volume_capability: Some(self.capability(&driver)),
                 secrets: secrets(manager, volume.stage_secret.as_ref()).await?,
                 volume_context: volume.attributes.clone(),
@@ -243,12 +246,13 @@ impl MountRequest<'_> {
                 && others.iter().all(|other| other.step == Step::Wanted)
                 && require_unmounted(&staging).is_ok()
             {
-                remove_staging_directory(&staging);
+                remove_staging_directory(node, volume, &staging);
                 entry.set_step(Step::Wanted)?;
             }
             staged?;
         }
 
+        volume_data::write(node, volume, self.target).await;
         self.publish(&driver, publish_context).await?;
         if volume.block {
             block::require_block_device(self.target)?;
@@ -415,8 +419,9 @@ pub(super) async fn unmount(
     }
 
     let others = entry.others(node);
+    let is_last_user = !others.iter().any(|other| other.step >= Step::Begun);
     if let Some(staging) = staging(manager, &driver, volume)
-        && !others.iter().any(|other| other.step >= Step::Begun)
+        && is_last_user
     {
         // A full disk must not keep the volume mounted.
         if let Err(error) = entry.mark_unstaging() {
@@ -428,7 +433,10 @@ pub(super) async fn unmount(
         };
         driver.unstage(request).await?;
         require_unmounted(&staging)?;
-        remove_staging_directory(&staging);
+        remove_staging_directory(node, volume, &staging);
+    }
+    if is_last_user {
+        volume_data::remove(node, volume, path);
     }
 
     entry.remove()?;
@@ -436,7 +444,8 @@ pub(super) async fn unmount(
 }
 
 /// Removes a staging directory and its parent only if they are empty, so that files left by the driver are not deleted.
-fn remove_staging_directory(staging: &Path) {
+fn remove_staging_directory(node: &Path, volume: &CsiVolume, staging: &Path) {
+    volume_data::remove(node, volume, staging);
     let _ = std::fs::remove_dir(staging);
     let _ = staging.parent().map(std::fs::remove_dir);
 }
