@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::fixture::Fixture;
 
 const DENIED: &str = "Permission denied";
-const DEFAULT: &str = "trireme-default (enforce)";
+pub const DEFAULT: &str = "trireme-default (enforce)";
 
 pub fn check_all(fixture: &Fixture) -> Result<()> {
     default_profile(fixture)?;

@@ -4,9 +4,10 @@ use anyhow::{Context, Result, ensure};
 use e2e::eventually;
 use serde_json::json;
 
-use crate::fixture::{Fixture, POD_MAX_PIDS};
+use crate::fixture::Fixture;
 use crate::machine::TIMEOUT;
 
+pub const POD_MAX_PIDS: u32 = 40;
 const LIMITS: &str = "cd /sys/fs/cgroup; echo $(cat memory.max cpu.max cpu.weight)";
 
 pub fn check_all(fixture: &Fixture) -> Result<()> {
@@ -34,7 +35,7 @@ pub fn check_all(fixture: &Fixture) -> Result<()> {
     )?;
     let weights = "cat pod*/cpu.weight burstable/cpu.weight besteffort/cpu.weight";
     expect_in_pods_cgroup(fixture, weights, "20 10 1")?;
-    devices(fixture)?;
+    devices(fixture, "besteffort")?;
     resize(fixture)?;
     usage(fixture)?;
     processes(fixture)?;
@@ -54,13 +55,13 @@ fn expect_in_pods_cgroup(fixture: &Fixture, script: &str, expected: &str) -> Res
 }
 
 /// Checks that a container can create a device node for the host's disk, but cannot open it.
-fn devices(fixture: &Fixture) -> Result<()> {
+pub fn devices(fixture: &Fixture, pod: &str) -> Result<()> {
     let number = fixture.machine.run("tr : ' ' < /sys/block/vda/dev")?;
     fixture.exec(
-        "besteffort",
+        pod,
         &format!("busybox mknod /dev/disk b {number}; head -c 1 /dev/zero"),
     )?;
-    fixture.expect_failure("besteffort", "head -c 1 /dev/disk", "not permitted")
+    fixture.expect_failure(pod, "head -c 1 /dev/disk", "not permitted")
 }
 
 fn resize(fixture: &Fixture) -> Result<()> {

@@ -10,10 +10,9 @@ use e2e::{Kubectl, Registry, eventually};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::machine::{ADDRESS, GATEWAY, Machine, Process, TIMEOUT, output};
+use crate::machine::{ADDRESS, GATEWAY, Guest, Machine, Process, TIMEOUT, output};
 
 pub const DATA: &str = "/var/lib/trireme/node";
-pub const POD_MAX_PIDS: u32 = 40;
 const MESH: &str = "--namespace=istio-system";
 const EGRESS: &str = "deployment/istio-egressgateway";
 
@@ -30,11 +29,11 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    pub fn up(downloads: &Path, kernel_args: &str, setup_script: &str) -> Result<Fixture> {
+    pub fn up(downloads: &Path, guest: &Guest) -> Result<Fixture> {
         let scratch = tempfile::Builder::new()
             .prefix("trireme-e2e-")
             .tempdir_in("/var/tmp")?;
-        let machine = Machine::boot(downloads, scratch.path(), kernel_args)?;
+        let machine = Machine::boot(downloads, scratch.path(), guest)?;
 
         // Enable IP forwarding, so that the QEMU guest can reach the image registry. The setting affects only the
         // test's private network namespace.
@@ -65,12 +64,17 @@ impl Fixture {
             })?;
         }
 
+        let Guest {
+            setup_script,
+            node_flags,
+            ..
+        } = guest;
         let host = registry.host();
         machine.run(&format!(
             "{setup_script}
             echo 'mirrors: {{\"{host}\": {{endpoint: [\"http://{host}\"]}}}}' > /etc/registries.yaml
             trireme node --join {GATEWAY}:6443 --token '{token}' --address {ADDRESS} --data {DATA} \
-                --registries /etc/registries.yaml --pod-max-pids {POD_MAX_PIDS} > /node.log 2>&1 &"
+                --registries /etc/registries.yaml {node_flags} > /node.log 2>&1 &"
         ))?;
 
         let fixture = Fixture {

@@ -63,6 +63,19 @@ pub fn fetch() -> Result<PathBuf> {
     output(&mut Command::new(source("../../scripts/kernel.sh"))).map(PathBuf::from)
 }
 
+/// The settings in which the guests of the tests differ.
+#[derive(Default)]
+pub struct Guest<'a> {
+    /// QEMU's arguments for CPUs and NUMA nodes. By default, the guest has one CPU.
+    pub hardware: &'a str,
+    pub kernel_args: &'a str,
+    /// The programs to install next to Trireme.
+    pub programs: &'a [PathBuf],
+    /// A script that runs before the node agent starts.
+    pub setup_script: &'a str,
+    pub node_flags: &'a str,
+}
+
 pub struct Machine {
     _emulator: Process,
     console: PathBuf,
@@ -70,13 +83,14 @@ pub struct Machine {
 
 impl Machine {
     /// Boots the guest. Call it inside [`e2e::isolation::in_private_network`].
-    pub fn boot(downloads: &Path, scratch: &Path, kernel_args: &str) -> Result<Machine> {
+    pub fn boot(downloads: &Path, scratch: &Path, guest: &Guest) -> Result<Machine> {
         let trireme = e2e::cluster::trireme()?;
         let programs = ["trireme", "trireme-shim", "trireme-proxy"];
         output(
             Command::new(source("tests/e2e_kernel/guest/disk.sh"))
                 .args([downloads, scratch])
-                .args(programs.map(|name| trireme.with_file_name(name))),
+                .args(programs.map(|name| trireme.with_file_name(name)))
+                .args(guest.programs),
         )?;
         for args in [
             "tuntap add guest mode tap",
@@ -88,6 +102,7 @@ impl Machine {
 
         let path = |relative: &str| downloads.join("emulator").join(relative);
         let libraries = ["usr/lib/x86_64-linux-gnu", "lib/x86_64-linux-gnu"].map(path);
+        let kernel_args = guest.kernel_args;
         let disk = scratch.join("disk");
         let mut command = Command::new(path("usr/bin/qemu-system-x86_64"));
         command
@@ -95,7 +110,8 @@ impl Machine {
             .env("QEMU_MODULE_DIR", path("usr/lib/x86_64-linux-gnu/qemu"))
             .args(["-L".into(), path("usr/share/qemu")])
             .args(["-L".into(), path("usr/share/seabios")])
-            .args("-accel tcg -smp 1 -m 1536 -nodefaults -no-user-config -no-reboot".split(' '))
+            .args("-accel tcg -m 1536 -nodefaults -no-user-config -no-reboot".split(' '))
+            .args(guest.hardware.split_whitespace())
             .args(["-display", "none", "-serial", "stdio"])
             .args(["-kernel".into(), downloads.join("vmlinuz")])
             .args(["-initrd".into(), scratch.join("initramfs")])

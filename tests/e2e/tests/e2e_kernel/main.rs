@@ -8,7 +8,9 @@ mod fixture;
 mod machine;
 mod netem;
 mod nfs;
+mod numa;
 mod resources;
+mod runtimes;
 mod selinux;
 mod wireguard;
 
@@ -17,6 +19,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 
 use fixture::Fixture;
+use machine::Guest;
 
 type Part = (&'static str, fn(&Fixture) -> Result<()>);
 
@@ -28,25 +31,34 @@ fn with_apparmor() -> Result<()> {
         ("cgroup v2", cgroups::check_all),
         ("NFS", nfs::check_all),
     ];
-    run_on_emulated_node("lsm=apparmor", "", &parts)
+    let guest = Guest {
+        kernel_args: "lsm=apparmor",
+        node_flags: &format!("--pod-max-pids {}", cgroups::POD_MAX_PIDS),
+        ..Guest::default()
+    };
+    run_on_emulated_node(&guest, &parts)
 }
 
 #[test]
 #[ignore = "boots a kernel in an emulator, which takes minutes"]
 fn with_selinux() -> Result<()> {
-    run_on_emulated_node(
-        "lsm=selinux",
-        selinux::ENFORCE,
-        &[("SELinux", selinux::check_all)],
-    )
+    let guest = Guest {
+        kernel_args: "lsm=selinux",
+        setup_script: selinux::ENFORCE,
+        ..Guest::default()
+    };
+    run_on_emulated_node(&guest, &[("SELinux", selinux::check_all)])
 }
 
 #[test]
 #[ignore = "boots a kernel in an emulator, which takes minutes"]
 fn with_wireguard_and_quotas() -> Result<()> {
+    let guest = Guest {
+        kernel_args: "hugepages=8",
+        ..Guest::default()
+    };
     run_on_emulated_node(
-        "hugepages=8",
-        "",
+        &guest,
         &[
             ("huge pages", resources::huge_pages),
             ("block I/O", resources::block_io),
@@ -58,12 +70,37 @@ fn with_wireguard_and_quotas() -> Result<()> {
     )
 }
 
+#[test]
+#[ignore = "boots a kernel in an emulator, which takes minutes"]
+fn with_two_sockets_and_other_runtimes() -> Result<()> {
+    let downloads = trireme_skip::peers().join("extensions");
+    let guest = Guest {
+        hardware: numa::HARDWARE,
+        kernel_args: "lsm=apparmor",
+        programs: &runtimes::HANDLERS.map(|name| downloads.join(name)),
+        node_flags: &format!(
+            "{} --runtime-handler runc=/usr/local/bin/runc",
+            numa::NODE_FLAGS
+        ),
+        ..Guest::default()
+    };
+    run_on_emulated_node(
+        &guest,
+        &[
+            ("NUMA alignment", numa::alignment),
+            ("crun", |fixture| runtimes::native(fixture, "crun")),
+            ("runc", |fixture| runtimes::native(fixture, "runc")),
+            ("gVisor", runtimes::gvisor),
+        ],
+    )
+}
+
 /// Boots an emulated node and runs each part of the test on it. If a part fails, the remaining parts still run, because
 /// booting the node again for another test run would be slow.
-fn run_on_emulated_node(kernel_args: &str, setup_script: &str, parts: &[Part]) -> Result<()> {
+fn run_on_emulated_node(guest: &Guest, parts: &[Part]) -> Result<()> {
     let fetched = machine::fetch()?;
     e2e::isolation::in_private_network(|| {
-        let fixture = Fixture::up(&fetched, kernel_args, setup_script)?;
+        let fixture = Fixture::up(&fetched, guest)?;
         let mut failed = Vec::new();
         for (name, part) in parts {
             let begin = Instant::now();

@@ -34,8 +34,9 @@ cp "$@" "$(command -v nft)" "$(command -v wg)" "$(command -v ip)" "$(command -v 
 cp /etc/{protocols,services,rpc,netconfig,mke2fs.conf} "$root/etc/"
 cp "$here/init" "$root/"
 libraries=$root/lib/x86_64-linux-gnu:$root/usr/lib/x86_64-linux-gnu
-LD_LIBRARY_PATH=$libraries ldd "$root"/usr/local/bin/* "$root"/sbin/{apparmor_parser,mount.nfs,rpc.statd,rpcbind} \
-  "$root"/usr/sbin/{exportfs,rpc.mountd,rpc.nfsd} \
+# ldd fails if one of the programs is linked statically.
+{ LD_LIBRARY_PATH=$libraries ldd "$root"/usr/local/bin/* "$root"/sbin/{apparmor_parser,mount.nfs,rpc.statd,rpcbind} \
+  "$root"/usr/sbin/{exportfs,rpc.mountd,rpc.nfsd} || true; } \
   | grep -P '^\t' | grep -oP '/\S+' | grep -v "^$root/" | sort -u | xargs cp --dereference --parents --target-directory "$root"
 { printf '(category %s)\n' c{0..1023}; echo '(categoryorder (' c{0..1023} '))'; } > "$out/categories.cil"
 secilc --output "$root/etc/selinux/test/policy" --filecontext /dev/null "$here/policy.cil" "$out/categories.cil"
