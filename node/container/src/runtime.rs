@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join_all};
 use jiff::Timestamp;
 use tokio::process::Command;
 use tokio::sync::watch;
@@ -89,9 +89,8 @@ impl Runtime {
                     warmup_deadline: Mutex::default(),
                 }),
             };
-            for id in runtime.ids()? {
-                runtime.adopt(&id).await?;
-            }
+            let ids = runtime.ids()?;
+            try_join_all(ids.iter().map(|id| runtime.adopt(id))).await?;
             Ok(runtime)
         })
     }
@@ -145,8 +144,13 @@ impl Runtime {
         }
         let shim = read_json::<ProcessIdentity>(&directory.join(SHIM_FILE))?;
         let pidfd = shim.and_then(|s| s.open());
+        let has_lost_shim = pidfd.is_none();
         let sender = self.register_exit_watcher(id);
         self.watch(spec, ShimProcess::Adopted(pidfd), sender);
+        if has_lost_shim {
+            // After a reboot, the agent must not see the container as running.
+            self.wait(id).await?;
+        }
         Ok(())
     }
 
@@ -327,7 +331,10 @@ impl Runtime {
         let Some(spec) = read_json::<ContainerSpec>(&directory.join(SPEC_FILE))? else {
             return Ok(None);
         };
-        let state = if let Some(exit) = read_json::<Exit>(&directory.join(EXIT_FILE))? {
+        // With a full disk, only the watcher has the exit of a container whose shim is gone.
+        let watched_exit = || self.watchers().get(id)?.borrow().clone();
+        let exit = read_json::<Exit>(&directory.join(EXIT_FILE))?.or_else(watched_exit);
+        let state = if let Some(exit) = exit {
             ContainerState::Exited(exit)
         } else if let Some(state) = read_json::<RunningState>(&directory.join(STATE_FILE))? {
             ContainerState::Running {

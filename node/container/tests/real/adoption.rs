@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use futures_util::FutureExt as _;
+use serde_json::json;
 use trireme_container::{ContainerSpec, ContainerState, Runtime};
 
 use crate::cases;
@@ -12,6 +13,7 @@ use crate::fixture::{Fixture, config};
 cases![
     container_survives_agent_kill,
     lost_shim_kills_container,
+    containers_of_an_earlier_boot_are_never_listed_as_running,
     interrupted_creations_are_cleared,
     adoption_waits_for_starting_shim,
 ];
@@ -125,6 +127,40 @@ async fn lost_shim_kills_container() {
         .is_ok_and(|s| !s.contains(") Z "))
     {
         tokio::task::yield_now().await;
+    }
+    fixture.finish().await;
+}
+
+/// The agent recognizes a reboot, and sets up a pod's volumes again, only if none of its containers is running.
+async fn containers_of_an_earlier_boot_are_never_listed_as_running() {
+    const CONTAINER_COUNT: usize = 20;
+    let fixture = Fixture::new().await;
+    let process = json!({"pid": 1, "start_ticks": 1, "boot": 1});
+    let state = json!({"shim": process, "init": process, "started_at": "2026-01-01T00:00:00Z"});
+    for number in 0..CONTAINER_COUNT {
+        let spec = fixture.spec(&format!("lost-{number}"), "sleep 1000");
+        let directory = fixture.directory.join("state/containers").join(&spec.id);
+        std::fs::create_dir_all(&directory).expect("directory");
+        for (name, content) in [
+            ("spec.json", &json!(spec)),
+            ("shim.json", &process),
+            ("state.json", &state),
+        ] {
+            std::fs::write(directory.join(name), content.to_string()).expect(name);
+        }
+    }
+
+    let runtime = Runtime::open(config(&fixture.directory, &fixture.cgroup_root))
+        .await
+        .expect("open");
+    let containers = runtime.list().expect("list");
+    assert_eq!(containers.len(), CONTAINER_COUNT);
+    for container in containers {
+        assert!(
+            matches!(container.state, ContainerState::Exited(_)),
+            "{:?}",
+            container.state
+        );
     }
     fixture.finish().await;
 }
