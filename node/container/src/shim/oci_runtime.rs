@@ -4,8 +4,8 @@
 //! supervises it like one that libcontainer has created.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
@@ -22,17 +22,14 @@ use crate::bundle::DEFAULT_PATH;
 use crate::error::{ContainerError, os_message};
 use crate::hierarchy::{self, Layout};
 use crate::shim::signals;
-use crate::shim::stdio::{self, ConsoleSocket, ContainerIo};
+use crate::shim::stdio::{self, ConsoleSocket, ContainerIo, read_text};
 use crate::spec::{ContainerSpec, Handler, Seccomp};
 use crate::state::write_json;
-use crate::terminal;
 
 /// The timeout of `create`, `start` and `exec`. With `delete`, they must fit into the agent's timeouts for the shim.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(25);
 const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The amount of a runtime's log or output that is searched for an error message.
-const MAX_OUTPUT_BYTES: u64 = 256 << 10;
 
 /// Each container is a sandbox. With its own network stack, the first one would take the pod's address away from the others
 /// and from its own restarts.
@@ -81,11 +78,7 @@ impl<'a> OciRuntime<'a> {
         }
 
         let (near, far) = stdio::pipes(self.spec).map_err(|error| call.error(error.into()))?;
-        if let ContainerIo::Pipes { stderr, .. } = &near
-            && terminal::set_nonblocking(stderr.as_raw_fd()).is_ok()
-        {
-            call.stderr = stderr.try_clone().ok().map(File::from);
-        }
+        call.stderr = near.error_reader();
         Ok((call.spawn_with_pipes(far)?, near))
     }
 
@@ -254,10 +247,7 @@ impl<'a> Call<'a> {
         let reason = self
             .logged_error()
             .unwrap_or_else(|| read_text(self.stderr.as_ref()));
-        let reason = reason.trim().replace(char::is_control, " ");
-        if !reason.is_empty() {
-            message += &format!(": {reason:.700}");
-        }
+        stdio::append_output(&mut message, &reason);
         ContainerError::Start { message }
     }
 
@@ -310,13 +300,4 @@ fn run_with_timeout(command: &mut Command, timeout: Duration) -> Result<(), Fail
     child.kill()?;
     child.wait()?;
     Err(Failure::Timeout(timeout))
-}
-
-/// Returns the text that can be read from a file or from a non-blocking pipe.
-fn read_text(file: Option<&File>) -> String {
-    let mut bytes = Vec::new();
-    if let Some(file) = file {
-        let _ = file.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes);
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }

@@ -337,7 +337,7 @@ fn launch(
         .and_then(|b| b.as_init(directory).with_systemd(false).build());
     let mut container = match created {
         Ok(container) => container,
-        Err(error) => return Err(best_error(error, report, diagnosis)),
+        Err(error) => return Err(best_error(error, report, diagnosis, pipes.as_ref())),
     };
     let pid = container
         .pid()
@@ -356,7 +356,7 @@ fn launch(
     if let Err(error) = container.start() {
         // SAFETY: plain system call; the process is our unreaped child.
         unsafe { libc::kill(pid, libc::SIGKILL) };
-        return Err(best_error(error, report, diagnosis));
+        return Err(best_error(error, report, diagnosis, pipes.as_ref()));
     }
 
     if let Some(text) = report.outcome() {
@@ -404,11 +404,15 @@ fn best_error(
     error: LibcontainerError,
     report: ExecReport,
     diagnosis: &mut Diagnosis,
+    pipes: Option<&ContainerIo>,
 ) -> ContainerError {
     if let Some(text) = report.outcome() {
         return start_error(text);
     }
-    if let Some(message) = diagnosis.first_error() {
+    if let Some(mut message) = diagnosis.first_error() {
+        // The entrypoint has not run, so any output is that of a hook.
+        let stderr = pipes.and_then(ContainerIo::error_reader);
+        stdio::append_output(&mut message, &stdio::read_text(stderr.as_ref()));
         return ContainerError::create(format!("unable to start container process: {message}"));
     }
     let mut text = error.to_string();

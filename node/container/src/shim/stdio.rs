@@ -1,7 +1,7 @@
 //! Creates the standard streams of a container's process: three pipes, or a socket that receives its terminal.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -11,9 +11,12 @@ use crate::control;
 use crate::error::ContainerError;
 use crate::shim::streams;
 use crate::spec::{ContainerSpec, User};
+use crate::terminal;
 
 /// A runtime sends the terminal before it reports success, so this only guards against a broken one.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The amount of a program's log or output that is searched for an error message.
+const MAX_OUTPUT_BYTES: u64 = 256 << 10;
 
 /// The shim's ends of a container's streams.
 pub(crate) enum ContainerIo {
@@ -23,6 +26,34 @@ pub(crate) enum ContainerIo {
         stderr: OwnedFd,
     },
     Terminal(OwnedFd),
+}
+
+impl ContainerIo {
+    /// Returns a reader of the standard error that does not block, or `None` for a terminal.
+    pub fn error_reader(&self) -> Option<File> {
+        let ContainerIo::Pipes { stderr, .. } = self else {
+            return None;
+        };
+        terminal::set_nonblocking(stderr.as_raw_fd()).ok()?;
+        stderr.try_clone().ok().map(File::from)
+    }
+}
+
+/// Returns the text that can be read from a file or from a non-blocking pipe.
+pub(crate) fn read_text(file: Option<&File>) -> String {
+    let mut bytes = Vec::new();
+    if let Some(file) = file {
+        let _ = file.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes);
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Appends the start of a program's output to an error message, on the same line.
+pub(crate) fn append_output(message: &mut String, output: &str) {
+    let output = output.trim().replace(char::is_control, " ");
+    if !output.is_empty() {
+        *message += &format!(": {output:.700}");
+    }
 }
 
 /// Returns the shim's ends of new pipes, and the container's stdin, stdout and stderr.

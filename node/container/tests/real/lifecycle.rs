@@ -12,6 +12,7 @@ cases![
     kill_stops_all_processes,
     oom_kill_is_reported,
     start_errors_are_descriptive,
+    a_failed_hook_is_quoted,
     create_errors_are_descriptive,
     logs_rotate,
     orphans_do_not_delay_exit,
@@ -201,6 +202,30 @@ async fn start_errors_are_descriptive() {
         assert_eq!(error.reason(), "StartError");
         assert!(fixture.runtime.status(id).expect("status").is_none());
     }
+    fixture.finish().await;
+}
+
+async fn a_failed_hook_is_quoted() {
+    let fixture = Fixture::new().await;
+    let mut spec = fixture.spec("hooked", "true");
+    spec.hooks.push(trireme_container::Hook {
+        hook_name: "createContainer".into(),
+        path: "/bin/sh".into(),
+        args: Some(
+            ["sh", "-c", "echo no driver >&2; exit 1"]
+                .map(String::from)
+                .into(),
+        ),
+        env: None,
+        timeout: None,
+    });
+
+    let error = fixture
+        .runtime
+        .create_and_start(&spec)
+        .await
+        .expect_err("started");
+    assert!(error.to_string().ends_with(": no driver"), "{error}");
     fixture.finish().await;
 }
 
