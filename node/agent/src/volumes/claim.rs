@@ -1,12 +1,13 @@
 //! PersistentVolumeClaim volumes. A claim is resolved once, during pod setup, and checkpointed with the pod, so that
 //! deleting the claim does not affect a pod that already uses it.
 
+use super::host_paths::{check_host_path, translate_host_path};
 use super::local_mount::LocalMount;
 use super::local_path::{self, Records};
 use super::ownership::FsGroup;
 use super::remote::{self, Entry, Remote, RemoteError};
 use super::{annotations, block, exclusive};
-use super::{blocking, check_host_path, is_mounted, translate_host_path};
+use super::{blocking, is_mounted};
 use crate::host::checkpoint::{self, PodDirectory};
 use crate::volumes::VolumeManager;
 use k8s_openapi::api::core::v1::{

@@ -6,6 +6,7 @@ pub(crate) mod block;
 pub(crate) mod claim;
 pub(crate) mod csi;
 mod exclusive;
+pub(crate) mod host_paths;
 pub(crate) mod image;
 pub(crate) mod label;
 mod local_mount;
@@ -22,17 +23,16 @@ use crate::context::NodeContext;
 use crate::context::metrics;
 use crate::context::pod_index::PodIndex;
 use crate::devices::dra::{self, DraManager};
-use crate::error::FileError;
 use crate::host::checkpoint::PodDirectory;
 use crate::host::huge_pages::{self, PageSizeError};
-use crate::host::kubelet_dir;
 use futures_util::future::join_all;
-use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource, Pod, Volume};
+use host_paths::{HostPathError, check_host_path, translate_host_path};
+use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod, Volume};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use payload::Sources;
 use remote::Remote;
 use std::io;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt, chown};
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,20 +74,6 @@ impl SetUpError {
             volume.name
         )
     }
-}
-
-/// A failed check of a `hostPath` volume's `type`.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum HostPathError {
-    #[error("{path} is not {expected}")]
-    WrongType {
-        path: String,
-        expected: &'static str,
-    },
-    #[error("{0:?} is an invalid volume type")]
-    UnknownType(String),
-    #[error(transparent)]
-    Create(FileError),
 }
 
 /// The reason that a pod's volumes or ResourceClaims could not be released.
@@ -134,18 +120,6 @@ pub(crate) fn host_path(directory: &PodDirectory, volume: &Volume) -> PathBuf {
     }
     let plugin = plugin_name(volume).replace('/', "~");
     directory.volumes().join(plugin).join(&volume.name)
-}
-
-/// Returns a copy of a hostPath source in which `/var/lib/kubelet` and `/var/log` are mapped to this node's directories.
-fn translate_host_path(
-    directory: &PodDirectory,
-    source: &HostPathVolumeSource,
-) -> HostPathVolumeSource {
-    let path = kubelet_dir::host_path(directory.data(), &source.path);
-    HostPathVolumeSource {
-        path: path.display().to_string(),
-        type_: source.type_.clone(),
-    }
 }
 
 /// Returns true if the volume is read-only regardless of the container's mount settings.
@@ -257,7 +231,10 @@ async fn set_up_local(
 ) -> Result<(), SetUpError> {
     let path = host_path(directory, volume);
     if let Some(source) = &volume.host_path {
-        return check_host_path(&translate_host_path(directory, source))
+        // The path can be on a network file system that hangs.
+        let source = translate_host_path(directory, source);
+        return blocking(move || Ok(check_host_path(&source)))
+            .await?
             .map_err(SetUpError::HostPath);
     }
 
@@ -440,72 +417,6 @@ fn is_mount_point(path: &Path) -> io::Result<bool> {
     Ok(here.dev() != parent.dev())
 }
 
-/// Checks a hostPath's `type`, and creates the path if the type requests that.
-pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), HostPathError> {
-    let path = Path::new(&source.path);
-    let kind = source.type_.as_deref().unwrap_or_default();
-    let found = std::fs::metadata(path);
-    let missing = matches!(&found, Err(error) if error.kind() == io::ErrorKind::NotFound);
-    let mismatch = |expected| {
-        Err(HostPathError::WrongType {
-            path: source.path.clone(),
-            expected,
-        })
-    };
-    let is = |test: &dyn Fn(std::fs::FileType) -> bool| {
-        found
-            .as_ref()
-            .is_ok_and(|metadata| test(metadata.file_type()))
-    };
-    let create_failed = |cause| HostPathError::Create(FileError::new(path, cause));
-    match kind {
-        "" => {
-            // An empty hostPath `type` accepts any kind of file. If the path is missing, create it as a directory.
-            if missing {
-                std::fs::create_dir_all(path).map_err(create_failed)?;
-            }
-            Ok(())
-        }
-        "DirectoryOrCreate" => {
-            if missing {
-                std::fs::create_dir_all(path).map_err(create_failed)?;
-                std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))
-                    .map_err(create_failed)?;
-                return Ok(());
-            }
-            if is(&|t| t.is_dir()) {
-                Ok(())
-            } else {
-                mismatch("a directory")
-            }
-        }
-        "FileOrCreate" => {
-            if missing {
-                std::fs::File::create(path).map_err(create_failed)?;
-                std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o644))
-                    .map_err(create_failed)?;
-                return Ok(());
-            }
-            if is(&|t| t.is_file()) {
-                Ok(())
-            } else {
-                mismatch("a file")
-            }
-        }
-        "Directory" if is(&|t| t.is_dir()) => Ok(()),
-        "Directory" => mismatch("a directory"),
-        "File" if is(&|t| t.is_file()) => Ok(()),
-        "File" => mismatch("a file"),
-        "Socket" if is(&|t| t.is_socket()) => Ok(()),
-        "Socket" => mismatch("a socket"),
-        "CharDevice" if is(&|t| t.is_char_device()) => Ok(()),
-        "CharDevice" => mismatch("a character device"),
-        "BlockDevice" if is(&|t| t.is_block_device()) => Ok(()),
-        "BlockDevice" => mismatch("a block device"),
-        other => Err(HostPathError::UnknownType(other.to_owned())),
-    }
-}
-
 /// Returns true if anything is mounted at or below a path. Reads only the mount table and never accesses the path,
 /// because the access would block on a network file system whose server is down.
 fn is_mounted(path: &Path) -> io::Result<bool> {
@@ -620,36 +531,6 @@ pub(crate) fn plugin_name(volume: &Volume) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::net::UnixListener;
-
-    fn check(path: &Path, kind: &str) -> Result<(), HostPathError> {
-        check_host_path(&HostPathVolumeSource {
-            path: path.display().to_string(),
-            type_: Some(kind.to_owned()),
-        })
-    }
-
-    #[test]
-    fn checks_host_path_types() {
-        let root = tempfile::tempdir().unwrap();
-        let root = root.path();
-        let file = root.join("file");
-        std::fs::write(&file, "").unwrap();
-        let socket = root.join("socket");
-        let _listener = UnixListener::bind(&socket).unwrap();
-        check(root, "Directory").unwrap();
-        check(&file, "File").unwrap();
-        check(&socket, "Socket").unwrap();
-        check(Path::new("/dev/null"), "CharDevice").unwrap();
-        let error = check(&file, "Directory").unwrap_err().to_string();
-        assert_eq!(error, format!("{} is not a directory", file.display()));
-        assert!(check(&root.join("none"), "File").is_err());
-        check(&root.join("made"), "DirectoryOrCreate").unwrap();
-        assert!(root.join("made").is_dir());
-        check(&root.join("made-file"), "FileOrCreate").unwrap();
-        assert!(root.join("made-file").is_file());
-        assert!(check(root, "Nonsense").is_err());
-    }
 
     #[test]
     fn memory_empty_dir_gets_the_smallest_limit() {

@@ -1,14 +1,29 @@
 //! Selects the volumes that a pod's containers use. As in the kubelet, the others are not set up, so they cannot block the pod.
 
 use super::volumes;
-use k8s_openapi::api::core::v1::{EphemeralContainer, Pod, Volume, VolumeDevice, VolumeMount};
+use k8s_openapi::api::core::v1::{
+    Container, EphemeralContainer, Pod, Volume, VolumeDevice, VolumeMount,
+};
+use std::collections::BTreeSet;
 
 /// Returns the volumes that a container of any kind mounts, or maps as a device.
 pub(crate) fn used(pod: &Pod) -> impl Iterator<Item = &Volume> {
-    volumes(pod).filter(move |volume| {
-        is_used_from_start(pod, volume)
-            || ephemeral_containers(pod).any(|container| is_used_by(container, volume))
-    })
+    let mut used_names = used_from_start(pod);
+    for container in ephemeral_containers(pod) {
+        used_names.extend(names(&container.volume_mounts, &container.volume_devices));
+    }
+    select(pod, used_names)
+}
+
+/// Returns the volumes of one container.
+pub(crate) fn used_by<'a>(
+    pod: &'a Pod,
+    container: &'a Container,
+) -> impl Iterator<Item = &'a Volume> {
+    select(
+        pod,
+        names(&container.volume_mounts, &container.volume_devices),
+    )
 }
 
 /// Returns the volumes of the named ephemeral container that the pod did not need to start. For other containers, there are none.
@@ -16,9 +31,8 @@ pub(crate) fn added_by<'a>(pod: &'a Pod, name: &str) -> Vec<&'a Volume> {
     let Some(container) = ephemeral_containers(pod).find(|container| container.name == name) else {
         return Vec::new();
     };
-    volumes(pod)
-        .filter(|volume| is_used_by(container, volume) && !is_used_from_start(pod, volume))
-        .collect()
+    let own_names = names(&container.volume_mounts, &container.volume_devices);
+    select(pod, &own_names - &used_from_start(pod)).collect()
 }
 
 fn ephemeral_containers(pod: &Pod) -> impl Iterator<Item = &EphemeralContainer> {
@@ -27,11 +41,11 @@ fn ephemeral_containers(pod: &Pod) -> impl Iterator<Item = &EphemeralContainer> 
         .flat_map(|spec| spec.ephemeral_containers.iter().flatten())
 }
 
-fn is_used_by(container: &EphemeralContainer, volume: &Volume) -> bool {
-    is_listed(volume, &container.volume_mounts, &container.volume_devices)
+fn select<'a>(pod: &'a Pod, names: BTreeSet<&'a str>) -> impl Iterator<Item = &'a Volume> {
+    volumes(pod).filter(move |volume| names.contains(volume.name.as_str()))
 }
 
-fn is_used_from_start(pod: &Pod, volume: &Volume) -> bool {
+fn used_from_start(pod: &Pod) -> BTreeSet<&str> {
     pod.spec
         .iter()
         .flat_map(|spec| {
@@ -40,20 +54,15 @@ fn is_used_from_start(pod: &Pod, volume: &Volume) -> bool {
                 .flatten()
                 .chain(&spec.containers)
         })
-        .any(|container| is_listed(volume, &container.volume_mounts, &container.volume_devices))
+        .flat_map(|container| names(&container.volume_mounts, &container.volume_devices))
+        .collect()
 }
 
-fn is_listed(
-    volume: &Volume,
-    mounts: &Option<Vec<VolumeMount>>,
-    devices: &Option<Vec<VolumeDevice>>,
-) -> bool {
-    mounts
-        .iter()
-        .flatten()
-        .any(|mount| mount.name == volume.name)
-        || devices
-            .iter()
-            .flatten()
-            .any(|device| device.name == volume.name)
+fn names<'a>(
+    mounts: &'a Option<Vec<VolumeMount>>,
+    devices: &'a Option<Vec<VolumeDevice>>,
+) -> BTreeSet<&'a str> {
+    let mounted = mounts.iter().flatten().map(|mount| mount.name.as_str());
+    let mapped = devices.iter().flatten().map(|device| device.name.as_str());
+    mounted.chain(mapped).collect()
 }

@@ -3,6 +3,7 @@
 mod cpu_manager;
 mod cri;
 mod failover;
+mod host_paths;
 mod lab;
 mod primary_network;
 mod runtimes;

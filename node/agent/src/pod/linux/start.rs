@@ -185,6 +185,10 @@ async fn try_start(
             .await
             .map_err(|problems| StartFailure::Config(problems.join("; ")))?;
     }
+    volumes::host_paths::recreate_missing(&context.directory, &context.pod, spec)
+        .await
+        .map_err(StartFailure::config)?;
+
     let name = spec.image.as_deref().unwrap_or_default();
     let image = stored(context, name).await.map_err(StartFailure::create)?;
     let namespace = context.pod.metadata.namespace.clone().unwrap_or_default();
