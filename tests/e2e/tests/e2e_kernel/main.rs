@@ -1,4 +1,4 @@
-//! Tests of features that need a Linux distribution's kernel: AppArmor, SELinux, NFS, and cgroup v2 without any v1
+//! Tests of features that need a Linux distribution's kernel: AppArmor, SELinux, NFS, NUMA, and cgroup v2 without any v1
 //! hierarchy. Debian's kernel runs in a QEMU virtual machine, which is the cluster's only node. The cluster's server
 //! runs outside the virtual machine.
 
