@@ -148,9 +148,15 @@ pub(crate) async fn prepare(
     selected: &[&Volume],
 ) -> Result<(), Vec<String>> {
     // Set up the volumes concurrently, because some of them may have to wait until they are attached to the node.
-    let all = selected
-        .iter()
-        .map(|volume| set_up(manager, directory, sources, volume));
+    // Host paths keep their order, because a `FileOrCreate` can need the directory of an earlier volume.
+    let host_path_queue = &tokio::sync::Mutex::new(());
+    let all = selected.iter().map(|volume| async move {
+        let _guard = match volume.host_path {
+            Some(_) => Some(host_path_queue.lock().await),
+            None => None,
+        };
+        set_up(manager, directory, sources, volume).await
+    });
     let results = join_all(all).await;
     let problems: Vec<String> = selected
         .iter()
