@@ -25,7 +25,7 @@ case "${1:-all}" in
     shift; scripts/setup.sh test; scripts/peers.sh kubernetes
     "$CARGO_TARGET_DIR/release/bench" scale --kubernetes "${TRIREME_PEERS:-$HOME/.cache/trireme/peers}/kubernetes" "$@"
     ;;
-  simulator) scripts/build.sh simulator; scripts/simulator-speed.sh 20 100; scripts/simulator-speed.sh 20 3; scripts/simulator-speed.sh 5 3 ;;
+  simulator) scripts/build.sh simulator; scripts/simulator-speed.sh 20; scripts/simulator-speed.sh 5 ;;
   scheduler) shift; "$CARGO_TARGET_DIR/release/bench" scheduler "$@" ;;
   node|agents)
     # Containers need root.

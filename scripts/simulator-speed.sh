@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Measures how much faster than real time `trireme simulate` runs on one core: 20 Services of 5 pods with sidecars and
 # mTLS, 100 requests per second, and the loss of a node, of the leader and of a zone.
-# Usage: scripts/simulator-speed.sh [CHAINS [SEEDS]]
+# Usage: scripts/simulator-speed.sh [CHAINS]
 # The Services form CHAINS call chains of equal length. With 20, the default, each request reaches one Service.
 set -euo pipefail
 simulation="${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}/release/simulation"
-chains=${1:-20} seeds=${2:-100} seconds=300
+chains=${1:-20} seconds=300
 cd "$(mktemp -d)"
 trap 'rm -r "$PWD"' EXIT
 echo '{apiVersion: security.istio.io/v1, kind: PeerAuthentication, metadata: {name: default}, spec: {mtls: {mode: STRICT}}}' > app.yaml
@@ -30,7 +30,9 @@ load: [$load]
 faults: [{type: node-loss, at: 30s, for: 40s}, {type: leader-loss, at: 100s, for: 40s}, {type: zone-loss, at: 170s, for: 40s}]
 expectations: [{service: app-1, successRate: 80%}]
 END
-start=$(date +%s%3N)
-taskset -c 0 "$simulation" simulate -f app.yaml --scenario scenario.yaml --seeds "$seeds" > output 2>&1 || { cat output; exit 1; }
-ms=$((($(date +%s%3N) - start) / seeds))
-echo "$((20 / chains)) Service(s) per request, $seeds seeds: $seconds simulated s in $ms ms including start-up, $((seconds * 1000 / ms)) times real time"
+for seed in 0 1 2; do
+  start=$(date +%s%3N)
+  taskset -c 0 "$simulation" simulate -f app.yaml --scenario scenario.yaml --seed $seed > output 2>&1 || { cat output; exit 1; }
+  ms=$(($(date +%s%3N) - start))
+  echo "$((20 / chains)) Service(s) per request, seed $seed: $seconds simulated s in $ms ms including start-up, $((seconds * 1000 / ms)) times real time"
+done
