@@ -60,8 +60,12 @@ pub fn process_of(uid: &str, command: &str) -> Result<PathBuf> {
 }
 
 impl Pods<'_> {
-    /// Returns the response with its headers, or curl's error.
     fn get(&self, path: &str) -> Result<String> {
+        self.get_with_header(path, "accept: application/json")
+    }
+
+    /// Returns the response with its headers, or curl's error.
+    fn get_with_header(&self, path: &str, header: &str) -> Result<String> {
         let mut command = Command::new("nsenter");
         command
             .arg(format!("--net={}", self.client.display()))
@@ -76,11 +80,7 @@ impl Pods<'_> {
                 "30",
             ]);
         let output = command
-            .args([
-                "-H",
-                "accept: application/json",
-                &format!("http://{}{path}", self.service),
-            ])
+            .args(["-H", header, &format!("http://{}{path}", self.service)])
             .output()?;
         Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
     }
@@ -177,6 +177,17 @@ impl Pods<'_> {
             ensure!(start.elapsed() >= Duration::from_secs(1), "the request was not delayed");
             Ok(())
         })?;
+        self.during(
+            "HTTPChaos",
+            "target: Request, port: 8080, path: /new, replace: {path: /headers, body: bmV3}",
+            || {
+                let encoding = "content-encoding: gzip";
+                contains(&self.get_with_header("/headers", encoding)?, encoding)?;
+                let replaced = self.get_with_header("/new", encoding)?.to_lowercase();
+                ensure!(!replaced.contains(encoding), "{replaced}");
+                contains(&replaced, "user-agent: curl")
+            },
+        )?;
         self.during(
             "HTTPChaos",
             "target: Response, port: 8080, replace: {code: 204}",
