@@ -212,6 +212,7 @@ pub fn run(job: Job, plans: Vec<SeedPlan>) -> Result<Recording> {
         if let Ok(result) = finished.try_recv() {
             break result?;
         }
+        sim.skip_idle_steps(Duration::from_millis(POLL_MS));
         sim.step()
             .map_err(|error| anyhow!("a simulated host failed: {error}"))?;
         world.apply_outages(sim, &mut applied);

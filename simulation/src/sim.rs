@@ -172,6 +172,14 @@ impl<'a> Sim<'a> {
         determinism::set_elapsed_ns(self.now_ns);
     }
 
+    /// Skips the steps that have no event, but not one that ends at a multiple of `interval`.
+    pub fn skip_idle_steps(&mut self, interval: Duration) {
+        let (event_ns, _) = with(|network| network.next());
+        let limit_ns = (self.now_ns + 1).next_multiple_of(interval.as_nanos() as u64);
+        let end_ns = event_ns.min(limit_ns).next_multiple_of(STEP_NS);
+        self.advance(end_ns.saturating_sub(STEP_NS));
+    }
+
     /// Runs all events of the next millisecond. Returns an error if a host's program failed.
     pub fn step(&mut self) -> Result<(), HostFailure> {
         let end_ns = self.now_ns + STEP_NS;

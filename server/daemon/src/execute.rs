@@ -7,7 +7,7 @@ mod time_slice;
 use futures_util::StreamExt;
 use trireme_api::LocalClient;
 use trireme_client::{Client, EventRecorder};
-use trireme_controllers::{Absent, Action, EventKind, Intent, Plan};
+use trireme_controllers::{Absent, Action, Intent, Plan};
 use trireme_model::kinds::Kinds;
 use trireme_model::meta;
 use trireme_state::Revision;
@@ -67,7 +67,8 @@ pub struct Executor {
     /// A gRPC client for this server, for reads and for actions that take several requests.
     pub client: Client,
     pub recorder: EventRecorder,
-    pub records_normal_events: bool,
+    /// Edits each plan before it is executed.
+    pub trim_plan: Option<fn(&mut Plan)>,
     pub deletion_pacer: Pacer,
 }
 
@@ -75,7 +76,11 @@ impl Executor {
     /// Executes the writes that a reconciliation planned. The writes are grouped into numbered stages, called waves. A
     /// wave starts only after all writes of the previous wave have succeeded. `running_plans` is the number of plans
     /// that the same controller is executing, including this one.
-    pub async fn execute(&self, kinds: &Kinds, plan: Plan, running_plans: usize) -> Outcome {
+    pub async fn execute(&self, kinds: &Kinds, mut plan: Plan, running_plans: usize) -> Outcome {
+        if let Some(trim) = self.trim_plan {
+            trim(&mut plan);
+        }
+
         // A plan with many writes must not block the other tasks of its runtime.
         let slice = TimeSlice::new();
         slice
@@ -152,9 +157,7 @@ impl Executor {
         match action::perform(self, kinds, controller, action).await {
             Ok(written) => {
                 tracing::debug!(controller, reason, "executed a controller action");
-                if let Some(event) = event
-                    && (self.records_normal_events || event.kind == EventKind::Warning)
-                {
+                if let Some(event) = event {
                     event::record(&self.recorder, controller, event, started_at);
                 }
                 Ok(written)

@@ -37,6 +37,7 @@ pub struct HeartbeatService {
     peers: Peers,
     state: Mutex<State>,
     has_waiting: Notify,
+    min_lease_interval: Duration,
 }
 
 /// Each map has at most one entry for each authenticated node.
@@ -54,6 +55,15 @@ impl HeartbeatService {
             peers,
             state: Mutex::default(),
             has_waiting: Notify::new(),
+            min_lease_interval: Duration::ZERO,
+        }
+    }
+
+    /// Lets the nodes of a small cluster renew their Leases less often, and send heartbeats as in a large one.
+    pub fn with_min_lease_interval(self, min_lease_interval: Duration) -> HeartbeatService {
+        HeartbeatService {
+            min_lease_interval,
+            ..self
         }
     }
 
@@ -68,7 +78,9 @@ impl HeartbeatService {
 
     /// Sets the size of the cluster, which determines how often nodes renew their Leases. `None` if it is unknown.
     pub fn set_node_count(&self, nodes: Option<usize>) {
-        let interval = nodes.map(lease_renew_interval).unwrap_or_default();
+        let interval = nodes
+            .map(|nodes| lease_renew_interval(nodes).max(self.min_lease_interval))
+            .unwrap_or_default();
         self.state().reply.lease_renew_seconds = interval.as_secs() as u32;
     }
 

@@ -44,8 +44,8 @@ pub struct LeaderInputs {
     pub disabled: Vec<Component>,
     /// The names of the controllers that do not run. The simulator omits those whose objects it never reads.
     pub omitted_controllers: &'static [&'static str],
-    /// If false, the controllers record only warnings.
-    pub records_normal_events: bool,
+    /// Lets the simulator remove the writes and Events that it never reads from each plan.
+    pub trim_plan: Option<fn(&mut trireme_controllers::Plan)>,
     pub shared_view: SharedView,
 }
 
@@ -189,7 +189,7 @@ async fn run_leader_tasks(
         local: api.local_client(user),
         client: client.clone(),
         recorder,
-        records_normal_events: inputs.records_normal_events,
+        trim_plan: inputs.trim_plan,
         deletion_pacer: Pacer::new(tokio::runtime::Handle::current()),
     });
     let writer = writer.with_sink(LocalSink(executor.local.clone()));

@@ -317,7 +317,7 @@ pub async fn run(
         nodes: options.nodes,
         disabled: options.disabled,
         omitted_controllers: &[],
-        records_normal_events: true,
+        trim_plan: None,
         shared_view,
     };
     let failure = tokio::select! {

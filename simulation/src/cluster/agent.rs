@@ -142,7 +142,7 @@ async fn run_agent(node: Rc<Node>) -> Exit {
 /// Returns false for the routine events of a pod, which would be most of a simulation's writes.
 fn can_be_symptom(event: &EventRecord) -> bool {
     match event.reason.as_str() {
-        "Pulled" | "Created" | "Started" => false,
+        "Pulled" | "Created" | "Started" | "SandboxChanged" => false,
         "Killing" | "Unhealthy" => {
             event.message.contains("probe") && !event.message.contains("refused")
         }

@@ -14,6 +14,8 @@ use tokio::task::{JoinSet, spawn_local};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use trireme_chaos::{Action, Fault};
+use trireme_model::ambient::PROXY_CONTAINER;
+use trireme_node_lifecycle::containers;
 use trireme_proxy::net::Accepted;
 use trireme_scenario::{Application, FaultType, Millis, ProbeHandling, SymptomKind};
 
@@ -72,7 +74,7 @@ pub async fn serve(sandbox: Rc<Sandbox>, cgroup: Rc<Cgroup>, terminate: Cancella
     });
 
     let startup = futures_util::future::join(
-        sleep(model.startup.duration()),
+        wait_for_startup(&sandbox),
         server.use_cpu(model.startup_cpu),
     );
     if terminate.run_until_cancelled(startup).await.is_none() {
@@ -98,6 +100,21 @@ pub async fn serve(sandbox: Rc<Sandbox>, cgroup: Rc<Cgroup>, terminate: Cancella
     drop(listener);
     closing.cancel();
     connections.join_all().await;
+}
+
+/// Waits for the application's startup time. Before the load starts, that time matters only if a probe can restart a
+/// container.
+async fn wait_for_startup(sandbox: &Sandbox) {
+    let world = &sandbox.node.world;
+    let pod = sandbox.pod();
+    let can_be_restarted = containers(&pod)
+        .iter()
+        .map(|entry| &entry.container)
+        .filter(|container| container.name != PROXY_CONTAINER)
+        .any(|container| container.liveness_probe.is_some() || container.startup_probe.is_some());
+    if can_be_restarted || world.has_started.is_cancelled() || world.job.suite.is_some() {
+        sleep(sandbox.model.startup.duration()).await;
+    }
 }
 
 impl Server {

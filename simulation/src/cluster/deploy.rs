@@ -13,12 +13,12 @@ use trireme_model::istio::mesh_config;
 use trireme_model::quantity::Quantity;
 use trireme_model::{kinds, meta, volumes};
 use trireme_scenario::{
-    GATEWAY_SERVICE, INJECT_LABEL, MESH_NAMESPACE, Profile, SymptomKind, WEBHOOK_KINDS,
+    GATEWAY_SERVICE, INJECT_LABEL, MESH_NAMESPACE, Profile, Source, SymptomKind, WEBHOOK_KINDS,
     pod_spec_pointer,
 };
 
 use super::topology::{LOAD_NODE, node_addresses};
-use super::{World, sidecar};
+use super::{World, sidecar, unused};
 use crate::scenarios::api;
 use crate::scenarios::driver::Driver;
 use crate::scenarios::load::LOAD_LABEL;
@@ -73,9 +73,8 @@ pub async fn deploy(world: &World, driver: &Driver) -> Result<bool> {
     create_stage(world, client, Stage::Cluster).await?;
     create_stage(world, client, Stage::Configuration).await?;
     create_gateway(world, client).await?;
-    for scope in sidecar::scopes(job) {
-        apply(client, &scope).await?;
-    }
+    let scopes = sidecar::scopes(job);
+    api::concurrently(scopes.iter().map(|scope| apply(client, scope))).await?;
     let load_pods = driver.create_load(Some(LOAD_NODE)).await?;
     sleep(STAGE_PAUSE).await;
     create_stage(world, client, Stage::Limits).await?;
@@ -89,7 +88,11 @@ pub async fn deploy(world: &World, driver: &Driver) -> Result<bool> {
     )
     .await;
     if shortfalls.is_empty() {
-        for workload in job.manifests.workloads() {
+        let has_deployment_status = unused::has_deployment_status(job);
+        let with_status = job.manifests.workloads().filter(|workload| {
+            has_deployment_status || meta::kind(workload.object) != "Deployment"
+        });
+        for workload in with_status {
             driver
                 .maintenance(world)
                 .wait_for_rollout(&workload)
@@ -166,17 +169,30 @@ async fn record_failed_start(world: &World, client: &Client, shortfall: &Shortfa
 
 async fn create_stage(world: &World, client: &Client, stage: Stage) -> Result<()> {
     let manifests = &world.job.manifests;
-    for source in manifests.in_creation_order() {
-        if Stage::of(meta::kind(&source.object), manifests.snapshot_of.is_some()) == stage {
-            let mut object = source.object.clone();
-            adapt(world, &mut object).with_context(|| source.location.clone())?;
-            apply(client, &object)
+    let is_snapshot = manifests.snapshot_of.is_some();
+    let sources: Vec<&Source> = manifests
+        .in_creation_order()
+        .filter(|source| Stage::of(meta::kind(&source.object), is_snapshot) == stage)
+        .collect();
+    // Helm also creates the workloads of one kind concurrently.
+    let batches = sources.chunk_by(|one, other| {
+        stage == Stage::Workloads && meta::kind(&one.object) == meta::kind(&other.object)
+    });
+    for batch in batches {
+        api::concurrently(batch.iter().map(async |source| {
+            create(world, client, source.object.clone())
                 .await
-                .with_context(|| source.location.clone())?;
-        }
+                .with_context(|| source.location.clone())
+        }))
+        .await?;
     }
     sleep(STAGE_PAUSE).await;
     Ok(())
+}
+
+async fn create(world: &World, client: &Client, mut object: Value) -> Result<()> {
+    adapt(world, &mut object)?;
+    apply(client, &object).await
 }
 
 fn adapt(world: &World, object: &mut Value) -> Result<()> {

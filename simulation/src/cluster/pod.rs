@@ -25,7 +25,7 @@ use super::container::{self, Container, RUNTIME_LATENCY};
 use super::network::Sandbox;
 use super::node::Node;
 use super::topology::node_host;
-use super::{enrollment, probe, sidecar};
+use super::{enrollment, probe, sidecar, unused};
 use crate::scenarios::job::Suite;
 
 /// A pod's files on its node. They survive a power loss.
@@ -335,6 +335,9 @@ impl PodBackend for SimulatedPod {
     }
 
     fn sync(&mut self, _: &mut PodState, status: &mut PodStatus) -> Option<Timestamp> {
+        if self.host.node.world.job.suite.is_none() {
+            unused::trim_status(status);
+        }
         if self.resources.node_proxy.borrow().is_some() {
             status
                 .conditions

@@ -38,6 +38,8 @@ use crate::sim::{self, Exit, TcpListener, TcpStream};
 pub const HISTORY: Duration = Duration::from_secs(30);
 /// Exceeds the duration of most scenarios.
 const INTEGRITY_CHECK_INTERVAL_MS: u64 = 3_600_000;
+/// That of the largest clusters. Frequent renewals would be half of the work of an idle cluster.
+const LEASE_INTERVAL: Duration = Duration::from_secs(60);
 const LOOPBACK: &str = "127.0.0.1";
 
 pub struct Credentials {
@@ -157,10 +159,15 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
     let tls = world.credentials.client_tls.clone();
     let dialer = dialer(member.name.clone());
     let ca = world.credentials.ca.clone();
-    let heartbeats = Arc::new(HeartbeatService::new(
+    let tests_trireme = world.job.suite.is_some();
+    let mut heartbeats = HeartbeatService::new(
         replica.clone(),
         Peers::with_dialer(tls.clone(), dialer.clone()),
-    ));
+    );
+    if !tests_trireme {
+        heartbeats = heartbeats.with_min_lease_interval(LEASE_INTERVAL);
+    }
+    let heartbeats = Arc::new(heartbeats);
     tokio::spawn(heartbeats.clone().run_relay());
 
     let mut api = server::api_config(server, replica.clone())?;
@@ -174,7 +181,6 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
     api.node_tls = Arc::new(tls.clone());
     api.node_dialer = node_dialer(&world.job.manifests);
     api.add_ons = true;
-    let tests_trireme = world.job.suite.is_some();
     api.trim = if tests_trireme {
         None
     } else {
@@ -233,7 +239,7 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
         } else {
             unused::CONTROLLERS
         },
-        records_normal_events: tests_trireme,
+        trim_plan: unused::plan_trimmer(&world.job),
         shared_view: Default::default(),
     };
     spawn_local(server::serve_clients(

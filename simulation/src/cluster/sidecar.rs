@@ -175,7 +175,8 @@ pub fn sample(sandbox: &Sandbox) {
         let ejected = cluster
             .detector()
             .map(|detector| (EJECTED_HOSTS, detector.ejected().into()));
-        for (name, value) in cluster.stats.iter().chain(ejected) {
+        let statistics = cluster.stats.iter().chain(ejected);
+        for (name, value) in statistics.filter(|(_, value)| *value > 0) {
             let statistic = ClusterStatistic {
                 cluster: &cluster.config.name,
                 name,

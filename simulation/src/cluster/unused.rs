@@ -1,9 +1,14 @@
 //! The objects and fields that a simulation of an application omits, because nothing reads them. They would be most of
 //! the bytes that the servers write, replicate and decode. Tests of Trireme itself keep all of them.
 
+use k8s_openapi::api::core::v1::PodStatus;
 use serde_json::Value;
+use trireme_controllers::{Action, EventKind, Plan};
 use trireme_model::ambient::PROXY_CONTAINER;
-use trireme_model::meta;
+use trireme_model::{kinds, meta};
+use trireme_scenario::FaultType;
+
+use crate::scenarios::job::Job;
 
 /// The controllers whose results affect neither pods nor requests.
 pub const CONTROLLERS: &[&str] = &[
@@ -16,6 +21,18 @@ pub const CONTROLLERS: &[&str] = &[
 const CONTAINER_FIELDS: [&str; 4] = ["env", "envFrom", "volumeMounts", "securityContext"];
 /// The kinds of volumes that are files written by the agent. The `wiring` check verifies their sources.
 const FILE_VOLUMES: [&str; 4] = ["configMap", "secret", "projected", "downwardAPI"];
+/// The annotations for other tools, which sidecar injection adds to every pod.
+const ANNOTATION_PREFIXES: [&str; 3] = [
+    "kubectl.kubernetes.io/default-",
+    "prometheus.io/",
+    "sidecar.istio.io/status",
+];
+/// The conditions that only describe a pod's progress towards `Ready`.
+const PROGRESS_CONDITIONS: [&str; 3] = [
+    "PodReadyToStartContainers",
+    "Initialized",
+    "ContainersReady",
+];
 
 /// Removes the unused fields of a new pod. Admission has already seen them.
 pub fn trim(object: &mut Value) {
@@ -23,6 +40,13 @@ pub fn trim(object: &mut Value) {
         return;
     }
 
+    if let Some(Value::Object(annotations)) = object["metadata"].get_mut("annotations") {
+        annotations.retain(|name, _| {
+            !ANNOTATION_PREFIXES
+                .iter()
+                .any(|prefix| name.starts_with(prefix))
+        });
+    }
     for (field, value) in meta::map_mut(&mut object["spec"]) {
         match (field.as_str(), value) {
             ("containers" | "initContainers", Value::Array(containers)) => {
@@ -44,4 +68,76 @@ fn trim_container(container: &mut Value) {
     if stays_ready {
         fields.remove("readinessProbe");
     }
+}
+
+/// Removes the unused fields of the status that an agent reports. No fault resizes a pod, so its resources are always
+/// those of its spec.
+pub fn trim_status(status: &mut PodStatus) {
+    status.allocated_resources = None;
+    status.resources = None;
+    status.observed_generation = None;
+
+    if let Some(conditions) = &mut status.conditions {
+        conditions.retain(|condition| !PROGRESS_CONDITIONS.contains(&condition.type_.as_str()));
+        for condition in conditions {
+            condition.observed_generation = None;
+        }
+    }
+
+    let containers = status
+        .container_statuses
+        .iter_mut()
+        .chain(&mut status.init_container_statuses)
+        .flatten();
+    for container in containers {
+        container.allocated_resources = None;
+        container.resources = None;
+        container.container_id = None;
+    }
+}
+
+/// Returns the function that removes the unused writes from the plans of a job's controllers.
+pub fn plan_trimmer(job: &Job) -> Option<fn(&mut Plan)> {
+    if job.suite.is_some() {
+        None
+    } else if has_deployment_status(job) {
+        Some(remove_routine_events)
+    } else {
+        Some(|plan| {
+            remove_routine_events(plan);
+            remove_deployment_status(plan);
+        })
+    }
+}
+
+/// Returns false if every Deployment keeps one ReplicaSet of a constant size. No decision then depends on the status of
+/// either, so it is not written.
+pub fn has_deployment_status(job: &Job) -> bool {
+    let has_rollout = job
+        .scenario
+        .faults
+        .iter()
+        .any(|fault| fault.fault_type == FaultType::Rollout);
+    let has_kind = |kind| job.manifests.of_kind(kind).next().is_some();
+    job.suite.is_some()
+        || has_rollout
+        || has_kind("HorizontalPodAutoscaler")
+        || has_kind("ReplicaSet")
+}
+
+fn remove_routine_events(plan: &mut Plan) {
+    for intent in &mut plan.intents {
+        intent
+            .event
+            .take_if(|event| event.kind != EventKind::Warning || event.reason == "NodeNotReady");
+    }
+}
+
+fn remove_deployment_status(plan: &mut Plan) {
+    plan.intents.retain(|intent| match &intent.action {
+        Action::UpdateStatus { kind, .. } => {
+            kind != kinds::DEPLOYMENT && kind != kinds::REPLICA_SET
+        }
+        _ => true,
+    });
 }

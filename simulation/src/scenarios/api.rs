@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde_json::Value;
 use tokio::time::sleep;
 use trireme_model::kinds::{Kind, Kinds};
@@ -10,6 +11,7 @@ use trireme_model::meta;
 
 /// The interval between two attempts of a request, and between two checks of a condition.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// The attempts of a request last long enough for a leader election.
 const MAX_ATTEMPTS: u32 = 30;
 
@@ -50,4 +52,15 @@ pub fn condition<'a>(object: &'a Value, condition_type: &str) -> &'a Value {
 /// Returns true if a pod or a node is ready, and is not being deleted.
 pub fn is_ready(object: &Value) -> bool {
     condition(object, "Ready")["status"] == "True" && meta::deletion_timestamp(object).is_none()
+}
+
+/// Runs requests concurrently, so that their writes share Raft rounds. Returns their results, or the first error, in
+/// the order of the requests.
+pub async fn concurrently<T>(
+    requests: impl Iterator<Item = impl Future<Output = Result<T>>>,
+) -> Result<Vec<T>> {
+    stream::iter(requests)
+        .buffered(MAX_CONCURRENT_REQUESTS)
+        .try_collect()
+        .await
 }

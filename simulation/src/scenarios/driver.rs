@@ -11,6 +11,7 @@ use trireme_client::{Change, Client, Informer, InformerOptions};
 use trireme_model::{kinds, meta};
 use trireme_scenario::{Check, FaultType, Millis, PlannedFault, Second, SymptomKind};
 
+use super::api;
 use super::created::CreatedObjects;
 use super::experiments::Experiment;
 use super::job::Job;
@@ -98,7 +99,7 @@ impl Driver {
     /// Creates a pod for each entry of the load, and returns their names. Only a simulation has a `node` for them.
     pub async fn create_load(&self, node: Option<&str>) -> Result<Vec<String>> {
         let job = &self.job;
-        let mut pod_names = Vec::new();
+        let mut pods = Vec::new();
         for (index, load) in job.scenario.load.iter().enumerate() {
             let mut generator = LoadGenerator {
                 index,
@@ -123,14 +124,16 @@ impl Driver {
                 generator.has_sidecar = job.manifests.is_meshed(backend).then_some(true);
             }
 
-            let pod = self
-                .created
-                .create(kinds::POD, "scenario-load", generator.pod())
-                .await
-                .context("failed to create a load generator")?;
-            pod_names.push(pod.name);
+            pods.push(generator.pod());
         }
-        Ok(pod_names)
+
+        let creations = pods
+            .into_iter()
+            .map(|pod| self.created.create(kinds::POD, "scenario-load", pod));
+        let created = api::concurrently(creations)
+            .await
+            .context("failed to create a load generator")?;
+        Ok(created.into_iter().map(|pod| pod.name).collect())
     }
 
     /// Warms the application up, and [measures](Driver::measure) it.

@@ -63,6 +63,74 @@ fn skipping_idle_time_keeps_the_success_rate() {
     );
 }
 
+/// Returns the times in milliseconds of a run's events that end with `suffix`.
+fn event_times(report: &Value, suffix: &str) -> Vec<u64> {
+    let events = report["simulated"]["timeline"]["events"]
+        .as_array()
+        .unwrap();
+    events
+        .iter()
+        .filter(|event| event["text"].as_str().unwrap().ends_with(suffix))
+        .map(|event| {
+            event["at"]
+                .as_str()
+                .unwrap()
+                .trim_end_matches("ms")
+                .parse()
+                .unwrap()
+        })
+        .collect()
+}
+
+#[test]
+fn only_a_lost_node_is_detected_and_within_the_grace_period() {
+    // The times cover one period of the heartbeats.
+    for at_ms in (20_000..23_000).step_by(500) {
+        let scenario = format!(
+            "{{duration: 1m, nodes: [{{zone: a}}, {{zone: b}}],
+              faults: [{{type: leader-loss, at: 1s}}, {{type: zone-loss, target: a, at: {at_ms}ms}}],
+              expectations: [{{service: web, latencyP99: 1m}}]}}"
+        );
+        let report = Workspace::new(APPLICATION, &scenario).simulate("", 0);
+        let times = event_times(&report, "is not ready");
+        let expected = at_ms + 7_400..at_ms + 10_700;
+        assert!(
+            times.len() == 1 && expected.contains(&times[0]),
+            "{at_ms}: {times:?}"
+        );
+    }
+}
+
+#[test]
+fn omitting_the_status_of_deployments_keeps_the_time_of_a_replacement() {
+    let ready_at = |other_fault: &str| {
+        let scenario = format!(
+            "{{duration: 1m, applications: {{web: {{startup: 9s}}}},
+              faults: [{{type: pod-kill, target: web, at: 1s}}, {other_fault}]}}"
+        );
+        event_times(
+            &Workspace::new(APPLICATION, &scenario).simulate("", 0),
+            "is ready",
+        )[0]
+    };
+    let without_status = ready_at("");
+    let with_status = ready_at("{type: rollout, target: web, at: 20s}");
+    assert!(
+        without_status > 10_000 && without_status.abs_diff(with_status) < 100,
+        "{without_status} and {with_status}"
+    );
+}
+
+#[test]
+fn a_slow_first_start_fails_the_probes_that_restart_a_container() {
+    for probe in ["livenessProbe", "startupProbe"] {
+        let manifests = APPLICATION.replace("readinessProbe", probe);
+        let scenario = "{applications: {web: {startup: 30s}}, faults: []}";
+        let report = Workspace::new(&manifests, scenario).simulate("", 1);
+        assert!(report["findings"].to_string().contains(probe), "{probe}");
+    }
+}
+
 #[test]
 fn a_single_writer_is_never_told_to_scale() {
     let database = single_replica().replace("image: web", "image: mysql:8");
