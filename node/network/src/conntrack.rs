@@ -1,11 +1,12 @@
-//! Deletes stale UDP conntrack entries whose endpoint was removed, as kube-proxy does. It uses ctnetlink directly, so
-//! the `conntrack` tool is not required.
+//! Deletes the conntrack entries that would lead clients to removed endpoints. It uses ctnetlink directly, so the
+//! `conntrack` tool is not required.
 
-use std::net::Ipv4Addr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::netfilter::{Messages, NLM_F_ACK, NLM_F_DUMP, Netfilter};
+use crate::netfilter::{Messages, NLM_F_ACK, NLM_F_DUMP, Netfilter, attribute};
 use crate::netlink::attributes;
-use crate::{Address, NetworkError};
+use crate::{Address, NetworkError, Protocol};
 
 /// Constants from `linux/netfilter/nfnetlink_conntrack.h`.
 const NFNL_SUBSYS_CTNETLINK: u16 = 1;
@@ -13,6 +14,8 @@ const IPCTNL_MSG_CT_GET: u16 = 1;
 const IPCTNL_MSG_CT_DELETE: u16 = 2;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
+const CTA_STATUS_MASK: u16 = 26;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 /// The conntrack netlink attribute types for source and destination addresses, each as `[IPv4, IPv6]`. The kernel names
@@ -24,12 +27,42 @@ const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
 const NESTED: u16 = libc::NLA_F_NESTED as u16;
-const UDP: u8 = 17;
+/// Status bits from `linux/netfilter/nf_conntrack_common.h`.
+const IPS_SEEN_REPLY: u32 = 1 << 1;
+const IPS_DST_NAT: u32 = 1 << 5;
 
-/// A UDP conntrack entry. It holds the client's address and port, the destination before DNAT, and the source of the
+/// Selects the entries of a protocol in which the bits of `status_mask` equal `status`.
+#[derive(Clone, Copy)]
+struct Selector {
+    protocol: Protocol,
+    status: u32,
+    status_mask: u32,
+}
+
+const ALL_UDP: Selector = Selector {
+    protocol: Protocol::Udp,
+    status: 0,
+    status_mask: 0,
+};
+const UNANSWERED_TCP: Selector = Selector {
+    protocol: Protocol::Tcp,
+    status: IPS_DST_NAT,
+    status_mask: IPS_DST_NAT | IPS_SEEN_REPLY,
+};
+
+/// One endpoint of a Service's address and port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Translation {
+    /// `None` for a node port, which has all addresses of the node.
+    pub address: Option<IpAddr>,
+    pub port: u16,
+    pub endpoint: SocketAddr,
+}
+
+/// A conntrack entry. It holds the client's address and port, the destination before DNAT, and the source of the
 /// replies, which is the destination after DNAT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UdpFlow<A = Ipv4Addr> {
+pub struct Flow<A = Ipv4Addr> {
     pub client: A,
     pub client_port: u16,
     pub destination: A,
@@ -38,10 +71,53 @@ pub struct UdpFlow<A = Ipv4Addr> {
     pub reply_source_port: u16,
 }
 
+impl<A: Address> Flow<A> {
+    fn uses_any(&self, translations: &BTreeSet<Translation>) -> bool {
+        [Some(self.destination.into()), None]
+            .into_iter()
+            .any(|address| {
+                translations.contains(&Translation {
+                    address,
+                    port: self.destination_port,
+                    endpoint: SocketAddr::new(self.reply_source.into(), self.reply_source_port),
+                })
+            })
+    }
+}
+
 /// Deletes the UDP conntrack entries of one IP family for which `stale` returns true, and returns the number of deleted
 /// entries. The next packet of an affected flow is evaluated against the current nftables rules.
 pub fn delete_stale_udp<A: Address>(
-    stale: impl Fn(&UdpFlow<A>) -> bool,
+    stale: impl Fn(&Flow<A>) -> bool,
+) -> Result<usize, NetworkError> {
+    delete(ALL_UDP, &stale)
+}
+
+/// Deletes the entries of the TCP connections that `removed` endpoints have never answered, and returns their number.
+/// Such an entry lasts two minutes, and sends each new connection with the same source port to the same endpoint.
+/// Established connections are kept, so that they can finish.
+///
+/// The kernel scans its whole table, so the caller must limit the rate of calls.
+pub fn delete_unanswered_tcp(removed: &BTreeSet<Translation>) -> Result<usize, NetworkError> {
+    let mut deleted = 0;
+    if removed
+        .iter()
+        .any(|translation| translation.endpoint.is_ipv4())
+    {
+        deleted += delete::<Ipv4Addr>(UNANSWERED_TCP, &|flow| flow.uses_any(removed))?;
+    }
+    if removed
+        .iter()
+        .any(|translation| translation.endpoint.is_ipv6())
+    {
+        deleted += delete::<Ipv6Addr>(UNANSWERED_TCP, &|flow| flow.uses_any(removed))?;
+    }
+    Ok(deleted)
+}
+
+fn delete<A: Address>(
+    selector: Selector,
+    stale: &dyn Fn(&Flow<A>) -> bool,
 ) -> Result<usize, NetworkError> {
     let mut netfilter =
         Netfilter::open().map_err(NetworkError::netlink("open a conntrack netlink socket"))?;
@@ -52,11 +128,18 @@ pub fn delete_stale_udp<A: Address>(
         NLM_F_DUMP,
         A::FAMILY_NUMBER,
         0,
-        |_| {},
+        |bytes| {
+            // Kernels before 5.15 ignore this filter, so `read_flow` also applies it.
+            if selector.status_mask != 0 {
+                attribute(bytes, CTA_STATUS, &selector.status.to_be_bytes());
+                attribute(bytes, CTA_STATUS_MASK, &selector.status_mask.to_be_bytes());
+            }
+        },
     );
     netfilter
         .dump(&request, |body| {
-            if let Some((flow, original)) = body.get(4..).and_then(read_flow)
+            if let Some((flow, original)) =
+                body.get(4..).and_then(|entry| read_flow(entry, selector))
                 && stale(&flow)
             {
                 found.push(original.to_vec());
@@ -73,7 +156,7 @@ pub fn delete_stale_udp<A: Address>(
             A::FAMILY_NUMBER,
             0,
             |bytes| {
-                crate::netfilter::attribute(bytes, CTA_TUPLE_ORIG | NESTED, original);
+                attribute(bytes, CTA_TUPLE_ORIG | NESTED, original);
             },
         );
         match netfilter.transact(&request, request.sequence) {
@@ -86,13 +169,18 @@ pub fn delete_stale_udp<A: Address>(
     Ok(deleted)
 }
 
-/// Parses a UDP conntrack entry. Also returns the raw original tuple, which identifies the entry for deletion.
-fn read_flow<A: Address>(body: &[u8]) -> Option<(UdpFlow<A>, &[u8])> {
+/// Parses an entry if it is selected. Also returns the raw original tuple, which identifies the entry for deletion.
+fn read_flow<A: Address>(body: &[u8], selector: Selector) -> Option<(Flow<A>, &[u8])> {
+    let (_, status) = attributes(body).find(|(kind, _)| *kind == CTA_STATUS)?;
+    if u32::from_be_bytes(status.try_into().ok()?) & selector.status_mask != selector.status {
+        return None;
+    }
+
     let (_, original) = attributes(body).find(|(kind, _)| *kind == CTA_TUPLE_ORIG)?;
     let (_, reply) = attributes(body).find(|(kind, _)| *kind == CTA_TUPLE_REPLY)?;
-    let original_tuple = read_tuple(original)?;
-    let reply_tuple = read_tuple(reply)?;
-    let flow = UdpFlow {
+    let original_tuple = read_tuple(original, selector.protocol)?;
+    let reply_tuple = read_tuple(reply, selector.protocol)?;
+    let flow = Flow {
         client: original_tuple.source,
         client_port: original_tuple.source_port,
         destination: original_tuple.destination,
@@ -110,7 +198,7 @@ struct Tuple<A> {
     destination_port: u16,
 }
 
-fn read_tuple<A: Address>(bytes: &[u8]) -> Option<Tuple<A>> {
+fn read_tuple<A: Address>(bytes: &[u8], protocol: Protocol) -> Option<Tuple<A>> {
     let part = |attribute_kind: u16| {
         attributes(bytes)
             .find(|(kind, _)| *kind == attribute_kind)
@@ -127,7 +215,7 @@ fn read_tuple<A: Address>(bytes: &[u8]) -> Option<Tuple<A>> {
             .find(|(kind, _)| *kind == attribute_kind)
             .map(|(_, value)| value)
     };
-    if number(CTA_PROTO_NUM)?.first() != Some(&UDP) {
+    if number(CTA_PROTO_NUM)?.first() != Some(&protocol.number()) {
         return None;
     }
 

@@ -2,11 +2,13 @@
 //! elements of the changed rules are recomputed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::ServiceRule;
 use super::desired::{Desired, Key, Value, members};
+use super::{Protocol, ServiceRule};
 use crate::Address;
+use crate::conntrack::Translation;
 
 /// The nftables elements to remove and to add in order to update the Service table. An element whose value changes is
 /// in both lists.
@@ -26,6 +28,31 @@ impl<A: Address> Difference<A> {
     pub fn all(&self) -> impl Iterator<Item = &(Key<A>, Value<A>)> {
         self.removed.iter().chain(&self.added)
     }
+
+    /// Returns the removed TCP endpoints, without those that only get another index.
+    pub fn removed_tcp_endpoints(&self) -> BTreeSet<Translation> {
+        let mut removed = BTreeSet::new();
+        removed.extend(self.removed.iter().filter_map(tcp_translation));
+        for translation in self.added.iter().filter_map(tcp_translation) {
+            removed.remove(&translation);
+        }
+        removed
+    }
+}
+
+fn tcp_translation<A: Address>(element: &(Key<A>, Value<A>)) -> Option<Translation> {
+    let (
+        Key::Endpoint(frontend, _) | Key::MarkedEndpoint(frontend, _),
+        Value::Endpoint(address, port),
+    ) = *element
+    else {
+        return None;
+    };
+    (frontend.protocol == Protocol::Tcp).then(|| Translation {
+        address: frontend.address.map(Into::into),
+        port: frontend.port,
+        endpoint: SocketAddr::new(address.into(), port),
+    })
 }
 
 /// Returns the elements of `one` that are missing from `other` or have a different value there.

@@ -28,11 +28,11 @@ mod loopback;
 mod table;
 
 use std::borrow::Borrow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use crate::conntrack::{self, UdpFlow};
+use crate::conntrack::{self, Flow, Translation};
 use crate::elements::{self, Element, MAX_BATCH_ELEMENTS};
 use crate::{Address, Cidr, NetworkError, nft};
 use desired::{Desired, Frontend, Key, Value};
@@ -156,6 +156,8 @@ pub struct SyncReport {
     /// The error message, if deleting stale UDP conntrack entries failed. Existing UDP flows may then still reach
     /// endpoints that were removed.
     pub flush_failed: Option<String>,
+    /// The input for [`conntrack::delete_unanswered_tcp`], which is too slow for every sync.
+    pub removed_tcp_endpoints: BTreeSet<Translation>,
     /// One message for each address and port of a Service rule that was skipped because another rule already uses that
     /// address and port.
     pub conflicts: Vec<String>,
@@ -258,10 +260,11 @@ impl<A: Address> ServiceRules<A> {
             chains,
         }) = self.applied.take()
         else {
-            return self.rebuild(Desired::new(rules));
+            return self.rebuild(Desired::new(rules), BTreeSet::new());
         };
         let source_filters = desired.source_filters.clone();
         let difference = desired.update(rules);
+        let removed_tcp_endpoints = difference.removed_tcp_endpoints();
         let removed = &difference.removed;
         let added = &difference.added;
         let needed = Chains::for_all(added.iter().filter_map(|(_, value)| value.chain()));
@@ -269,7 +272,7 @@ impl<A: Address> ServiceRules<A> {
             || !chains.covers(&needed)
             || source_filters != desired.source_filters
         {
-            return self.rebuild(desired);
+            return self.rebuild(desired, removed_tcp_endpoints);
         }
 
         if (!removed.is_empty() || !added.is_empty())
@@ -279,12 +282,13 @@ impl<A: Address> ServiceRules<A> {
             // The incremental update failed, most likely because another process modified the nftables table. Rebuild
             // the whole table.
             tracing::warn!(%error, "failed to update Service maps, rebuilding the table");
-            return self.rebuild(desired);
+            return self.rebuild(desired, removed_tcp_endpoints);
         }
 
         let mut report = SyncReport {
             added: added.len(),
             removed: removed.len(),
+            removed_tcp_endpoints,
             conflicts: desired.conflicts.clone(),
             ..SyncReport::default()
         };
@@ -295,7 +299,11 @@ impl<A: Address> ServiceRules<A> {
         Ok(report)
     }
 
-    fn rebuild(&mut self, desired: Desired<A>) -> Result<SyncReport, NetworkError> {
+    fn rebuild(
+        &mut self,
+        desired: Desired<A>,
+        removed_tcp_endpoints: BTreeSet<Translation>,
+    ) -> Result<SyncReport, NetworkError> {
         let elements = &desired.elements;
         let source_filters = &desired.source_filters;
         let chains = Chains::for_all(elements.values().filter_map(Value::chain));
@@ -332,6 +340,7 @@ impl<A: Address> ServiceRules<A> {
         let mut report = SyncReport {
             rebuilt: true,
             added: elements.len(),
+            removed_tcp_endpoints,
             conflicts: desired.conflicts.clone(),
             ..SyncReport::default()
         };
@@ -349,7 +358,7 @@ impl<A: Address> ServiceRules<A> {
         elements: &BTreeMap<Key<A>, Value<A>>,
         report: &mut SyncReport,
     ) {
-        let stale = |flow: &UdpFlow<A>| {
+        let stale = |flow: &Flow<A>| {
             let front = |address| Frontend {
                 address,
                 protocol: Protocol::Udp,

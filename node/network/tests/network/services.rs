@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use trireme_network::{
     Affinity, Endpoint, NodeRoutes, PeerRoute, Protocol, ServiceRule, ServiceRules,
-    ServiceRulesConfig, run_in, topology,
+    ServiceRulesConfig, conntrack, run_in, topology,
 };
 
 use crate::lab::{
@@ -654,6 +654,66 @@ fn udp_flows_follow_endpoint_changes() {
     let report = two.first.run(|| kernel.sync(&[echo])).unwrap();
     assert_eq!(report.flushed_flows, 0);
     assert_eq!(query(&inside, "10.43.0.10", 80), "c");
+}
+
+#[test]
+fn a_reused_source_port_leaves_a_removed_tcp_endpoint() {
+    if !require_root() {
+        return;
+    }
+    for affinity in [Affinity::None, Affinity::ClientIp { timeout_s: 100 }] {
+        let two = two_nodes();
+        let mut kernel = rules(&two.first, "10.42.0.0/24");
+        let mut sync = |endpoints: &[(&str, bool)]| {
+            let rule = ServiceRule {
+                node_port: Some(30080),
+                affinity,
+                ..service("web", "10.43.0.10", endpoints)
+            };
+            two.first
+                .run(|| kernel.sync(&[rule]))
+                .unwrap()
+                .removed_tcp_endpoints
+        };
+        let delete = |removed| {
+            two.first
+                .run(|| conntrack::delete_unanswered_tcp(&removed))
+                .unwrap()
+        };
+        let clients = [
+            (&two.a, "10.43.0.10", 80),
+            (&two.outside, "10.99.0.2", 30080),
+        ];
+        let assert_unanswered = || {
+            for (client, address, port) in clients {
+                let connect = || {
+                    // The client has only one source port.
+                    std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "40000 40000")
+                        .unwrap();
+                    TcpStream::connect_timeout(
+                        &(ip(address), port).into(),
+                        Duration::from_millis(200),
+                    )
+                };
+                assert!(run_in(client, connect).unwrap().is_err());
+            }
+        };
+
+        let lost = ("10.42.1.99", false);
+        let healthy = ("10.42.0.3", true);
+        sync(&[lost]);
+        assert_unanswered();
+        assert!(sync(&[healthy, lost]).is_empty());
+        let removed = sync(&[healthy]);
+        assert_unanswered();
+
+        assert_eq!(delete(removed), clients.len());
+        for (client, address, port) in clients {
+            assert_eq!(call(client, address, port).unwrap().0, "b");
+        }
+        // The entries of answered connections stay.
+        assert_eq!(delete(sync(&[])), 0);
+    }
 }
 
 #[test]

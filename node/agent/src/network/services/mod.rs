@@ -8,6 +8,7 @@ pub(crate) mod host_port;
 mod rule_cache;
 pub(crate) mod topology;
 mod trigger_times;
+mod unanswered;
 
 use crate::context::metrics;
 use crate::host::conntrack;
@@ -338,6 +339,7 @@ async fn sync_rules_loop(
         pod_network: !config.network.has_pod_network,
         services: !config.network.has_service_rules,
     };
+    let removed_endpoints = unanswered::start();
     let mut observed_changes = 0;
     let ipv4_config = pod_cidr.and_then(|pod_cidr| ipv4_config(&network, pod_cidr));
     loop {
@@ -392,6 +394,10 @@ async fn sync_rules_loop(
                 Ok(Ok(reports)) => {
                     record_sync(&network, &reports);
                     view.trigger_times.observe(&mut observed_changes);
+                    for report in reports {
+                        // The task outlives its sender.
+                        let _ = removed_endpoints.send(report.removed_tcp_endpoints);
+                    }
                 }
                 Ok(Err(error)) => {
                     tracing::error!(%error, "failed to sync Service rules");
