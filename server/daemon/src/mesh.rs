@@ -51,9 +51,12 @@ const UNUSED_POD_FIELDS: Skip<'static> = Skip(&[
     (
         "status",
         Skip(&[
+            ("allocatedResources", Skip::FIELD),
             ("conditions", UNUSED_CONDITION_FIELDS),
             ("containerStatuses", Skip::FIELD),
             ("hostIPs", Skip::FIELD),
+            ("initContainerStatuses", Skip::FIELD),
+            ("resources", Skip::FIELD),
             ("startTime", Skip::FIELD),
         ]),
     ),
@@ -64,7 +67,15 @@ const UNUSED_CONDITION_FIELDS: Skip<'static> = Skip(&[
 ]);
 const UNUSED_CONTAINER_FIELDS: Skip<'static> = Skip(&[
     ("env", Skip::FIELD),
+    ("image", Skip::FIELD),
+    ("imagePullPolicy", Skip::FIELD),
+    ("livenessProbe", Skip::FIELD),
+    ("readinessProbe", Skip::FIELD),
     ("resources", Skip::FIELD),
+    ("securityContext", Skip::FIELD),
+    ("startupProbe", Skip::FIELD),
+    ("terminationMessagePath", Skip::FIELD),
+    ("terminationMessagePolicy", Skip::FIELD),
     ("volumeMounts", Skip::FIELD),
 ]);
 
