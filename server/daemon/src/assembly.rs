@@ -14,7 +14,7 @@ use trireme_api::{Api, ApiConfig, ConfigError};
 use trireme_server_xds::{Ads, MeshSource, Registry};
 
 pub use crate::heartbeats::{HeartbeatEndpoint, HeartbeatService};
-pub use crate::leader_tasks::{LeaderInputs, supervise_leader_tasks};
+pub use crate::leader_tasks::{API_SERVICE_CONTROLLER, LeaderInputs, supervise_leader_tasks};
 pub use crate::peers::Peers;
 pub use crate::threads::use_single_thread;
 use crate::{compaction, mesh, workload_certs};

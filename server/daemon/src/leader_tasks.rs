@@ -24,6 +24,9 @@ use crate::threads::resume_panic;
 use crate::token::TokenRestrictions;
 use crate::{conditions, token};
 
+/// The name by which [`LeaderInputs::omitted_controllers`] refers to the task that maintains APIServices.
+pub const API_SERVICE_CONTROLLER: &str = "apiservice-controller";
+
 /// What the leader's tasks need from the rest of the server.
 #[derive(Clone)]
 pub struct LeaderInputs {
@@ -210,10 +213,15 @@ async fn run_leader_tasks(
             chaos.await
         }
     };
+    let api_services = async {
+        if !inputs.omitted_controllers.contains(&API_SERVICE_CONTROLLER) {
+            api.run_api_service_controller(&ca_pem, &writing).await
+        }
+    };
     tokio::join!(
         writing.run_until_cancelled(writer.run()),
         writing.run_until_cancelled(chaos),
-        api.run_api_service_controller(&ca_pem, &writing),
+        api_services,
         crate::jwks::run(
             api.clone(),
             client.clone(),

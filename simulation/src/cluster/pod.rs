@@ -334,9 +334,13 @@ impl PodBackend for SimulatedPod {
         }
     }
 
-    fn sync(&mut self, _: &mut PodState, status: &mut PodStatus) -> Option<Timestamp> {
-        if self.host.node.world.job.suite.is_none() {
+    fn sync(&mut self, state: &mut PodState, status: &mut PodStatus) -> Option<Timestamp> {
+        let world = &self.host.node.world;
+        if world.job.suite.is_none() {
             unused::trim_status(status);
+            if !world.has_started.is_cancelled() {
+                unused::keep_pending_until_ready(&state.pod, status);
+            }
         }
         if self.resources.node_proxy.borrow().is_some() {
             status

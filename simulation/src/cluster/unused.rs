@@ -1,9 +1,10 @@
 //! The objects and fields that a simulation of an application omits, because nothing reads them. They would be most of
 //! the bytes that the servers write, replicate and decode. Tests of Trireme itself keep all of them.
 
-use k8s_openapi::api::core::v1::PodStatus;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::Value;
 use trireme_controllers::{Action, EventKind, Plan};
+use trireme_daemon::assembly::API_SERVICE_CONTROLLER;
 use trireme_model::ambient::PROXY_CONTAINER;
 use trireme_model::{kinds, meta};
 use trireme_scenario::FaultType;
@@ -12,6 +13,7 @@ use crate::scenarios::job::Job;
 
 /// The controllers whose results affect neither pods nor requests.
 pub const CONTROLLERS: &[&str] = &[
+    API_SERVICE_CONTROLLER,
     "endpoint-controller",
     "flow-control-controller",
     "ipaddress-controller",
@@ -93,6 +95,26 @@ pub fn trim_status(status: &mut PodStatus) {
         container.allocated_resources = None;
         container.resources = None;
         container.container_id = None;
+        container
+            .last_state
+            .take_if(|state| *state == Default::default());
+    }
+}
+
+/// Saves a write for each pod of the start, in which only readiness matters: the agent delays a `Pending` status, and
+/// drops it if the first readiness probe succeeds.
+pub fn keep_pending_until_ready(stored: &Pod, status: &mut PodStatus) {
+    let stored_phase = stored
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
+    let is_ready = status
+        .conditions
+        .iter()
+        .flatten()
+        .any(|condition| condition.type_ == "Ready" && condition.status == "True");
+    if stored_phase == Some("Pending") && status.phase.as_deref() == Some("Running") && !is_ready {
+        status.phase = Some("Pending".into());
     }
 }
 
