@@ -482,7 +482,7 @@ impl Platform for World {
 
     fn update_idle_state(&self, active: &[PlannedFault]) -> bool {
         let is_steady = idle::has_steady_requests(self, active);
-        self.recorder.borrow_mut().has_steady_requests = is_steady;
+        self.recorder.borrow_mut().set_sampling(is_steady);
         is_steady && idle::has_settled_pods(self, active)
     }
 

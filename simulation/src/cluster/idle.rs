@@ -38,7 +38,7 @@ impl OpenRequests {
     }
 }
 
-/// Returns true if requests will keep succeeding until a fault starts or ends, or the readiness of a pod changes.
+/// Returns true if requests will keep succeeding until a fault starts, or the readiness of a pod changes.
 pub fn has_steady_requests(world: &World, active: &[PlannedFault]) -> bool {
     let job = &world.job;
     let Some(max_latency) = job
@@ -88,7 +88,6 @@ pub fn has_steady_requests(world: &World, active: &[PlannedFault]) -> bool {
             .iter()
             .any(|sandbox| is_starting(sandbox) && is_ready(sandbox))
         && world.open_requests.longest_wait() <= max_latency.duration()
-        && world.machines.leader().is_some()
 }
 
 /// Returns true if a pod's main container runs, but does not listen yet.
@@ -112,7 +111,8 @@ pub fn has_settled_pods(world: &World, active: &[PlannedFault]) -> bool {
     };
     let ready_counts = recorder.ready_counts();
     let sandboxes = world.network.sandboxes();
-    recorder.pods().all(is_settled)
+    world.machines.leader().is_some()
+        && recorder.pods().all(is_settled)
         && job
             .manifests
             .workloads()

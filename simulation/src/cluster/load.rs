@@ -60,7 +60,7 @@ pub async fn generate(sandbox: Rc<Sandbox>, index: usize) -> Option<Infallible> 
     for number in 0_u64.. {
         ticks.tick().await;
         let may_repeat =
-            world.recorder.borrow().has_steady_requests && !number.is_multiple_of(SAMPLING_FACTOR);
+            world.recorder.borrow().is_sampling() && !number.is_multiple_of(SAMPLING_FACTOR);
         match generator.latest.get() {
             Some(response) if may_repeat && response.status == Some(200) => {
                 generator.record(response)

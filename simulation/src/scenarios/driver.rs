@@ -246,7 +246,7 @@ impl Driver {
         self.active_faults
             .borrow_mut()
             .retain(|other| other != fault);
-        self.recorder.borrow_mut().record_change();
+        self.recorder.borrow_mut().record_minor_change();
         result.with_context(|| format!("failed to inject the {fault}"))
     }
 

@@ -79,14 +79,16 @@ impl TrackedPod {
 pub struct Recorder {
     /// The finished seconds, and the events so far.
     pub timeline: Timeline,
-    /// True while the load may be sampled. The platform sets it, and a change or a failed request clears it.
-    pub has_steady_requests: bool,
+    /// While the load is sampled, the last seconds in which every request was sent. They stand for skipped time.
+    steady_sample: Option<Vec<Second>>,
     job: Rc<Job>,
     started_at: Option<Instant>,
     /// The idle time by which the scenario's clock is ahead of the cluster's.
     skipped: Duration,
     /// The index of the second in which a pod's readiness, a fault or the leader last changed.
     last_change: Option<usize>,
+    /// The index of the second of the last change that did not end the sampling.
+    last_minor_change: Option<usize>,
     current_second: Second,
     pods_by_uid: BTreeMap<String, TrackedPod>,
     mesh: MeshSampler,
@@ -100,10 +102,11 @@ impl Recorder {
         Recorder {
             timeline: Timeline::default(),
             job,
-            has_steady_requests: false,
+            steady_sample: None,
             started_at: None,
             skipped: Duration::ZERO,
             last_change: None,
+            last_minor_change: None,
             current_second: Second::default(),
             pods_by_uid: BTreeMap::new(),
             mesh: MeshSampler::default(),
@@ -117,6 +120,8 @@ impl Recorder {
         self.started_at = Some(Instant::now());
         self.skipped = Duration::ZERO;
         self.last_change = None;
+        self.last_minor_change = None;
+        self.steady_sample = None;
         self.timeline = Timeline::default();
 
         if let Some(leadership) = self.leadership.clone() {
@@ -142,8 +147,32 @@ impl Recorder {
 
     /// Records that the current second is not idle.
     pub fn record_change(&mut self) {
-        self.has_steady_requests = false;
+        self.steady_sample = None;
         self.last_change = Some(self.timeline.seconds.len());
+    }
+
+    /// Records a change that can affect requests only through a later change of readiness. It postpones skipping, but
+    /// does not end the sampling.
+    pub fn record_minor_change(&mut self) {
+        if self.is_sampling() {
+            self.last_minor_change = Some(self.timeline.seconds.len());
+        } else {
+            self.record_change();
+        }
+    }
+
+    /// Returns true while the load may be sampled. A change or a failed request ends that.
+    pub fn is_sampling(&self) -> bool {
+        self.steady_sample.is_some()
+    }
+
+    /// Starts, continues or ends the sampling of the load.
+    pub fn set_sampling(&mut self, is_steady: bool) {
+        if !is_steady {
+            self.steady_sample = None;
+        } else if !self.is_sampling() {
+            self.steady_sample = self.steady_seconds().map(<[Second]>::to_vec);
+        }
     }
 
     /// Returns the latest [`IDLE_SAMPLE_SECONDS`], unless something has changed since their start.
@@ -157,10 +186,19 @@ impl Recorder {
     }
 
     /// Advances the scenario's clock to the start of a second, and fills the time with copies of the unchanged seconds.
+    /// Does nothing shortly after any change.
     pub fn skip_to(&mut self, second: usize) {
         let seconds = &mut self.timeline.seconds;
-        while seconds.len() < second {
-            seconds.push(seconds[seconds.len() - IDLE_SAMPLE_SECONDS].clone());
+        if self
+            .last_minor_change
+            .is_some_and(|index| index + IDLE_SAMPLE_SECONDS >= seconds.len())
+        {
+            return;
+        }
+
+        let copies = self.steady_sample.iter().flatten().cycle();
+        for copy in copies.take(second.saturating_sub(seconds.len())) {
+            seconds.push(copy.clone());
             self.skipped += Duration::from_secs(1);
         }
     }
@@ -190,7 +228,7 @@ impl Recorder {
     pub fn record_leader(&mut self, leader: Option<String>) {
         let leadership = leader.unwrap_or_else(|| "no leader".into());
         if self.leadership.as_ref() != Some(&leadership) {
-            self.record_change();
+            self.record_minor_change();
             self.leadership = Some(leadership.clone());
             self.add_event(Lane::Leadership, leadership);
         }
@@ -204,7 +242,9 @@ impl Recorder {
             .entry(service.into())
             .or_default();
         requests.record(status, latency);
-        self.has_steady_requests &= requests.failed == 0;
+        if requests.failed > 0 {
+            self.steady_sample = None;
+        }
     }
 
     /// Records a request that had to wait for the capacity of a workload's pod.
@@ -224,7 +264,11 @@ impl Recorder {
 
     /// Records the start of a fault, and the ready pods that it hits.
     pub fn record_fault(&mut self, fault: &PlannedFault) {
-        self.record_change();
+        if fault.fault_type.affects_leader() {
+            self.record_minor_change();
+        } else {
+            self.record_change();
+        }
         self.timeline
             .add_event(Lane::Faults, fault.at, fault.length, fault.to_string());
 
