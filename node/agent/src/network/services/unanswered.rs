@@ -9,7 +9,7 @@ use trireme_network::conntrack::{self, Translation};
 /// The time in which an endpoint that is shutting down can answer its last connections.
 const HANDSHAKE_TIME: Duration = Duration::from_millis(500);
 /// The pause after a scan of the conntrack table is this many times as long as the scan, up to `MAX_PAUSE`.
-const PAUSE_FACTOR: u32 = 100;
+const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
 /// Starts the task, which ends with the returned sender. Its queue holds the endpoints of one pause.
