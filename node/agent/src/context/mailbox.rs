@@ -29,8 +29,8 @@ pub(crate) enum PodMessage {
     Sandboxed(Box<Sandboxed>),
     /// The result of refreshing the pod's volume contents.
     Refreshed(Result<(), Vec<String>>),
-    /// Another program has unmounted the CSI, NFS or local volume at this path.
-    Unmounted(PathBuf),
+    /// Another program has unmounted a CSI, NFS or local volume.
+    Unmounted,
 }
 
 impl PodMessage {

@@ -38,11 +38,22 @@ pub(crate) struct MountKeeper {
 }
 
 impl MountKeeper {
-    /// Starts keeping the mounts at and below a path.
+    /// Starts keeping the mounts at and below a path, from the next check on.
     pub fn protect(&self, path: PathBuf) {
         if let Entry::Vacant(entry) = lock(&self.directories).entry(path) {
             entry.insert(Mounts::new());
             self.trigger.notify_one();
+        }
+    }
+
+    /// Like [`MountKeeper::protect`], but also covers a mount that disappears before the next check.
+    pub fn protect_now(&self, path: PathBuf) {
+        self.protect(path.clone());
+        let mut directories = lock(&self.directories);
+        // The check reports an unreadable mount table.
+        if let Ok(mut table) = trireme_container::mount_points() {
+            table.retain(|mount| mount.path.starts_with(&path));
+            add_new_mounts(&mut directories, &table);
         }
     }
 
@@ -65,17 +76,7 @@ impl MountKeeper {
             return Ok(());
         }
         let table = trireme_container::mount_points()?;
-        for mount in &table {
-            let mut owners = mount.path.ancestors();
-            if let Some(owner) = owners.find(|path| directories.contains_key(*path))
-                && !is_inside_volume(owner, &mount.path)
-                && let Some(mounts) = directories.get_mut(owner)
-            {
-                mounts
-                    .entry(mount.path.clone())
-                    .or_insert_with(|| keep(mount));
-            }
-        }
+        add_new_mounts(&mut directories, &table);
 
         let mounted: BTreeSet<&PathBuf> = table.iter().map(|mount| &mount.path).collect();
         let mut result = Ok(());
@@ -105,6 +106,20 @@ impl MountKeeper {
             }
         }
         result
+    }
+}
+
+fn add_new_mounts(directories: &mut BTreeMap<PathBuf, Mounts>, table: &[MountPoint]) {
+    for mount in table {
+        let mut owners = mount.path.ancestors();
+        if let Some(owner) = owners.find(|path| directories.contains_key(*path))
+            && !is_inside_volume(owner, &mount.path)
+            && let Some(mounts) = directories.get_mut(owner)
+        {
+            mounts
+                .entry(mount.path.clone())
+                .or_insert_with(|| keep(mount));
+        }
     }
 }
 

@@ -186,9 +186,7 @@ fn request_mount(manager: &PodManager, path: &Path) {
     let uid = PodDirectory::uid_of_path(&manager.context.config.data, path);
     if let Some(handle) = uid.and_then(|uid| manager.pods.get(uid)) {
         // If the mailbox is full, the next attempt of the check sends the message.
-        let _ = handle
-            .mailbox
-            .try_send(PodMessage::Unmounted(path.to_owned()));
+        let _ = handle.mailbox.try_send(PodMessage::Unmounted);
     }
 }
 

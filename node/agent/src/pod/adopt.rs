@@ -25,8 +25,8 @@ impl Worker {
             self.observe(Report::SandboxLost);
         }
 
-        if !has_sandbox && !any_live {
-            // This is the state after a reboot, which also removes the mounts of the pod's volumes.
+        if !any_live {
+            // A reboot or another program may have removed the mounts of the pod's volumes.
             self.observe(Report::VolumesLost);
         }
         let mut current = Vec::new();

@@ -6,7 +6,6 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -99,8 +98,6 @@ pub enum PodEvent<'a> {
     /// A referenced ConfigMap or Secret, or the allocated resources, changed.
     VolumeSourceChanged,
     VolumesRefreshed(Result<(), Vec<String>>),
-    /// The volume at this path must be mounted when the volumes are next prepared.
-    VolumeUnmounted(&'a Path),
     SandboxChanged(Option<Sandboxed>),
     /// The pod index has the pod's latest state.
     Published,

@@ -20,9 +20,7 @@ use trireme_chaos::Fault;
 use trireme_client::DeleteOptions;
 use trireme_model::kinds;
 use trireme_node_lifecycle::resize::{self, Allocation};
-use trireme_node_lifecycle::{
-    Action, EventRecord, Instance, PodRuntime, Report, VolumeState, decide, manifest,
-};
+use trireme_node_lifecycle::{Action, EventRecord, Instance, PodRuntime, Report, decide, manifest};
 
 /// Capacity of the channel that carries messages to a pod worker. Senders block while it is full. This cannot deadlock,
 /// because the worker never waits for a sender.
@@ -378,13 +376,8 @@ impl Worker {
                 });
             }
             PodMessage::Refreshed(result) => self.notify(PodEvent::VolumesRefreshed(result)),
-            PodMessage::Unmounted(path) => {
-                // No container starts until the volumes have been prepared again.
-                if self.state.runtime.volumes == VolumeState::Ready {
-                    self.notify(PodEvent::VolumeUnmounted(&path));
-                    self.observe(Report::VolumesLost);
-                }
-            }
+            // No container starts until the volumes have been prepared again.
+            PodMessage::Unmounted => self.observe(Report::VolumesLost),
         }
     }
 

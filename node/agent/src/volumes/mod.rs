@@ -371,18 +371,20 @@ pub(crate) async fn replace_unmounted(
     messages
 }
 
-/// Returns the paths of the pod's CSI, NFS and disk volumes at which nothing is mounted. That is normal for a CSI driver that
-/// only writes files, but publishing its volume again is harmless.
-pub(crate) fn missing_mounts(directory: &PodDirectory, pod: &Pod) -> Vec<PathBuf> {
+/// Returns true if one of the pod's CSI, NFS and disk volumes is not mounted.
+pub(crate) fn has_missing_mounts(directory: &PodDirectory, pod: &Pod) -> bool {
     let entries = remote::Entry::all(directory).into_iter();
     let remote_paths = entries.map(|(_, entry)| entry.record.remote.target_path(directory));
     let disk_paths = volumes(pod)
         .filter_map(|volume| claim::resolved(directory, &volume.name))
         .filter_map(|resolved| resolved.local_mount.is_some().then_some(resolved.path));
-    remote_paths
-        .chain(disk_paths)
-        .filter(|path| is_mounted(path).is_ok_and(|is_mounted| !is_mounted))
-        .collect()
+    remote_paths.chain(disk_paths).any(|path| is_missing(&path))
+}
+
+/// Returns true if nothing is mounted at a volume's path. That is normal for a CSI driver that only writes files, but
+/// publishing its volume again is harmless.
+fn is_missing(path: &Path) -> bool {
+    is_mounted(path).is_ok_and(|is_mounted| !is_mounted)
 }
 
 async fn blocking<T: Send + 'static>(

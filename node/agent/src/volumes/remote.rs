@@ -227,16 +227,6 @@ pub(crate) fn in_use(node: &Path) -> BTreeSet<String> {
         .collect()
 }
 
-/// Records that another program has unmounted the volume at `path`, so that [`mount`] mounts it again.
-pub(crate) fn mark_unmounted(directory: &PodDirectory, path: &Path) -> Result<(), FileError> {
-    for (_, mut entry) in Entry::all(directory) {
-        if entry.record.is_mounted() && entry.record.remote.target_path(directory) == path {
-            entry.set_step(Step::Begun)?;
-        }
-    }
-    Ok(())
-}
-
 /// Mounts a volume for a pod and returns its path. Idempotent.
 pub(super) async fn mount(
     manager: &VolumeManager,
@@ -247,7 +237,7 @@ pub(super) async fn mount(
 ) -> Result<PathBuf, RemoteError> {
     let target = remote.target_path(directory);
     let old = Entry::read(directory, volume).map(|entry| entry.record);
-    if old.as_ref().is_some_and(Record::is_mounted) {
+    if old.as_ref().is_some_and(Record::is_mounted) && !super::is_missing(&target) {
         return Ok(target);
     }
 
@@ -277,9 +267,9 @@ pub(super) async fn mount(
         file: directory.mounts().join(format!("{volume}.json")),
     };
 
-    // Record the step from which the mount resumes. A record that still says `Mounted` here is from before a reboot, so
-    // the mount no longer exists. It is reset to `Begun` (partly mounted) and not to `Wanted` (not started), because
-    // the driver may still have state to clean up.
+    // Record the step from which the mount resumes. If the record still says `Mounted`, a reboot or another program has
+    // removed the mount. The record is reset to `Begun` (partly mounted) and not to `Wanted` (not started), because the
+    // driver may still have state to clean up.
     entry.set_step(old.map_or(Step::Wanted, |old| old.step.min(Step::Begun)))?;
     if attached {
         manager.context.node_changed.notify_one();

@@ -5,7 +5,7 @@ use crate::fixture::{Fixture, NODE};
 use crate::mock_api::TIMEOUT;
 use csi_driver::Driver;
 use serde_json::{Value, json};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use trireme_model::kinds::{self, Kind};
@@ -15,6 +15,9 @@ cases![
     drivers_mount_volumes_for_pods,
     driver_failure_is_reported_and_retried,
     restarted_agent_resumes_csi_operations,
+    volume_unmounted_during_setup_is_mounted_again,
+    volume_unmounted_right_after_the_start_is_mounted_again,
+    volume_of_an_exited_container_is_mounted_again,
     nothing_is_mounted_before_it_is_attached,
     file_system_is_expanded_with_volume,
     pods_get_raw_block_volumes,
@@ -82,6 +85,27 @@ impl CsiFixture {
             json!({"terminationGracePeriodSeconds": 0, "volumes": [volume], "containers": [{"name": "app",
                 "command": ["sh", "-c", script], "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}),
         );
+    }
+
+    /// Returns the path at which a pod has the PersistentVolume `data`.
+    fn target_path(&self, pod: &str) -> PathBuf {
+        let pod = self.fixture.api.get(kinds::POD, "default", pod).unwrap();
+        let uid = pod["metadata"]["uid"].as_str().unwrap();
+        let path = format!("pods/{uid}/volumes/kubernetes.io~csi/data/mount");
+        self.fixture.data().join(path)
+    }
+
+    /// Returns the number of lines that pods have written to the PersistentVolume `data`.
+    fn write_count(&self) -> usize {
+        let names = std::fs::read_to_string(self.home.join("volumes/data/names"));
+        names.map_or(0, |names| names.lines().count())
+    }
+
+    async fn wait_for_writes(&self, count: usize) {
+        eventually("the writes reach the volume", || {
+            self.write_count() >= count
+        })
+        .await;
     }
 
     fn inject_fault(&self, call: &str, description: &str) {
@@ -248,6 +272,80 @@ async fn restarted_agent_resumes_csi_operations() {
         csi.clear_fault(call);
         csi.fixture.start();
     }
+    csi.finish().await;
+}
+
+async fn with_claim() -> CsiFixture {
+    let driver_spec = json!({"attachRequired": false, "volumeLifecycleModes": ["Persistent"]});
+    let csi = CsiFixture::new(driver_spec).await;
+    csi.claim("data");
+    csi
+}
+
+fn unmount(path: &Path) {
+    nix::mount::umount2(path, nix::mount::MntFlags::MNT_DETACH).unwrap();
+}
+
+async fn volume_unmounted_during_setup_is_mounted_again() {
+    let csi = with_claim().await;
+    csi.fixture.pod(
+        "web",
+        json!({
+            "terminationGracePeriodSeconds": 0,
+            "volumes": [
+                {"name": "data", "persistentVolumeClaim": {"claimName": "data"}},
+                {"name": "late", "configMap": {"name": "late"}},
+            ],
+            "containers": [{
+                "name": "app",
+                "command": ["sh", "-c", "echo web >> /data/names; exec sleep 1000"],
+                "volumeMounts": [{"name": "data", "mountPath": "/data"}, {"name": "late", "mountPath": "/late"}],
+            }],
+        }),
+    );
+    wait_for_event(&csi.fixture, "FailedMount", "late").await;
+
+    unmount(&csi.target_path("web"));
+    let config_map = json!({"metadata": {"name": "late", "namespace": "default"}});
+    csi.fixture.api.put(kinds::CONFIG_MAP, config_map);
+
+    csi.wait_for_writes(1).await;
+    csi.finish().await;
+}
+
+async fn volume_unmounted_right_after_the_start_is_mounted_again() {
+    let csi = with_claim().await;
+    csi.pod("web", &pvc_volume("data"));
+    csi.wait_for_writes(1).await;
+
+    let target = csi.target_path("web");
+    unmount(&target);
+
+    eventually("the volume is mounted", || target.join("names").exists()).await;
+    csi.finish().await;
+}
+
+async fn volume_of_an_exited_container_is_mounted_again() {
+    let mut csi = with_claim().await;
+    csi.fixture.pod(
+        "web",
+        json!({
+            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
+            "containers": [{
+                "name": "app",
+                "command": ["sh", "-c", "echo web >> /data/names"],
+                "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+            }],
+        }),
+    );
+    wait_for_event(&csi.fixture, "BackOff", "").await;
+
+    csi.fixture.kill();
+    unmount(&csi.target_path("web"));
+    let earlier_writes = csi.write_count();
+    csi.fixture.start();
+
+    csi.wait_for_writes(earlier_writes + 1).await;
     csi.finish().await;
 }
 

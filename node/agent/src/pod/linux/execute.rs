@@ -381,7 +381,10 @@ pub(super) async fn set_up_volumes(
         selected,
     )
     .await?;
-    context.manager.mounts.protect(context.directory.volumes());
+    context
+        .manager
+        .mounts
+        .protect_now(context.directory.volumes());
     volumes::csi::expand::watch_claims(&context.manager.volumes, &context.pod);
     Ok(())
 }

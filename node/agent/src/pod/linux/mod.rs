@@ -81,7 +81,7 @@ impl PodBackend for LinuxPod {
         }
 
         if state.runtime.volumes == VolumeState::Ready {
-            self.manager.mounts.protect(self.directory.volumes());
+            self.manager.mounts.protect_now(self.directory.volumes());
         }
 
         if state.runtime.any_alive() && self.manager.placements().is_missing(&state.pod, &state.uid)
@@ -110,8 +110,8 @@ impl PodBackend for LinuxPod {
                     let event = EventRecord::warning("FailedMount", message, None);
                     self.manager.context.events.pod(&state.pod, event);
                 }
-                for path in volumes::missing_mounts(&self.directory, &state.pod) {
-                    let _ = state.sender.try_send(PodMessage::Unmounted(path));
+                if volumes::has_missing_mounts(&self.directory, &state.pod) {
+                    let _ = state.sender.try_send(PodMessage::Unmounted);
                 }
             }
 
@@ -181,11 +181,6 @@ impl PodBackend for LinuxPod {
             }
             PodEvent::VolumeSourceChanged => self.refresh_volumes(state),
             PodEvent::VolumesRefreshed(result) => self.finish_refresh(state, result),
-            PodEvent::VolumeUnmounted(path) => {
-                if let Err(error) = volumes::remote::mark_unmounted(&self.directory, path) {
-                    tracing::warn!(uid = state.uid, %error, "failed to record that a volume was unmounted");
-                }
-            }
             PodEvent::SandboxChanged(sandbox) => self.set_sandbox(state, sandbox),
             PodEvent::Published => {
                 self.http_fault.observe(&state.pod, trireme_client::now());
