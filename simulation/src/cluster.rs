@@ -10,6 +10,7 @@ mod cgroup;
 mod container;
 mod deploy;
 mod enrollment;
+mod first_status;
 mod fork;
 mod huge_pages;
 mod idle;
@@ -516,7 +517,9 @@ impl Platform for World {
 
     fn tick(&self) -> Result<()> {
         for sandbox in self.network.sandboxes() {
-            sidecar::sample(&sandbox);
+            if sandbox.role != network::Role::Application || sandbox.model.is_client() {
+                sidecar::sample(&sandbox);
+            }
         }
         Ok(())
     }

@@ -140,9 +140,10 @@ async fn run(sandbox: Rc<Sandbox>, name: String, terminate: CancellationToken) -
     }
 
     if name == PROXY_CONTAINER {
-        sidecar::run(sandbox, terminate).await;
+        // The future of a proxy would multiply the size of every container.
+        Box::pin(sidecar::run(sandbox, terminate)).await;
     } else if let Role::Load(index) = sandbox.role {
-        load::generate(sandbox, index).map(drop).await;
+        load::run(sandbox, index).map(drop).await;
     } else if main.is_some() {
         return run_main(sandbox, &entry.container, terminate).await;
     } else if entry.class == ContainerClass::Init

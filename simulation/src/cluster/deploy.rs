@@ -18,7 +18,7 @@ use trireme_scenario::{
 };
 
 use super::topology::{LOAD_NODE, node_addresses};
-use super::{World, sidecar, unused};
+use super::{World, load, sidecar, unused};
 use crate::scenarios::api;
 use crate::scenarios::driver::Driver;
 use crate::scenarios::load::LOAD_LABEL;
@@ -73,9 +73,12 @@ pub async fn deploy(world: &World, driver: &Driver) -> Result<bool> {
     create_stage(world, client, Stage::Cluster).await?;
     create_stage(world, client, Stage::Configuration).await?;
     create_gateway(world, client).await?;
-    let scopes = sidecar::scopes(job);
+    let load_groups = load::groups(job)?;
+    let scopes = sidecar::scopes(job, &load_groups);
     api::concurrently(scopes.iter().map(|scope| apply(client, scope))).await?;
-    let load_pods = driver.create_load(Some(LOAD_NODE)).await?;
+    let load_pods = driver
+        .create_load(load_groups.iter().map(|group| &group[0]))
+        .await?;
     sleep(STAGE_PAUSE).await;
     create_stage(world, client, Stage::Limits).await?;
     create_stage(world, client, Stage::Workloads).await?;

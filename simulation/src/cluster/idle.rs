@@ -41,12 +41,7 @@ impl OpenRequests {
 /// Returns true if requests will keep succeeding until a fault starts, or the readiness of a pod changes.
 pub fn has_steady_requests(world: &World, active: &[PlannedFault]) -> bool {
     let job = &world.job;
-    let Some(max_latency) = job
-        .scenario
-        .mode
-        .idle_latency
-        .filter(|_| job.suite.is_none())
-    else {
+    let Some(max_latency) = job.idle_latency() else {
         return false;
     };
     let recorder = world.recorder.borrow();

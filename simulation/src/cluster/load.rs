@@ -5,13 +5,17 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::Result;
 use futures_util::future::join_all;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
 use trireme_scenario::{Profile, SymptomKind, Target};
 
 use super::network::Sandbox;
+use super::topology::LOAD_NODE;
 use super::upstream::{PROBE_HEADER, Upstream};
+use crate::scenarios::job::Job;
+use crate::scenarios::load::{self, LoadGenerator};
 
 const STATUS_FORBIDDEN: u16 = 403;
 /// The dependencies are idle during their check, and do no work for it.
@@ -36,12 +40,43 @@ struct Generator {
     latest: Cell<Option<Response>>,
 }
 
+/// Returns the generators of each load pod. The pod is that of the first one. Without mesh routing, a proxy shares no
+/// state between Services, so clients with the same identity need only one.
+pub fn groups(job: &Job) -> Result<Vec<Vec<LoadGenerator<'_>>>> {
+    let mut groups: Vec<Vec<LoadGenerator>> = Vec::new();
+    for generator in load::generators(job, Some(LOAD_NODE))? {
+        let can_share = |other: &LoadGenerator| {
+            job.idle_latency().is_some()
+                && other.namespace == generator.namespace
+                && other.load.service_account == generator.load.service_account
+                && other.has_sidecar == generator.has_sidecar
+                && other.target.service != generator.target.service
+        };
+        match groups.iter_mut().find(|group| group.iter().all(can_share)) {
+            Some(group) => group.push(generator),
+            None => groups.push(vec![generator]),
+        }
+    }
+    Ok(groups)
+}
+
+/// Runs the generators of the load pod whose first entry has this index.
+pub async fn run(sandbox: Rc<Sandbox>, first_index: usize) -> Option<Infallible> {
+    let groups = groups(&sandbox.node.world.job).ok()?;
+    for generator in groups
+        .into_iter()
+        .find(|group| group[0].index == first_index)?
+    {
+        spawn_local(generate(sandbox.clone(), generator.index, generator.target));
+    }
+    std::future::pending().await
+}
+
 /// Sends the requests of one entry of the scenario's load at a fixed rate, like `cli/hello/load.rs`.
-pub async fn generate(sandbox: Rc<Sandbox>, index: usize) -> Option<Infallible> {
+async fn generate(sandbox: Rc<Sandbox>, index: usize, target: Target) {
     let world = &sandbox.node.world;
     let job = &world.job;
-    let load = job.scenario.load.get(index)?;
-    let target = job.manifests.target(&load.service).ok()?;
+    let load = &job.scenario.load[index];
     let is_default = job.scenario.mode.has_default_load;
     let generator = Rc::new(Generator {
         accepts_denial: is_default && job.manifests.may_authorize_others(&target.service),
@@ -68,7 +103,6 @@ pub async fn generate(sandbox: Rc<Sandbox>, index: usize) -> Option<Infallible> 
             _ => drop(spawn_local(generator.clone().send())),
         }
     }
-    None
 }
 
 impl Generator {

@@ -25,7 +25,7 @@ use super::container::{self, Container, RUNTIME_LATENCY};
 use super::network::Sandbox;
 use super::node::Node;
 use super::topology::node_host;
-use super::{enrollment, probe, sidecar, unused};
+use super::{enrollment, first_status, probe, sidecar, unused};
 use crate::scenarios::job::Suite;
 
 /// A pod's files on its node. They survive a power loss.
@@ -57,6 +57,8 @@ pub struct SimulatedNode {
 struct SimulatedPod {
     host: SimulatedNode,
     resources: SendWrapper<Rc<Resources>>,
+    /// Present while the [first status](first_status) is withheld.
+    status_deadline: Option<Timestamp>,
 }
 
 impl SimulatedNode {
@@ -156,6 +158,7 @@ impl NodeBackend for SimulatedNode {
         Box::new(SimulatedPod {
             host: self.clone(),
             resources: SendWrapper::new(resources.clone()),
+            status_deadline: first_status::deadline(&resources.sandbox),
         })
     }
 }
@@ -338,9 +341,6 @@ impl PodBackend for SimulatedPod {
         let world = &self.host.node.world;
         if world.job.suite.is_none() {
             unused::trim_status(status);
-            if !world.has_started.is_cancelled() {
-                unused::keep_pending_until_ready(&state.pod, status);
-            }
         }
         if self.resources.node_proxy.borrow().is_some() {
             status
@@ -351,8 +351,18 @@ impl PodBackend for SimulatedPod {
                     status: "True".into(),
                     ..Default::default()
                 });
+            // The ambient mesh needs the address of a pod before the pod can send requests.
+            self.status_deadline = None;
         }
-        None
+
+        self.status_deadline.take_if(|deadline| {
+            *deadline <= now() || first_status::matters(&self.resources.sandbox, &state.uid, status)
+        });
+        self.status_deadline
+    }
+
+    fn reports_status(&self) -> bool {
+        self.status_deadline.is_none()
     }
 
     fn clean_up(&mut self) -> BoxFuture<'_, ()> {

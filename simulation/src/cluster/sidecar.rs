@@ -23,7 +23,7 @@ use super::propagation;
 use super::topology::{SERVERS, XDS_PORT, server_addresses};
 use crate::proxies::proxy::Instance;
 use crate::scenarios::job::Job;
-use crate::scenarios::load::LOAD_LABEL;
+use crate::scenarios::load::{LOAD_LABEL, LoadGenerator};
 use crate::sim::{self, TcpStream};
 
 /// Istio's default `terminationDrainDuration`.
@@ -46,7 +46,7 @@ pub fn disable_access_logs(object: &mut Value) -> anyhow::Result<()> {
 }
 
 /// Returns Sidecar resources that spare each proxy the configuration of the Services that its pod never calls.
-pub fn scopes(job: &Job) -> Vec<Value> {
+pub fn scopes(job: &Job, load_groups: &[Vec<LoadGenerator<'_>>]) -> Vec<Value> {
     let manifests = &job.manifests;
     let has_routes = ["Sidecar", "VirtualService", "HTTPRoute", "ServiceEntry"]
         .iter()
@@ -61,8 +61,8 @@ pub fn scopes(job: &Job) -> Vec<Value> {
     }
 
     let mut scopes = Vec::new();
-    let mut add = |namespace: &str, labels: Option<Value>, host: &str| {
-        let mut spec = json!({"egress": [{"hosts": [host]}]});
+    let mut add = |namespace: &str, labels: Option<Value>, hosts: Value| {
+        let mut spec = json!({"egress": [{"hosts": hosts}]});
         if let Some(labels) = labels {
             spec["workloadSelector"] = json!({"labels": labels});
         }
@@ -71,7 +71,7 @@ pub fn scopes(job: &Job) -> Vec<Value> {
         scopes.push(json!({"apiVersion": "networking.istio.io/v1", "kind": "Sidecar", "metadata": metadata, "spec": spec}));
     };
 
-    add(&manifests.namespace, None, "~/*");
+    add(&manifests.namespace, None, json!(["~/*"]));
     for workload in manifests
         .workloads()
         .filter(|workload| job.scenario.application(&workload.id).is_client())
@@ -79,17 +79,18 @@ pub fn scopes(job: &Job) -> Vec<Value> {
         add(
             meta::namespace(workload.object),
             Some(workload.template()["metadata"]["labels"].clone()),
-            "*/*",
+            json!(["*/*"]),
         );
     }
-    for (index, load) in job.scenario.load.iter().enumerate() {
-        if let Ok(target) = manifests.target(&load.service) {
-            add(
-                &manifests.namespace,
-                Some(json!({LOAD_LABEL: index.to_string()})),
-                &format!("*/{}.svc.cluster.local", target.host),
-            );
-        }
+    for group in load_groups {
+        let hosts = group
+            .iter()
+            .map(|generator| format!("*/{}.svc.cluster.local", generator.target.host));
+        add(
+            &manifests.namespace,
+            Some(json!({LOAD_LABEL: group[0].index.to_string()})),
+            hosts.collect(),
+        );
     }
     scopes
 }

@@ -1,7 +1,7 @@
 //! The objects and fields that a simulation of an application omits, because nothing reads them. They would be most of
 //! the bytes that the servers write, replicate and decode. Tests of Trireme itself keep all of them.
 
-use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use k8s_openapi::api::core::v1::PodStatus;
 use serde_json::Value;
 use trireme_controllers::{Action, EventKind, Plan};
 use trireme_daemon::assembly::API_SERVICE_CONTROLLER;
@@ -9,6 +9,7 @@ use trireme_model::ambient::PROXY_CONTAINER;
 use trireme_model::{kinds, meta};
 use trireme_scenario::FaultType;
 
+use crate::scenarios::api;
 use crate::scenarios::job::Job;
 
 /// The controllers whose results affect neither pods nor requests.
@@ -101,32 +102,15 @@ pub fn trim_status(status: &mut PodStatus) {
     }
 }
 
-/// Saves a write for each pod of the start, in which only readiness matters: the agent delays a `Pending` status, and
-/// drops it if the first readiness probe succeeds.
-pub fn keep_pending_until_ready(stored: &Pod, status: &mut PodStatus) {
-    let stored_phase = stored
-        .status
-        .as_ref()
-        .and_then(|status| status.phase.as_deref());
-    let is_ready = status
-        .conditions
-        .iter()
-        .flatten()
-        .any(|condition| condition.type_ == "Ready" && condition.status == "True");
-    if stored_phase == Some("Pending") && status.phase.as_deref() == Some("Running") && !is_ready {
-        status.phase = Some("Pending".into());
-    }
-}
-
 /// Returns the function that removes the unused writes from the plans of a job's controllers.
 pub fn plan_trimmer(job: &Job) -> Option<fn(&mut Plan)> {
     if job.suite.is_some() {
         None
     } else if has_deployment_status(job) {
-        Some(remove_routine_events)
+        Some(remove_routine_writes)
     } else {
         Some(|plan| {
-            remove_routine_events(plan);
+            remove_routine_writes(plan);
             remove_deployment_status(plan);
         })
     }
@@ -147,7 +131,18 @@ pub fn has_deployment_status(job: &Job) -> bool {
         || has_kind("ReplicaSet")
 }
 
-fn remove_routine_events(plan: &mut Plan) {
+/// Returns true for the write that marks a pod before its eviction from a tainted node. Only a Job reads that mark.
+fn is_unused_eviction_mark(action: &Action) -> bool {
+    let Action::UpdateStatus { object, .. } = action else {
+        return false;
+    };
+    api::condition(object, "DisruptionTarget")["reason"] == "DeletionByTaintManager"
+        && meta::label(object, "batch.kubernetes.io/job-name").is_none()
+}
+
+fn remove_routine_writes(plan: &mut Plan) {
+    plan.intents
+        .retain(|intent| !is_unused_eviction_mark(&intent.action));
     for intent in &mut plan.intents {
         intent
             .event

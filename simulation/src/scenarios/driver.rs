@@ -96,40 +96,15 @@ impl Driver {
         informers
     }
 
-    /// Creates a pod for each entry of the load, and returns their names. Only a simulation has a `node` for them.
-    pub async fn create_load(&self, node: Option<&str>) -> Result<Vec<String>> {
-        let job = &self.job;
-        let mut pods = Vec::new();
-        for (index, load) in job.scenario.load.iter().enumerate() {
-            let mut generator = LoadGenerator {
-                index,
-                load,
-                target: job.manifests.target(&load.service)?,
-                namespace: &job.manifests.namespace,
-                node,
-                deadline: node
-                    .is_none()
-                    .then(|| job.scenario.duration.duration() + readiness::start_timeout(job)),
-                has_sidecar: None,
-            };
-
-            let backends = job.manifests.workloads_behind(&generator.target.service);
-            if generator.target.route_host.is_some() {
-                generator.has_sidecar = Some(false);
-            } else if let Some(backend) = backends
-                .first()
-                .filter(|_| job.scenario.mode.has_default_load)
-            {
-                generator.namespace = meta::namespace(backend.object);
-                generator.has_sidecar = job.manifests.is_meshed(backend).then_some(true);
-            }
-
-            pods.push(generator.pod());
-        }
-
-        let creations = pods
-            .into_iter()
-            .map(|pod| self.created.create(kinds::POD, "scenario-load", pod));
+    /// Creates the pods of load generators, and returns their names.
+    pub async fn create_load<'a>(
+        &self,
+        generators: impl IntoIterator<Item = &'a LoadGenerator<'a>>,
+    ) -> Result<Vec<String>> {
+        let creations = generators.into_iter().map(|generator| {
+            self.created
+                .create(kinds::POD, "scenario-load", generator.pod())
+        });
         let created = api::concurrently(creations)
             .await
             .context("failed to create a load generator")?;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use trireme_scenario::{Manifests, PlannedFault, Scenario};
+use trireme_scenario::{Manifests, Millis, PlannedFault, Scenario};
 
 /// Covers the longest backoff of a controller, twice.
 const STALL_MARGIN: Duration = Duration::from_secs(60);
@@ -37,6 +37,14 @@ pub struct Job {
 }
 
 impl Job {
+    /// Returns the latency up to which a request counts as quiet, or `None` if the simulation must omit no request.
+    pub fn idle_latency(&self) -> Option<Millis> {
+        self.scenario
+            .mode
+            .idle_latency
+            .filter(|_| self.suite.is_none())
+    }
+
     /// Returns the seed that determines the cluster of `seed` until the end of the warm-up.
     pub fn start_seed(&self, seed: u64) -> u64 {
         // Isolated faults already share a start, and their seeds differ in little else.

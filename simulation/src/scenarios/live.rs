@@ -18,7 +18,7 @@ use trireme_scenario::{FaultType, PlannedFault, Report, Run};
 use super::driver::{Driver, Platform};
 use super::experiments::{Effect, Experiment};
 use super::job::Job;
-use super::load::LOAD_LABEL;
+use super::load::{self, LOAD_LABEL};
 use super::output::{clear_progress, show_progress};
 use super::readiness;
 use super::recorder::Recorder;
@@ -108,7 +108,8 @@ impl LiveCluster {
     async fn run_scenario(&self, faults: &[PlannedFault]) -> Result<()> {
         let driver = &self.driver;
         readiness::require_start(&driver.client, &driver.job, &driver.recorder, &[]).await?;
-        let load_pods = driver.create_load(None).await?;
+        let generators = load::generators(&driver.job, None)?;
+        let load_pods = driver.create_load(&generators).await?;
         readiness::require_start(&driver.client, &driver.job, &driver.recorder, &load_pods).await?;
 
         let sampler = Sampler {

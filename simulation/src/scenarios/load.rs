@@ -2,9 +2,13 @@
 
 use std::time::Duration;
 
+use anyhow::Result;
 use serde_json::{Value, json};
 use trireme_model::{ambient, meta};
 use trireme_scenario::{INJECT_LABEL, Load, Target};
+
+use super::job::Job;
+use super::readiness;
 
 /// Marks a load generator. Its value is the index of the pod's entry in the scenario's `load`.
 pub const LOAD_LABEL: &str = "chaos.trireme.io/load";
@@ -27,6 +31,38 @@ pub struct LoadGenerator<'a> {
     pub deadline: Option<Duration>,
     /// Overrides the namespace's choice of whether the pod has a sidecar.
     pub has_sidecar: Option<bool>,
+}
+
+/// Returns a generator for each entry of the load. Only a simulation has a `node` for them.
+pub fn generators<'a>(job: &'a Job, node: Option<&'a str>) -> Result<Vec<LoadGenerator<'a>>> {
+    let mut generators = Vec::new();
+    for (index, load) in job.scenario.load.iter().enumerate() {
+        let mut generator = LoadGenerator {
+            index,
+            load,
+            target: job.manifests.target(&load.service)?,
+            namespace: &job.manifests.namespace,
+            node,
+            deadline: node
+                .is_none()
+                .then(|| job.scenario.duration.duration() + readiness::start_timeout(job)),
+            has_sidecar: None,
+        };
+
+        let backends = job.manifests.workloads_behind(&generator.target.service);
+        if generator.target.route_host.is_some() {
+            generator.has_sidecar = Some(false);
+        } else if let Some(backend) = backends
+            .first()
+            .filter(|_| job.scenario.mode.has_default_load)
+        {
+            generator.namespace = meta::namespace(backend.object);
+            generator.has_sidecar = job.manifests.is_meshed(backend).then_some(true);
+        }
+
+        generators.push(generator);
+    }
+    Ok(generators)
 }
 
 impl LoadGenerator<'_> {

@@ -122,6 +122,48 @@ fn omitting_the_status_of_deployments_keeps_the_time_of_a_replacement() {
 }
 
 #[test]
+fn omitted_pod_statuses_and_a_shared_load_pod_keep_the_course_of_a_failover() {
+    let manifests = format!("{APPLICATION}\n---\n{}", APPLICATION.replace("web", "api"));
+    // The node returns before its loss is detected, before its pods are evicted, or after that.
+    for length in ["3s", "12s", "40s"] {
+        let run = |other_expectation: &str| {
+            let scenario = format!(
+                "{{duration: 70s, nodes: [{{zone: a}}, {{zone: b}}],
+                  applications: {{web: {{startup: 9s}}, api: {{startup: 9s}}}},
+                  load: [{{service: web, rate: 50}}, {{service: api, rate: 50}}],
+                  faults: [{{type: zone-loss, target: a, at: 5s, for: {length}}}],
+                  expectations: [{{service: web, successRate: 50%}}, {other_expectation}]}}"
+            );
+            Workspace::new(&manifests, &scenario).simulate("", 0)
+        };
+        let reports = [run(""), run("{service: web, latencyP99: 1m}")];
+
+        for suffix in ["is not ready", "is ready"] {
+            let [reduced, complete] = reports.each_ref().map(|report| event_times(report, suffix));
+            let are_close = reduced
+                .iter()
+                .zip(&complete)
+                .all(|(one, other)| one.abs_diff(*other) <= 1_100);
+            assert!(
+                reduced.len() == 2 && complete.len() == 2 && are_close,
+                "{length}, {suffix}: {reduced:?} and {complete:?}"
+            );
+        }
+        for service in ["web", "api"] {
+            let [reduced, complete] = reports.each_ref().map(|report| {
+                report["simulated"]["services"][service]["successPercent"]
+                    .as_f64()
+                    .unwrap()
+            });
+            assert!(
+                (reduced - complete).abs() < 1.5,
+                "{length}, {service}: {reduced} and {complete}"
+            );
+        }
+    }
+}
+
+#[test]
 fn a_slow_first_start_fails_the_probes_that_restart_a_container() {
     for probe in ["livenessProbe", "startupProbe"] {
         let manifests = APPLICATION.replace("readinessProbe", probe);

@@ -86,6 +86,11 @@ pub trait PodBackend: Send {
     /// Returns the time by which it must be called again.
     fn sync(&mut self, state: &mut PodState, status: &mut PodStatus) -> Option<Timestamp>;
 
+    /// Returns false if the status of the latest [sync](PodBackend::sync) should not be written to the API server.
+    fn reports_status(&self) -> bool {
+        true
+    }
+
     /// Releases the pod's remaining resources and removes its checkpoint.
     fn clean_up(&mut self) -> BoxFuture<'_, ()>;
 }

@@ -254,7 +254,9 @@ impl Worker {
         }
 
         let status = newest;
-        if let Some(writer) = &self.status {
+        if let Some(writer) = &self.status
+            && self.backend.reports_status()
+        {
             writer.report(&status);
         }
         if let Some(mirror) = &self.mirror {
