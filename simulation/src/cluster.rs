@@ -517,6 +517,7 @@ impl Platform for World {
 
     fn tick(&self) -> Result<()> {
         for sandbox in self.network.sandboxes() {
+            // Reports use only the statistics of outbound requests.
             if sandbox.role != network::Role::Application || sandbox.model.is_client() {
                 sidecar::sample(&sandbox);
             }

@@ -58,7 +58,7 @@ impl PodNetwork {
 #[derive(Clone, Copy, PartialEq)]
 pub enum Role {
     Application,
-    /// The generator of the scenario's load with this index.
+    /// A load pod, with the index of its first entry in the scenario's load.
     Load(usize),
     /// The gateway that serves all entry points.
     Gateway,

@@ -10,7 +10,7 @@ use trireme_scenario::{INJECT_LABEL, Load, Target};
 use super::job::Job;
 use super::readiness;
 
-/// Marks a load generator. Its value is the index of the pod's entry in the scenario's `load`.
+/// Marks a load generator. Its value is the index of the pod's first entry in the scenario's `load`.
 pub const LOAD_LABEL: &str = "chaos.trireme.io/load";
 /// The name of the container, which logs one line for each request.
 pub const CONTAINER_NAME: &str = "load";
