@@ -1,7 +1,10 @@
 //! Build script: lists the dashboard's static files so that all of them are embedded in the binary.
+//!
+//! The files are copied next to the list, so that the crate does not depend on the path of the checkout. Checkouts
+//! that share a target directory can then reuse it and the crates that depend on it.
 
 use std::fmt::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=page");
@@ -10,10 +13,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         names.push(entry?.file_name().to_string_lossy().into_owned());
     }
     names.sort();
+
+    let out = PathBuf::from(std::env::var("OUT_DIR")?);
     let mut list = String::new();
     for name in names {
-        writeln!(list, "embedded!({name:?}),")?;
+        // `fs::copy` would keep the mode of a read-only source, and the next run could not overwrite the copy.
+        let contents = std::fs::read(Path::new("page").join(&name))?;
+        std::fs::write(out.join(&name), contents)?;
+        writeln!(list, "({name:?}, include_bytes!({name:?})),")?;
     }
-    let target = Path::new(&std::env::var("OUT_DIR")?).join("files.rs");
-    Ok(std::fs::write(target, format!("&[{list}]"))?)
+    Ok(std::fs::write(out.join("files.rs"), format!("&[{list}]"))?)
 }

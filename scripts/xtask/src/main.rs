@@ -6,6 +6,7 @@
 //! - A crate depends on a crate of the same or a higher dependency rank.
 //! - A file is too long.
 //! - A crate or test binary is compiled twice or needlessly.
+//! - A library of the product embeds the path of the checkout.
 //! - The API accepts a field that no code reads.
 //! - A module refers to a higher layer of its crate.
 //! - More than four sibling modules depend on each other in a cycle.
@@ -200,6 +201,7 @@ fn tidy(root: &Path, findings: &mut Vec<String>) -> Result<()> {
     for manifest in manifests(root)? {
         manifests::check(root, &manifest, findings)?;
         cycles::check(root, &manifest, findings)?;
+        check_checkout_paths(root, &manifest, findings)?;
     }
     features::check(findings)?;
     fields::check_unread_fields(root, findings)?;
@@ -247,6 +249,25 @@ fn check_file_size(root: &Path, file: &Path, findings: &mut Vec<String>) -> Resu
             "{}: the file name is too generic; name it after its contents",
             relative(root, file)
         ));
+    }
+    Ok(())
+}
+
+/// Rejects the path of the checkout in a library outside `tests/`. After each switch between checkouts,
+/// `scripts/checkout.sh` has to rebuild such a library and every crate that depends on it.
+fn check_checkout_paths(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result<()> {
+    let directory = manifest.with_file_name("src");
+    if manifest.starts_with(root.join("tests")) || !directory.join("lib.rs").exists() {
+        return Ok(());
+    }
+    for file in sources(&directory)? {
+        let text = std::fs::read_to_string(&file)?;
+        if !file.ends_with("main.rs") && text.contains("env!(\"CARGO_MANIFEST_DIR\")") {
+            findings.push(format!(
+                "{}: a library embeds the path of the checkout; use a relative path or OUT_DIR",
+                relative(root, &file)
+            ));
+        }
     }
     Ok(())
 }
