@@ -61,7 +61,7 @@ fn workload(name: &'static str, job: Value, task: Task) -> Workload {
 }
 
 /// Describes the outcome of the Job. Returns an error unless the Job has finished and its status counts every pod that
-/// succeeded.
+/// ran to the end.
 fn outcome(world: &World) -> Result<String, Violation> {
     let job = world.get(kinds::JOB, "default", JOB);
     let job = job.ok_or(Violation::MissingJob)?;
@@ -77,18 +77,29 @@ fn outcome(world: &World) -> Result<String, Violation> {
         let status = job["status"].clone();
         return Err(Violation::UnfinishedJob { status });
     }
-    if succeeded != done {
-        return Err(Violation::MiscountedPods {
-            succeeded: done,
-            counted: succeeded,
+
+    if verdict == Some(Verdict::Complete) {
+        if succeeded != done {
+            return Err(Violation::MiscountedPods {
+                succeeded: done,
+                counted: succeeded,
+            });
+        }
+        return Ok(format!("complete, {succeeded} succeeded, {failed} failed"));
+    }
+
+    // As in Kubernetes, a Job that fails deletes its active pods and counts them as failed. That includes a pod that has
+    // succeeded, but whose node has not reported it yet.
+    let machines = world.machines.as_ref();
+    let ended = machines.map_or(0, |machines| machines.attempts(JOB));
+    if succeeded + failed < ended {
+        return Err(Violation::UncountedPods {
+            ended,
+            counted: succeeded + failed,
         });
     }
-    Ok(match verdict {
-        Some(Verdict::Complete) => format!("complete, {succeeded} succeeded, {failed} failed"),
-        // For a failed Job, leave the pod counts out of the outcome text, which is compared between runs. The number of
-        // pods that are running when the last failure occurs depends on timing.
-        _ => "failed".to_owned(),
-    })
+    // The outcome is compared between runs, and the pod counts of a failed Job depend on timing.
+    Ok("failed".to_owned())
 }
 
 fn expect_outcome(expected: String) -> FinalStateCheck {

@@ -81,6 +81,8 @@ pub enum Violation {
     IncompleteJob { status: Value },
     #[error("{succeeded} pods succeeded, but the Job counts {counted}")]
     MiscountedPods { succeeded: i64, counted: i64 },
+    #[error("{ended} pods ran to the end, but the failed Job counts {counted}")]
+    UncountedPods { ended: i64, counted: i64 },
     #[error("{finished} of {jobs} Jobs have finished; expected {expected}")]
     WrongJobHistory {
         finished: usize,
