@@ -520,7 +520,10 @@ fn children(directory: &Path) -> Vec<PathBuf> {
 
 fn collect_processes(directory: &Path, depth: u32, found: &mut Vec<u32>) {
     if let Ok(text) = fs::read_to_string(directory.join("cgroup.procs")) {
-        found.extend(text.lines().filter_map(|l| l.parse::<u32>().ok()));
+        // The kernel lists a process as 0 if it is reaped while the file is being read, or is in another PID namespace.
+        // A signal to PID 0 would go to the caller's own process group.
+        let listed = text.lines().filter_map(|line| line.parse::<u32>().ok());
+        found.extend(listed.filter(|pid| *pid != 0));
     }
     if depth > 0 {
         for child in children(directory) {
@@ -564,5 +567,15 @@ mod tests {
         assert_eq!(shares_to_weight(2), 1);
         assert_eq!(shares_to_weight(1024), 39);
         assert_eq!(shares_to_weight(262_144), 10_000);
+    }
+
+    #[test]
+    fn reaped_process_is_not_listed_as_pid_zero() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("cgroup.procs"), "41\n0\n43\n").unwrap();
+
+        let mut found = Vec::new();
+        collect_processes(directory.path(), 0, &mut found);
+        assert_eq!(found, [41, 43]);
     }
 }
