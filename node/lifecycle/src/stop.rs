@@ -1,5 +1,7 @@
 //! Graceful container shutdown: the preStop hook, the stop signal and `SIGKILL`.
 
+use k8s_openapi::api::core::v1::LifecycleHandler;
+
 use crate::action::{Action, HookKind};
 use crate::backoff;
 use crate::plan_builder::PlanBuilder;
@@ -13,6 +15,10 @@ const MIN_GRACE_AFTER_HOOK_S: u64 = 2;
 /// Interval for resending `SIGKILL` to a container that still exists. Only a process that is blocked in the kernel
 /// survives `SIGKILL` for this long.
 const KILL_RETRY_INTERVAL_S: i64 = 10;
+
+pub(crate) fn pre_stop_hook(found: &SpecContainer) -> Option<&LifecycleHandler> {
+    found.container.lifecycle.as_ref()?.pre_stop.as_ref()
+}
 
 /// Adds the action for the next step in stopping a container. The steps are the preStop hook, the stop signal and
 /// finally `SIGKILL`.
@@ -45,19 +51,16 @@ pub(crate) fn advance(
         });
     };
     match &stopping.stage {
-        StopStage::Begun => {
-            let hook = lifecycle.and_then(|l| l.pre_stop.as_ref());
-            match hook {
-                Some(hook) if left_s > 0 => builder.push(Action::Hook {
-                    container: container.name.clone(),
-                    attempt,
-                    kind: HookKind::PreStop,
-                    handler: Box::new(hook.clone()),
-                    timeout_s: Some(left_s),
-                }),
-                _ => signal(builder, left_s),
-            }
-        }
+        StopStage::Begun => match pre_stop_hook(found) {
+            Some(hook) if left_s > 0 => builder.push(Action::Hook {
+                container: container.name.clone(),
+                attempt,
+                kind: HookKind::PreStop,
+                handler: Box::new(hook.clone()),
+                timeout_s: Some(left_s),
+            }),
+            _ => signal(builder, left_s),
+        },
         StopStage::Hook => {
             if builder.due(deadline) {
                 signal(builder, MIN_GRACE_AFTER_HOOK_S);

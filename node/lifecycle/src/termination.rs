@@ -3,7 +3,7 @@
 use crate::action::{Action, EventRecord, ProbeKind};
 use crate::plan_builder::PlanBuilder;
 use crate::runtime::{
-    DeletionState, DeviceState, Instance, Outcome, PodRuntime, SandboxState, StopReason,
+    DeletionState, DeviceState, Instance, Outcome, PodRuntime, SandboxState, StopReason, StopStage,
     Termination, VolumeState,
 };
 use crate::spec::{self, ContainerClass, SpecContainer};
@@ -177,7 +177,8 @@ pub(crate) fn finish(
     release(runtime, builder);
 }
 
-/// Stops the app containers in parallel, then the sidecars in reverse order.
+/// Stops the app containers in parallel, then the sidecars in reverse order. As in the kubelet, the preStop hooks of the
+/// sidecars run at once, and only their stop signals wait.
 fn stop_all(
     containers: &[SpecContainer],
     runtime: &PodRuntime,
@@ -214,13 +215,17 @@ fn stop_all(
             left_s = left_s.max(MIN_SIDECAR_GRACE_S);
         }
 
-        if waits && let Some(t) = termination {
-            let deadline =
-                backoff::after_s(t.since, i64::try_from(t.grace_s).unwrap_or(i64::MAX / 1000));
-            if !builder.due(deadline) {
-                continue;
-            }
-        } else if waits {
+        let is_held = waits
+            && termination.is_none_or(|t| {
+                let grace_s = i64::try_from(t.grace_s).unwrap_or(i64::MAX / 1000);
+                !builder.due(backoff::after_s(t.since, grace_s))
+            });
+        let is_hook_next = stop::pre_stop_hook(found).is_some()
+            && left_s > 0
+            && stopping
+                .as_ref()
+                .is_none_or(|stopping| stopping.stage == StopStage::Begun);
+        if is_held && !is_hook_next {
             continue;
         }
 

@@ -1,7 +1,7 @@
 //! Tests of sidecar containers: init containers with `restartPolicy: Always` (KEP-753).
 
 use super::harness::{Harness, pod};
-use crate::{ProbeKind, ProbeOutcome, Report};
+use crate::{HookKind, ProbeKind, ProbeOutcome, Report};
 use serde_json::json;
 
 #[test]
@@ -80,6 +80,36 @@ fn sidecars_stop_after_app_containers() {
     harness.exited("a", 0, 143);
     assert_eq!(harness.actions(), ["RemoveSandbox"]);
     assert_eq!(harness.phase(), "Succeeded");
+}
+
+#[test]
+fn sidecar_hook_runs_at_once_but_its_signal_waits() {
+    let mut harness = Harness::running(pod(json!({
+        "initContainers": [{
+            "name": "mesh", "image": "x", "imagePullPolicy": "IfNotPresent", "restartPolicy": "Always",
+            "lifecycle": {"preStop": {"exec": {"command": ["/bin/drain"]}}}
+        }],
+        "containers": [{"name": "app", "image": "x", "imagePullPolicy": "IfNotPresent"}]
+    })));
+    harness.delete(30);
+    let actions = harness.actions();
+    for expected in ["Hook mesh PreStop", "Signal app SIGTERM 30"] {
+        assert!(
+            actions.iter().any(|action| action == expected),
+            "{actions:?}"
+        );
+    }
+
+    harness.report(Report::HookDone {
+        container: "mesh".to_owned(),
+        attempt: 0,
+        kind: HookKind::PreStop,
+        error: None,
+    });
+    assert_eq!(harness.actions(), Vec::<String>::new());
+    harness.advance_s(10);
+    harness.exited("app", 0, 0);
+    assert_eq!(harness.actions(), ["Signal mesh SIGTERM 20"]);
 }
 
 #[test]
