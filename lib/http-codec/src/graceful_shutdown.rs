@@ -62,6 +62,13 @@ impl Drain {
         self.started.is_cancelled()
     }
 
+    /// Returns true if the time for draining has ended.
+    #[must_use]
+    #[inline]
+    pub fn is_closed(&self) -> bool {
+        self.closed.is_cancelled()
+    }
+
     /// Completes when draining starts.
     pub fn started(&self) -> impl Future<Output = ()> + '_ {
         self.started.cancelled()

@@ -1,6 +1,7 @@
 //! Envoy's format strings: text with command operators such as `%REQ(:authority)%`, used by
 //! header additions, access logs and local replies.
 
+mod certificate;
 mod operator;
 mod parse;
 mod strftime;
@@ -8,6 +9,7 @@ mod strftime;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+pub use certificate::CertificateField;
 pub use operator::{Operator, StreamInfo};
 pub use strftime::strftime;
 

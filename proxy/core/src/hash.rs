@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderValue;
@@ -24,12 +25,17 @@ pub(crate) fn request_hash(
     for policy in policies {
         let next = match &policy.source {
             HashSource::Header { name, rewrite } => header_hash(head, name, rewrite.as_ref()),
-            HashSource::Cookie { name, ttl, path } => match cookie(head, name) {
+            HashSource::Cookie {
+                name,
+                ttl,
+                path,
+                attributes,
+            } => match cookie(head, name) {
                 Some(value) => Some(XxHash64::oneshot(0, value.as_bytes())),
                 None => ttl.map(|ttl| {
                     let seed = format!("{remote}{local}");
                     let value = format!("{:x}", XxHash64::oneshot(0, seed.as_bytes()));
-                    set_cookies.extend(set_cookie(name, &value, path, ttl));
+                    set_cookies.extend(set_cookie(name, &value, path, ttl, attributes));
                     XxHash64::oneshot(0, value.as_bytes())
                 }),
             },
@@ -110,7 +116,13 @@ fn cookie<'a>(head: &'a RequestHead, name: &str) -> Option<&'a str> {
         .filter(|value| !value.is_empty())
 }
 
-fn set_cookie(name: &str, value: &str, path: &str, ttl: Duration) -> Option<HeaderValue> {
+fn set_cookie(
+    name: &str,
+    value: &str,
+    path: &str,
+    ttl: Duration,
+    attributes: &[Arc<str>],
+) -> Option<HeaderValue> {
     let mut text = format!("{name}=\"{value}\"");
     // Writing to a string cannot fail.
     if !ttl.is_zero() {
@@ -118,6 +130,9 @@ fn set_cookie(name: &str, value: &str, path: &str, ttl: Duration) -> Option<Head
     }
     if !path.is_empty() {
         let _ = write!(text, "; Path={path}");
+    }
+    for attribute in attributes {
+        let _ = write!(text, "; {attribute}");
     }
     text.push_str("; HttpOnly");
     HeaderValue::from_str(&text).ok()

@@ -8,39 +8,31 @@ use crate::head::RequestHead;
 use crate::headers::Headers;
 use crate::rewrite::{set_authority, set_path};
 
-/// Applies the header changes of one configuration level, such as a route or a virtual host, to a request. Headers are
-/// first removed, then overwritten, then appended. All new values are computed before any header is added.
-pub(crate) fn change_request(
-    changes: &HeaderChanges,
-    head: &mut RequestHead,
+/// Evaluates the values of the headers to add to a request. A value is `None` if its header is not added. As in Envoy,
+/// all values of one configuration level, such as a route, are evaluated before any header is added.
+pub(crate) fn request_values(
+    additions: &[HeaderAddition],
+    head: &RequestHead,
     info: &StreamInfo<'_>,
-) {
-    for name in &changes.request_remove {
-        head.headers.remove(name);
-    }
-    if changes.request_add.is_empty() {
-        return;
-    }
-
-    let values: Vec<Option<String>> = {
-        let info = StreamInfo {
-            request: Some(head),
-            ..*info
+) -> Vec<Option<String>> {
+    let evaluate = |addition: &HeaderAddition| {
+        let exists = match &addition.key {
+            Some(key) => head.headers.contains_key(key),
+            None => head.first(&addition.name).is_some(),
         };
-        changes
-            .request_add
-            .iter()
-            .map(|addition| {
-                let exists = match &addition.key {
-                    Some(key) => head.headers.contains_key(key),
-                    None => head.first(&addition.name).is_some(),
-                };
-                value(addition, exists, &info)
-            })
-            .collect()
+        value(addition, exists, info)
     };
+    additions.iter().map(evaluate).collect()
+}
+
+/// Adds headers with the `values` from [`request_values`] to a request. Headers are overwritten before any are appended.
+pub(crate) fn add_to_request(
+    additions: &[HeaderAddition],
+    values: &[Option<String>],
+    head: &mut RequestHead,
+) {
     for overwriting in [true, false] {
-        for (addition, value) in changes.request_add.iter().zip(&values) {
+        for (addition, value) in additions.iter().zip(values) {
             let Some(value) = value else { continue };
             if overwrites(addition.action) != overwriting {
                 continue;
@@ -58,15 +50,17 @@ pub(crate) fn change_request(
 }
 
 /// Applies the header changes of one configuration level, such as a route or a virtual host, to a response.
-pub(crate) fn change_response(
+pub(crate) fn change_response<'a>(
     changes: &HeaderChanges,
     headers: &mut Headers,
-    info: &StreamInfo<'_>,
+    info: impl FnOnce() -> StreamInfo<'a>,
 ) {
     for name in &changes.response_remove {
         headers.remove(name);
     }
-    add_to_response(&changes.response_add, headers, info);
+    if !changes.response_add.is_empty() {
+        add_to_response(&changes.response_add, headers, &info());
+    }
 }
 
 /// Adds headers to a response.
@@ -127,13 +121,11 @@ fn value(addition: &HeaderAddition, exists: bool, info: &StreamInfo<'_>) -> Opti
 }
 
 fn put(headers: &mut Headers, key: &HeaderName, value: &str, overwrite: bool) {
-    // An invalid header value is omitted instead of being truncated.
-    let Ok(value) = HeaderValue::from_str(value) else {
-        return;
-    };
-    if overwrite {
-        headers.insert(key.clone(), value);
-    } else {
-        headers.append(key.clone(), value);
+    match (HeaderValue::from_str(value), overwrite) {
+        (Ok(value), true) => headers.insert(key.clone(), value),
+        (Ok(value), false) => headers.append(key.clone(), value),
+        // An invalid value is omitted. The value that it should have replaced must not pass for the proxy's own.
+        (Err(_), true) => drop(headers.remove(key)),
+        (Err(_), false) => {}
     }
 }

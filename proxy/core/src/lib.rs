@@ -54,7 +54,7 @@ pub mod jwt;
 pub mod metadata;
 mod name_index;
 pub mod outlier_detection;
-mod peer_certificate;
+pub mod peer_certificate;
 pub mod planted;
 pub mod ratelimit;
 pub mod rbac;

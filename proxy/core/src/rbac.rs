@@ -234,7 +234,8 @@ fn condition_matches(condition: &AccessMatch, context: &RbacContext<'_>) -> bool
             .principal_names()
             .any(|name| matches_string(matcher, name)),
         AccessMatch::Metadata(matcher) => matcher.matches(context.metadata),
-        AccessMatch::PeerAddress(range) => range.contains(context.peer),
-        AccessMatch::ClientAddress(range) => range.contains(context.client),
+        // A dual-stack load balancer may report an IPv4 client with an IPv4-mapped address.
+        AccessMatch::PeerAddress(range) => range.contains(context.peer.to_canonical()),
+        AccessMatch::ClientAddress(range) => range.contains(context.client.to_canonical()),
     }
 }

@@ -179,6 +179,14 @@ pub fn handle_request(request: &Request, scope: Scope, control: &Control) -> Rep
             "application/json",
             format!("{:#}\n", info(shared)),
         ),
+        (Scope::All, "/drain_listeners")
+            if request.method == Method::POST
+                && query.contains("graceful")
+                && query.contains("inboundonly") =>
+        {
+            shared.inbound_drain.cancel();
+            plain(StatusCode::OK, "OK\n")
+        }
         (Scope::All, "/drain_listeners" | "/drain") if request.method == Method::POST => {
             shared.drain();
             control.drain.start();

@@ -5,18 +5,19 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::BytesMut;
 use http::{HeaderName, HeaderValue, StatusCode};
-use trireme_http_codec::Body;
 use trireme_http_codec::h1::client::{self, SendError};
 use trireme_http_codec::h2::{self, Lost};
+use trireme_http_codec::{Body, InterimResponse};
 use trireme_proxy_core::config::Scheme;
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
 use trireme_proxy_core::retry_backoff::ResetReason;
 use trireme_proxy_core::upstream::{ClusterState, Lease as Permit};
+use trireme_proxy_xds::metadata::UNREACHED_HEADER;
 
 use crate::net::{Local, Stream};
 use crate::pool::{HostPool, Lease, PoolError, StreamSlot};
@@ -24,6 +25,8 @@ use crate::pool::{HostPool, Lease, PoolError, StreamSlot};
 /// Maximum number of times that a request is moved to another upstream HTTP/2 connection because its connection is
 /// draining and accepts no new streams. Moving the request is safe, because no part of it has been sent.
 const MAX_CONNECTION_SWITCHES: u32 = 2;
+
+static UNREACHED: HeaderName = HeaderName::from_static(UNREACHED_HEADER);
 
 /// An upstream response whose head has arrived and whose body is still streaming.
 pub struct UpstreamResponse {
@@ -75,6 +78,7 @@ pub struct Attempt {
     pool: Rc<HostPool>,
     cluster: Arc<ClusterState>,
     stage: Stage,
+    interim: Option<Box<InterimResponse>>,
 }
 
 fn pool_failure(error: PoolError) -> Failure {
@@ -107,6 +111,7 @@ impl Attempt {
                 pool,
                 cluster,
                 stage,
+                interim: None,
             },
             progress,
         )
@@ -150,8 +155,29 @@ impl Attempt {
         };
     }
 
+    /// Returns true if the upstream is a mesh proxy, with which headers that only proxies may set can be exchanged.
+    pub fn is_to_mesh_proxy(&self) -> bool {
+        self.pool.dialer().is_mesh
+    }
+
+    /// Takes the interim response that the last poll has received, if any.
+    pub fn take_interim(&mut self) -> Option<Box<InterimResponse>> {
+        self.interim.take()
+    }
+
     /// Polls for the attempt's next event.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<Progress> {
+        let mut progress = self.poll_stage(context);
+        if let Poll::Ready(Progress::Head(response)) = &mut progress
+            && !self.is_to_mesh_proxy()
+        {
+            // An application that relays this header has processed the request, which must not be sent again.
+            response.headers.remove(&UNREACHED);
+        }
+        progress
+    }
+
+    fn poll_stage(&mut self, context: &mut Context<'_>) -> Poll<Progress> {
         match &mut self.stage {
             Stage::Acquiring(acquiring) => match acquiring.as_mut().poll(context) {
                 Poll::Pending => Poll::Pending,
@@ -164,44 +190,44 @@ impl Attempt {
                     Poll::Ready(Progress::Failed(pool_failure(error)))
                 }
             },
-            Stage::Http1(sending) => match Pin::new(sending).poll(context) {
-                Poll::Pending => Poll::Pending,
-                Poll::Ready(result) => {
-                    self.stage = Stage::Done;
-                    Poll::Ready(match result {
-                        Ok(received) => Progress::Head(Box::new(UpstreamResponse {
-                            status: received.status,
-                            headers: received.headers,
-                            body: received.body,
-                            upgrade: received.upgrade,
-                            guard: None,
-                        })),
-                        Err(SendError::Closed(_)) => Progress::Failed(Failure::Reset(
-                            ResetReason::ConnectionTermination,
-                            String::new(),
-                        )),
-                        Err(SendError::Protocol(error)) => Progress::Failed(Failure::Reset(
-                            ResetReason::ProtocolError,
-                            error.to_string(),
-                        )),
-                        Err(SendError::Request(_)) => Progress::Failed(Failure::Client),
-                    })
-                }
-            },
-            Stage::Http2(sending, slot) => match Pin::new(sending).poll(context) {
-                Poll::Pending => Poll::Pending,
-                Poll::Ready(result) => {
-                    let slot = slot.take();
-                    self.stage = Stage::Done;
-                    Poll::Ready(match (result, slot) {
-                        (Ok(response), Some(slot)) => {
-                            Progress::Head(Box::new(upstream_response(response, slot)))
-                        }
-                        (Ok(_), None) => Progress::Failed(Failure::Client),
-                        (Err(error), _) => Progress::Failed(stream_failure(error)),
-                    })
-                }
-            },
+            Stage::Http1(sending) => {
+                let polled = Pin::new(&mut *sending).poll(context);
+                self.interim = sending.take_interim();
+                let result = ready!(polled);
+                self.stage = Stage::Done;
+                Poll::Ready(match result {
+                    Ok(received) => Progress::Head(Box::new(UpstreamResponse {
+                        status: received.status,
+                        headers: received.headers,
+                        body: received.body,
+                        upgrade: received.upgrade,
+                        guard: None,
+                    })),
+                    Err(SendError::Closed(_)) => Progress::Failed(Failure::Reset(
+                        ResetReason::ConnectionTermination,
+                        String::new(),
+                    )),
+                    Err(SendError::Protocol(error)) => Progress::Failed(Failure::Reset(
+                        ResetReason::ProtocolError,
+                        error.to_string(),
+                    )),
+                    Err(SendError::Request(_)) => Progress::Failed(Failure::Client),
+                })
+            }
+            Stage::Http2(sending, slot) => {
+                let polled = Pin::new(&mut *sending).poll(context);
+                self.interim = sending.take_interim();
+                let result = ready!(polled);
+                let slot = slot.take();
+                self.stage = Stage::Done;
+                Poll::Ready(match (result, slot) {
+                    (Ok(response), Some(slot)) => {
+                        Progress::Head(Box::new(upstream_response(response, slot)))
+                    }
+                    (Ok(_), None) => Progress::Failed(Failure::Client),
+                    (Err(error), _) => Progress::Failed(stream_failure(error)),
+                })
+            }
             Stage::Resending(sending) => match sending.as_mut().poll(context) {
                 Poll::Pending => Poll::Pending,
                 Poll::Ready(result) => {

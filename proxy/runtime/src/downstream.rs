@@ -4,22 +4,30 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use trireme_http_codec::Drain;
 use trireme_proxy_core::config::MetricOverride;
-use trireme_proxy_core::exchange::PeerCertificate;
+use trireme_proxy_core::peer_certificate::{PeerCertificate, TlsSession};
 
 use crate::listener_table::ActiveListener;
 use crate::proxy_protocol::ConnectionAddresses;
 
 /// Properties of a downstream connection.
+#[derive(Clone)]
 pub struct Downstream {
     /// The listener that accepted the connection.
     pub active: Rc<ActiveListener>,
-    /// The client's address.
+    /// The drain signal of the connection's filter chain.
+    pub drain: Drain,
+    /// The client's address, which a load balancer may have reported with the PROXY protocol.
     pub peer: SocketAddr,
+    /// The address of the directly connected peer.
+    pub direct_peer: SocketAddr,
     /// The original destination address.
     pub destination: SocketAddr,
     /// True if the proxy terminates TLS on this connection.
     pub tls: bool,
+    /// The negotiated TLS parameters.
+    pub tls_session: Option<TlsSession>,
     /// The client's verified certificate.
     pub certificate: Option<Arc<PeerCertificate>>,
     /// The identity in the certificate that the proxy presented.

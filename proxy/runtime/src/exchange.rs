@@ -20,7 +20,7 @@ use trireme_http_codec::h1::BodyError;
 use trireme_http_codec::h1::head::expects_continue;
 use trireme_http_codec::h1::server::{Reply, Request};
 use trireme_http_codec::replay::{BodyProgress, MAX_RECORDED_BYTES, Recorder};
-use trireme_http_codec::{Body, Deadline, Response};
+use trireme_http_codec::{Body, Deadline, InterimResponse, InterimSender, Response};
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::{Authorizer, HttpProtocol};
 use trireme_proxy_core::exchange::{
@@ -72,6 +72,7 @@ pub struct InFlight {
     progress: Option<Progress>,
     received: Option<Box<UpstreamResponse>>,
     response_head: ResponseHead,
+    interim: InterimSender,
     mirrors: Vec<MirrorRequest>,
     /// Pending call to a rate limit or authorization service.
     callout: Option<net::Local<'static, Event<'static>>>,
@@ -303,14 +304,34 @@ impl InFlight {
                 Body::Replay(recorder.replay())
             }
         };
-        let metadata = self.http.outbound_metadata(&self.exchange);
         if let Some(attempt) = &mut self.attempt {
+            let metadata = self.http.worker.shared.peer_header.as_ref();
+            let metadata = metadata.filter(|_| attempt.is_to_mesh_proxy());
             attempt.send(
                 self.exchange.head(),
                 self.http.connection.hcm.scheme,
-                metadata.as_ref().map(|value| (&PEER_METADATA, value)),
+                metadata.map(|value| (&PEER_METADATA, value)),
                 body,
             );
+        }
+    }
+
+    fn poll_attempt(&mut self, task: &mut Task<'_>) -> Poll<Progress> {
+        let Some(attempt) = &mut self.attempt else {
+            return Poll::Pending;
+        };
+        let progress = attempt.poll(task);
+        if let Some(interim) = attempt.take_interim() {
+            self.forward_interim(&interim);
+        }
+        progress
+    }
+
+    /// Forwards an interim response. As in Envoy, only the first is forwarded, and only with `proxy_100_continue`.
+    fn forward_interim(&mut self, response: &InterimResponse) {
+        if self.http.connection.hcm.proxy_100_continue {
+            std::mem::take(&mut self.interim).send(response);
+            self.on(Event::Informational);
         }
     }
 
@@ -445,9 +466,7 @@ impl InFlight {
                 continue;
             }
 
-            if let Some(attempt) = &mut self.attempt
-                && let Poll::Ready(progress) = attempt.poll(task)
-            {
+            if let Poll::Ready(progress) = self.poll_attempt(task) {
                 self.check_request_body(task);
                 self.on_progress(progress);
                 continue;
@@ -590,6 +609,7 @@ pub fn handle(
     http: Rc<HttpConnection>,
     head: RequestHead,
     body: Body,
+    interim: InterimSender,
 ) -> impl Future<Output = Reply> + use<> {
     http.record_start();
     let mut head = head;
@@ -633,6 +653,7 @@ pub fn handle(
         progress: None,
         received: None,
         response_head: ResponseHead::default(),
+        interim,
         mirrors: Vec::new(),
         callout: None,
         authorizer: None,

@@ -53,6 +53,39 @@ pub struct HttpConnection {
 }
 
 impl HttpConnection {
+    /// Returns the connection as its next request must see it. While a filter chain drains, requests get the filters and
+    /// routes of the chain that replaced it. Each pooled connection would otherwise serve one more under the old policies.
+    fn current(self: &Rc<Self>) -> Rc<HttpConnection> {
+        if !self.downstream.drain.is_draining() {
+            return self.clone();
+        }
+        let listeners = &self.worker.listeners;
+        let Some((manager, drain)) =
+            listeners.successor(&self.downstream.active, &self.connection.hcm)
+        else {
+            return self.clone();
+        };
+        let connection = core_connection(
+            &self.worker,
+            &self.downstream,
+            manager,
+            self.connection.protocol,
+        );
+        Rc::new(HttpConnection {
+            worker: self.worker.clone(),
+            downstream: Downstream {
+                drain,
+                ..self.downstream.clone()
+            },
+            connection: Arc::new(connection),
+            resetting: self.resetting.clone(),
+            stats: self.stats.clone(),
+            client: self.client.clone(),
+            deadlines: RefCell::default(),
+            ..**self
+        })
+    }
+
     pub(crate) fn take_deadline(&self) -> Deadline {
         self.deadlines.borrow_mut().pop().unwrap_or_default()
     }
@@ -110,21 +143,11 @@ impl HttpConnection {
         !self.connection.hcm.access_logs.is_empty() || !self.downstream.metrics.is_empty()
     }
 
-    /// Returns the value of Istio's `x-envoy-peer-metadata` header, which describes this proxy's workload to the
-    /// upstream's proxy. Returns `None` unless the request is outbound to a workload inside the mesh.
-    pub(crate) fn outbound_metadata(&self, exchange: &Exchange) -> Option<HeaderValue> {
-        if self.inbound || exchange.cluster()?.config.external {
-            return None;
-        }
-        exchange.host()?.labels.workload.as_ref()?;
-        self.worker.shared.peer_header.clone()
-    }
-
-    /// Removes Istio's `x-envoy-peer-metadata` header from a request. On an inbound connection, returns the client
-    /// workload that the header describes.
+    /// Removes Istio's `x-envoy-peer-metadata` header from a request. On an inbound mTLS connection, returns the client
+    /// workload that the header describes. Any other client may be an application, which must not choose its labels.
     pub(crate) fn inbound_peer(&self, headers: &mut Headers) -> Option<Arc<Peer>> {
         let value = headers.remove(&PEER_METADATA)?;
-        if !self.inbound {
+        if !self.inbound || self.client.is_none() {
             return None;
         }
         value.to_str().ok().map(|text| self.worker.peer(text))
@@ -265,7 +288,6 @@ impl HttpConnection {
             let mut info = exchange.stream_info(Some(response));
             info.bytes_received = request_bytes;
             info.bytes_sent = response_bytes;
-            info.hostname = worker.shared.hostname.as_deref();
             worker.access_log.log(&hcm.access_logs, &info);
             labels.overrides = istio::overrides(&self.downstream.metrics, &info);
             if let Some(tracing) = collector_tracing {
@@ -314,7 +336,7 @@ async fn detect_http2(
             };
             tokio::select! {
                 http2 = inspect::is_http2(transport) => http2.ok(),
-                () = downstream.active.drain.closed() => None,
+                () = downstream.drain.closed() => None,
                 () = waiting => None,
             }
         }
@@ -341,25 +363,13 @@ pub async fn serve(
     }
 
     let _gauge = Gauge(stats.clone());
-    let drain = downstream.active.drain.clone();
-    let mut connection = Connection::new(
-        manager.clone(),
-        downstream.peer,
-        downstream.destination,
-        if http2 {
-            HttpVersion::Http2
-        } else {
-            HttpVersion::Http11
-        },
-    );
-    connection.original_destination = Some(downstream.destination);
-    connection.tls = downstream.tls;
-    connection.peer_certificate = downstream.certificate.clone();
-    connection.server_name = downstream.server_name.as_deref().map(Arc::from);
-    connection.filter_chain = downstream.chain.clone();
-    connection.id = downstream.id;
-    connection.node_address = worker.shared.node_address.get().copied();
-
+    let drain = downstream.drain.clone();
+    let version = if http2 {
+        HttpVersion::Http2
+    } else {
+        HttpVersion::Http11
+    };
+    let connection = core_connection(worker, &downstream, manager.clone(), version);
     let http = Rc::new(HttpConnection {
         worker: worker.clone(),
         inbound: downstream.active.listener.direction == TrafficDirection::Inbound,
@@ -402,6 +412,26 @@ pub async fn serve(
     }
 }
 
+fn core_connection(
+    worker: &Worker,
+    downstream: &Downstream,
+    manager: Arc<HttpConnectionManager>,
+    version: HttpVersion,
+) -> Connection {
+    let mut connection = Connection::new(manager, downstream.peer, downstream.destination, version);
+    connection.original_destination = Some(downstream.destination);
+    connection.direct_remote = downstream.direct_peer;
+    connection.tls = downstream.tls;
+    connection.tls_session = downstream.tls_session;
+    connection.hostname = worker.shared.hostname.clone();
+    connection.peer_certificate = downstream.certificate.clone();
+    connection.server_name = downstream.server_name.as_deref().map(Arc::from);
+    connection.filter_chain = downstream.chain.clone();
+    connection.id = downstream.id;
+    connection.node_address = worker.shared.node_address.get().copied();
+    connection
+}
+
 async fn serve_http1(
     http: Rc<HttpConnection>,
     manager: &Arc<HttpConnectionManager>,
@@ -414,7 +444,7 @@ async fn serve_http1(
             .max_requests_per_connection
             .filter(|max| *max > 0)
             .map(u64::from),
-        drain,
+        drain: drain.clone(),
         server_name: HeaderValue::from_str(&manager.server_name)
             .unwrap_or(HeaderValue::from_static("envoy")),
         limits: head::Limits {
@@ -426,11 +456,29 @@ async fn serve_http1(
     };
 
     let begin = Instant::now();
-    let ended = server::serve(transport, options, |request| {
+    // A WebSocket or stream that started under a newer filter chain lasts as long as that chain.
+    let newer_drain = Cell::new(None);
+    let handler = |mut request: server::Request| {
+        let interim = std::mem::take(&mut request.interim);
         let (head, body) = split_request(request, http.downstream.tls);
-        handle(http.clone(), head, body)
-    })
-    .await;
+        let current = http.current();
+        if !Rc::ptr_eq(&current, &http) {
+            newer_drain.set(Some(current.downstream.drain.clone()));
+        }
+        handle(current, head, body, interim)
+    };
+    // The codec closes only idle connections, but streams and WebSockets must not outlive their policies either.
+    let closed = pin!(async {
+        drain.closed().await;
+        if let Some(newer) = newer_drain.take() {
+            newer.closed().await;
+        }
+    });
+    let ended = tokio::select! {
+        biased;
+        () = PollOnWake::new(closed) => return,
+        ended = server::serve(transport, options, handler) => ended,
+    };
     match ended {
         Ended::Rejected(error) => record_rejected(&http, &error, begin),
         Ended::TimedOut => http.stats.add(HttpStat::ConnectionIdleTimeout),
@@ -456,7 +504,7 @@ fn record_rejected(http: &HttpConnection, error: &head::HeadError, begin: Instan
         start_unix_nanos: http.worker.shared.unix_nanos(begin),
         duration: Some(begin.elapsed()),
         downstream_remote_address: Some(http.downstream.peer),
-        downstream_direct_remote_address: Some(http.downstream.peer),
+        downstream_direct_remote_address: Some(http.downstream.direct_peer),
         downstream_local_address: Some(http.downstream.destination),
         connection_id: Some(http.downstream.id),
         ..trireme_proxy_core::format::StreamInfo::default()
@@ -496,7 +544,7 @@ async fn serve_http2(
         resetting: http.resetting.clone(),
     };
 
-    let handler = |request: h2::Request, body| {
+    let handler = |request: h2::Request, body, interim| {
         let head = RequestHead {
             method: request.method,
             https: http.downstream.tls,
@@ -504,7 +552,7 @@ async fn serve_http2(
             path: request.path,
             headers: request.headers,
         };
-        let reply = handle(http.clone(), head, body);
+        let reply = handle(http.current(), head, body, interim);
         async move { reply.await.response }
     };
     let closed = pin!(drain.closed());

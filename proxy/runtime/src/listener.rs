@@ -13,14 +13,15 @@ use trireme_http_codec::h1::Transport;
 use trireme_proxy_core::config::{
     ClientCertDetails, Filter, FilterChain, Snapshot, TrafficDirection,
 };
-use trireme_proxy_core::exchange::PeerCertificate;
+use trireme_proxy_core::peer_certificate::{PeerCertificate, TlsSession};
 use trireme_proxy_core::planted::{self, Bug};
 
 use crate::downstream::Downstream;
 use crate::listener_table::ActiveListener;
 use crate::net::{Accepted, Prefixed, Stream};
+use crate::proxy_protocol::ConnectionAddresses;
 use crate::worker::Worker;
-use crate::{filter_chain, http, inspect, network_rbac, peer_cert, tcp, tls};
+use crate::{filter_chain, http, inspect, network_rbac, peer_cert, proxy_protocol, tcp, tls};
 
 /// Delay after a failed `accept`, which usually means that file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -32,7 +33,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Applies a snapshot's listeners. Completes when every socket is either listening or has failed its first bind
 /// attempt. Failed binds are retried in the background.
 pub async fn apply(worker: &Rc<Worker>, snapshot: &Snapshot) {
-    for (address, options, token) in worker.listeners.swap(snapshot, &worker.drain) {
+    for (address, options, token) in
+        worker
+            .listeners
+            .swap(snapshot, &worker.drain, &worker.inbound_drain)
+    {
         match worker.net.listen(address, options).await {
             Ok(listener) => {
                 worker.listening(address, true);
@@ -104,6 +109,25 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
     };
 
     let mut transport = Transport::new(accepted.stream, BytesMut::new());
+    let mut addresses = ConnectionAddresses {
+        peer: accepted.peer,
+        destination,
+    };
+    if active.listener.listener_filters.proxy_protocol {
+        match proxy_protocol::read(&mut transport).await {
+            Ok(reported) => addresses = reported.unwrap_or(addresses),
+            Err(error) => {
+                if error.kind() == std::io::ErrorKind::InvalidData
+                    && worker.may_log("PROXY protocol")
+                {
+                    tracing::warn!(peer = %accepted.peer, %error, "rejected a connection");
+                }
+                return;
+            }
+        }
+    }
+    let ConnectionAddresses { peer, destination } = addresses;
+
     let inspectors = inspect::needed_inspectors(&active.listener, destination);
     let inspection = match inspect::inspect(&mut transport, &active.listener, inspectors).await {
         Ok(inspection) => inspection,
@@ -117,18 +141,21 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
         && active.listener.direction == TrafficDirection::Inbound;
     let properties = filter_chain::Connection {
         destination,
-        source: accepted.peer,
+        source: peer,
         server_name: inspection.server_name.as_deref(),
         tls: inspection.tls || skip_tls,
         protocols: &inspection.protocols,
     };
 
     let Some(selected) = filter_chain::choose(&active.listener, &properties) else {
-        worker.no_filter_chain(&active, accepted.peer, destination, &inspection);
+        worker.no_filter_chain(&active, peer, destination, &inspection);
         return;
     };
-    let Some(secured) = terminate_tls(worker, selected, accepted.peer, transport, skip_tls).await
-    else {
+    let Some(secured) = terminate_tls(worker, selected, peer, transport, skip_tls).await else {
+        return;
+    };
+    // A client may have delayed its first bytes until the chain, and with it the policies, were replaced.
+    let Some(drain) = active.drain_of(selected).filter(|drain| !drain.is_closed()) else {
         return;
     };
 
@@ -136,9 +163,12 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
     let protocol = secured.protocol;
     let downstream = Downstream {
         active: active.clone(),
-        peer: accepted.peer,
+        drain: drain.clone(),
+        peer,
+        direct_peer: accepted.peer,
         destination,
         tls: selected.tls.is_some(),
+        tls_session: secured.session,
         certificate: secured.certificate,
         own_identity: secured.own_identity,
         metrics: selected.metrics.clone(),
@@ -170,6 +200,7 @@ struct TlsTermination {
     transport: Transport,
     /// The negotiated ALPN protocol.
     protocol: Option<Vec<u8>>,
+    session: Option<TlsSession>,
     certificate: Option<Arc<PeerCertificate>>,
     own_identity: Option<Arc<str>>,
 }
@@ -187,6 +218,7 @@ async fn terminate_tls(
         return Some(TlsTermination {
             transport,
             protocol: None,
+            session: None,
             certificate: None,
             own_identity: None,
         });
@@ -217,6 +249,7 @@ async fn terminate_tls(
             // Close the connection if the client certificate cannot be parsed.
             let certificate = certificate.transpose().ok()?.map(Arc::new);
             Some(TlsTermination {
+                session: tls::session(session),
                 transport: Transport::new(Box::new(stream) as Stream, BytesMut::new()),
                 protocol,
                 certificate,

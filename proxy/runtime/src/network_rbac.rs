@@ -33,7 +33,7 @@ pub async fn denial_reason(
     for guard in &chain.access {
         let attributes = RbacContext {
             head: None,
-            peer: downstream.peer.ip(),
+            peer: downstream.direct_peer.ip(),
             client: downstream.peer.ip(),
             destination: downstream.destination,
             server_name: downstream.server_name.as_deref(),

@@ -44,9 +44,16 @@ const LOG: &str = "proxy.log";
 /// explains why it does not.
 type States = watch::Sender<BTreeMap<String, Value>>;
 
+/// The worker thread of one pod.
+struct WorkerThread {
+    terminating: CancellationToken,
+    stop: CancellationToken,
+    thread: JoinHandle<()>,
+}
+
 /// The worker threads of all enrolled pods.
 struct PodWorkers {
-    serving: BTreeMap<String, (CancellationToken, JoinHandle<()>)>,
+    serving: BTreeMap<String, WorkerThread>,
     /// Worker threads of removed pods that have been told to stop and may still be sending their final telemetry.
     stopping: Vec<JoinHandle<()>>,
     states: States,
@@ -104,12 +111,12 @@ impl PodWorkers {
         self.stopping.retain(|thread| !thread.is_finished());
         // Remove the worker threads of pods that are gone, and threads that have exited. If an exited thread's pod is
         // still enrolled, the code below starts a new thread for it.
-        let finished = self.serving.extract_if(.., |name, (_, thread)| {
-            !enrolled.contains(name) || thread.is_finished()
+        let finished = self.serving.extract_if(.., |name, worker| {
+            !enrolled.contains(name) || worker.thread.is_finished()
         });
-        for (_, (stop, thread)) in finished {
-            stop.cancel();
-            self.stopping.push(thread);
+        for (_, worker) in finished {
+            worker.stop.cancel();
+            self.stopping.push(worker.thread);
         }
 
         self.states.send_if_modified(|states| {
@@ -121,14 +128,30 @@ impl PodWorkers {
             if self.serving.contains_key(&name) {
                 continue;
             }
+            let terminating = CancellationToken::new();
             let stop = CancellationToken::new();
             let worker = PodWorker {
                 directory: pods.join(&name),
                 name: name.clone(),
                 states: self.states.clone(),
+                terminating: terminating.clone(),
                 stop: stop.clone(),
             };
-            self.serving.insert(name, (stop, worker.start()?));
+            let thread = worker.start()?;
+            self.serving.insert(
+                name,
+                WorkerThread {
+                    terminating,
+                    stop,
+                    thread,
+                },
+            );
+        }
+
+        for (name, worker) in &self.serving {
+            if pods.join(name).join(pod_worker::TERMINATING_FILE).exists() {
+                worker.terminating.cancel();
+            }
         }
         Ok(())
     }

@@ -1,60 +1,70 @@
-//! Peer certificate inspection: subject alternative names (SANs), identity checks and the `x-forwarded-client-cert`
-//! header.
+//! Peer certificate inspection: names, identity checks and the `x-forwarded-client-cert` header.
 
 use std::fmt::Write as _;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use http::HeaderValue;
 use rustls::pki_types::CertificateDer;
 use trireme_proxy_core::config::ClientCertDetails;
-use trireme_proxy_core::exchange::PeerCertificate;
+use trireme_proxy_core::peer_certificate::{PeerCertificate, hex};
+use x509_parser::asn1_rs::{Oid, Tag};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
-use x509_parser::objects::{oid_registry, oid2abbrev};
+use x509_parser::time::ASN1Time;
+use x509_parser::x509::{AttributeTypeAndValue, X509Name};
 
-/// Number of characters in a PEM line.
-const PEM_LINE_LENGTH: usize = 64;
+/// OpenSSL's short names of the attributes in a distinguished name, by OID.
+const ATTRIBUTE_NAMES: [(&str, &str); 16] = [
+    ("2.5.4.3", "CN"),
+    ("2.5.4.4", "SN"),
+    ("2.5.4.5", "serialNumber"),
+    ("2.5.4.6", "C"),
+    ("2.5.4.7", "L"),
+    ("2.5.4.8", "ST"),
+    ("2.5.4.9", "street"),
+    ("2.5.4.10", "O"),
+    ("2.5.4.11", "OU"),
+    ("2.5.4.12", "title"),
+    ("2.5.4.13", "description"),
+    ("2.5.4.17", "postalCode"),
+    ("2.5.4.42", "GN"),
+    ("0.9.2342.19200300.100.1.1", "UID"),
+    ("0.9.2342.19200300.100.1.25", "DC"),
+    ("1.2.840.113549.1.9.1", "emailAddress"),
+];
 
 /// A certificate's subject alternative names, by type.
 #[derive(Debug, Default)]
 pub struct SubjectAltNames {
     pub uris: Vec<String>,
     pub dns: Vec<String>,
-    /// Email and IP address SANs.
-    pub others: Vec<String>,
+    pub emails: Vec<String>,
+    pub addresses: Vec<String>,
 }
 
 impl SubjectAltNames {
     pub fn all(&self) -> impl Iterator<Item = &str> {
-        let all = self.uris.iter().chain(&self.dns).chain(&self.others);
-        all.map(String::as_str)
+        let lists = [&self.uris, &self.dns, &self.emails, &self.addresses];
+        lists.into_iter().flatten().map(String::as_str)
     }
-}
-
-/// Returns the hex-encoded SHA-256 digest of a certificate.
-pub fn digest(certificate: &CertificateDer<'_>) -> String {
-    let digest = ring::digest::digest(&ring::digest::SHA256, certificate);
-    let mut text = String::with_capacity(64);
-    for byte in digest.as_ref() {
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
 }
 
 fn bad_encoding() -> rustls::Error {
     rustls::Error::InvalidCertificate(rustls::CertificateError::BadEncoding)
 }
 
-fn read<T>(
-    certificate: &CertificateDer<'_>,
-    inspect: impl FnOnce(&X509Certificate<'_>) -> Result<T, rustls::Error>,
-) -> Result<T, rustls::Error> {
-    let (_, parsed) =
-        x509_parser::parse_x509_certificate(certificate).map_err(|_| bad_encoding())?;
-    inspect(&parsed)
+/// Parses a certificate of any X.509 version.
+///
+/// # Errors
+/// Fails if the certificate is malformed.
+pub fn parse<'a>(
+    certificate: &'a CertificateDer<'_>,
+) -> Result<X509Certificate<'a>, rustls::Error> {
+    match x509_parser::parse_x509_certificate(certificate) {
+        Ok(([], parsed)) => Ok(parsed),
+        _ => Err(bad_encoding()),
+    }
 }
 
 /// Returns a certificate's subject alternative names.
@@ -62,10 +72,12 @@ fn read<T>(
 /// # Errors
 /// Fails if the certificate cannot be parsed.
 pub fn names(certificate: &CertificateDer<'_>) -> Result<SubjectAltNames, rustls::Error> {
-    read(certificate, alternative_names)
+    alternative_names(&parse(certificate)?)
 }
 
-fn alternative_names(certificate: &X509Certificate<'_>) -> Result<SubjectAltNames, rustls::Error> {
+pub fn alternative_names(
+    certificate: &X509Certificate<'_>,
+) -> Result<SubjectAltNames, rustls::Error> {
     let mut names = SubjectAltNames::default();
     let extension = certificate
         .subject_alternative_name()
@@ -77,13 +89,13 @@ fn alternative_names(certificate: &X509Certificate<'_>) -> Result<SubjectAltName
         match name {
             GeneralName::URI(name) => names.uris.push((*name).to_owned()),
             GeneralName::DNSName(name) => names.dns.push((*name).to_owned()),
-            GeneralName::RFC822Name(name) => names.others.push((*name).to_owned()),
+            GeneralName::RFC822Name(name) => names.emails.push((*name).to_owned()),
             GeneralName::IPAddress(bytes) => {
                 let v4 =
                     <[u8; 4]>::try_from(*bytes).map(|octets| Ipv4Addr::from(octets).to_string());
                 let v6 =
                     <[u8; 16]>::try_from(*bytes).map(|octets| Ipv6Addr::from(octets).to_string());
-                names.others.extend(v4.or(v6));
+                names.addresses.extend(v4.or(v6));
             }
             _ => {}
         }
@@ -91,14 +103,19 @@ fn alternative_names(certificate: &X509Certificate<'_>) -> Result<SubjectAltName
     Ok(names)
 }
 
-/// Verifies that the server's certificate has `identity` as a URI SAN.
+/// Verifies that the server's certificate has the namespace and service account of the SPIFFE ID `identity`. The trust
+/// domain may be an alias, so it is left to the SAN matchers of the TLS context.
 ///
 /// # Errors
 /// Fails if the certificate is invalid or was issued to another identity.
 pub fn verify_identity(presented: Option<&[CertificateDer<'_>]>, identity: &str) -> io::Result<()> {
     let names = presented.and_then(<[_]>::first).map(names).transpose();
     let names = names.map_err(io::Error::other)?.unwrap_or_default();
-    if names.uris.iter().any(|uri| uri == identity) {
+    let is_expected = match names.uris.as_slice() {
+        [only] => spiffe_path(only) == spiffe_path(identity),
+        uris => uris.iter().any(|uri| uri == identity),
+    };
+    if is_expected {
         return Ok(());
     }
     let presented = names.uris.join(", ");
@@ -107,52 +124,68 @@ pub fn verify_identity(presented: Option<&[CertificateDer<'_>]>, identity: &str)
     )))
 }
 
-/// Returns the subject as an RFC 2253 string, with the most specific component first.
-fn subject(certificate: &X509Certificate<'_>) -> String {
-    let parts = certificate.subject().iter().map(|part| {
-        let attributes = part.iter().map(|attribute| {
-            let kind = oid2abbrev(attribute.attr_type(), oid_registry());
-            let kind = kind.map_or_else(|_| attribute.attr_type().to_id_string(), str::to_owned);
-            let value = attribute.as_str().unwrap_or_default();
-            let mut text = kind + "=";
-            for character in value.chars() {
-                if matches!(character, ',' | '+' | '"' | '\\' | '<' | '>' | ';') {
-                    text.push('\\');
-                }
-                text.push(character);
-            }
-            text
-        });
-        attributes.collect::<Vec<_>>().join("+")
-    });
-    let mut parts: Vec<String> = parts.collect();
-    parts.reverse();
-    parts.join(",")
+/// Removes the scheme and the trust domain from a SPIFFE ID. Other URIs are returned unchanged.
+fn spiffe_path(uri: &str) -> &str {
+    let parts = uri
+        .strip_prefix("spiffe://")
+        .and_then(|rest| rest.split_once('/'));
+    parts.map_or(uri, |(_, path)| path)
 }
 
-/// Returns the certificate as URL-encoded PEM, for use in a header.
-fn escaped_pem(certificate: &CertificateDer<'_>) -> String {
-    let text = STANDARD.encode(certificate);
-    let mut pem = String::from("-----BEGIN CERTIFICATE-----\n");
-    for (index, character) in text.chars().enumerate() {
-        if index > 0 && index % PEM_LINE_LENGTH == 0 {
-            pem.push('\n');
+/// Formats a distinguished name as OpenSSL does for RFC 2253, with the most specific component first.
+fn distinguished_name(name: &X509Name<'_>) -> String {
+    let components = name.iter().map(|component| {
+        let attributes: Vec<String> = component.iter().map(attribute).collect();
+        attributes.join("+")
+    });
+    let mut components: Vec<String> = components.collect();
+    components.reverse();
+    components.join(",")
+}
+
+fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
+    let mut text = attribute_name(attribute.attr_type()) + "=";
+    let value = attribute_value(attribute);
+    for (index, byte) in value.bytes().enumerate() {
+        let is_first = index == 0;
+        let is_last = index + 1 == value.len();
+        let is_special = match byte {
+            b',' | b'+' | b'"' | b'\\' | b'<' | b'>' | b';' => true,
+            b'#' => is_first,
+            b' ' => is_first || is_last,
+            _ => false,
+        };
+        if is_special {
+            text.push('\\');
         }
-        pem.push(character);
-    }
-    pem.push_str("\n-----END CERTIFICATE-----\n");
-    let mut escaped = String::with_capacity(pem.len() + 64);
-    for character in pem.chars() {
-        match character {
-            '\n' => escaped.push_str("%0A"),
-            ' ' => escaped.push_str("%20"),
-            '+' => escaped.push_str("%2B"),
-            '/' => escaped.push_str("%2F"),
-            '=' => escaped.push_str("%3D"),
-            character => escaped.push(character),
+        if (b' '..=b'~').contains(&byte) {
+            text.push(char::from(byte));
+        } else {
+            // Writing to a string cannot fail.
+            let _ = write!(text, "\\{byte:02X}");
         }
     }
-    escaped
+    text
+}
+
+fn attribute_name(oid: &Oid<'_>) -> String {
+    let oid = oid.to_id_string();
+    let known = ATTRIBUTE_NAMES.iter().find(|(known, _)| *known == oid);
+    known.map_or(oid, |(_, name)| (*name).to_owned())
+}
+
+fn attribute_value(attribute: &AttributeTypeAndValue<'_>) -> String {
+    let value = attribute.attr_value();
+    match value.tag() {
+        Tag::Utf8String => String::from_utf8_lossy(value.data).into_owned(),
+        Tag::BmpString => {
+            let (pairs, _) = value.data.as_chunks();
+            let units: Vec<u16> = pairs.iter().copied().map(u16::from_be_bytes).collect();
+            String::from_utf16_lossy(&units)
+        }
+        // The other string types in use are subsets of Latin-1.
+        _ => value.data.iter().copied().map(char::from).collect(),
+    }
 }
 
 /// Parses a client certificate and builds its `x-forwarded-client-cert` value. `local_uris` are the URI SANs of the
@@ -165,35 +198,56 @@ pub fn client(
     details: ClientCertDetails,
     local_uris: &[String],
 ) -> Result<PeerCertificate, rustls::Error> {
-    read(certificate, |parsed| {
-        let names = alternative_names(parsed)?;
-        let subject = subject(parsed);
-        let mut parts: Vec<String> = local_uris.iter().map(|uri| format!("By={uri}")).collect();
-        parts.push(format!("Hash={}", digest(certificate)));
-        if details.certificate {
-            parts.push(format!("Cert=\"{}\"", escaped_pem(certificate)));
+    let parsed = parse(certificate)?;
+    let names = alternative_names(&parsed)?;
+    let boxed = |names: Vec<String>| names.into_iter().map(Box::from).collect();
+    let seconds = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
+    let mut client = PeerCertificate {
+        forwarded: HeaderValue::from_static(""),
+        uris: boxed(names.uris),
+        dns_names: boxed(names.dns),
+        emails: boxed(names.emails),
+        addresses: boxed(names.addresses),
+        subject: distinguished_name(parsed.subject()).into(),
+        issuer: distinguished_name(parsed.issuer()).into(),
+        serial: match parsed.serial.to_bytes_be().as_slice() {
+            [0] => "0".into(),
+            bytes => hex(bytes).into(),
+        },
+        not_before: seconds(parsed.validity().not_before),
+        not_after: seconds(parsed.validity().not_after),
+        der: certificate.as_ref().into(),
+    };
+
+    // The value stays empty if a SAN contains a control character.
+    if let Ok(forwarded) = HeaderValue::from_str(&forwarded(&client, details, local_uris)) {
+        client.forwarded = forwarded;
+    }
+    Ok(client)
+}
+
+/// Formats an element of `x-forwarded-client-cert`.
+fn forwarded(
+    client: &PeerCertificate,
+    details: ClientCertDetails,
+    local_uris: &[String],
+) -> String {
+    let mut parts: Vec<String> = local_uris.iter().map(|uri| format!("By={uri}")).collect();
+    parts.push(format!("Hash={}", client.sha256_fingerprint()));
+    if details.certificate {
+        parts.push(format!("Cert=\"{}\"", client.url_encoded_pem()));
+    }
+    if details.subject {
+        parts.push(format!("Subject=\"{}\"", client.subject));
+    }
+    if details.uri {
+        if client.uris.is_empty() {
+            parts.push("URI=".to_owned());
         }
-        if details.subject {
-            parts.push(format!("Subject=\"{subject}\""));
-        }
-        for (is_enabled, kind, names) in [
-            (details.uri, "URI", &names.uris),
-            (details.dns, "DNS", &names.dns),
-        ] {
-            if is_enabled && names.is_empty() && kind == "URI" {
-                parts.push(format!("{kind}="));
-            }
-            let names = names.iter().filter(|_| is_enabled);
-            parts.extend(names.map(|name| format!("{kind}={name}")));
-        }
-        let boxed = |names: &[String]| names.iter().map(|name| name.as_str().into()).collect();
-        Ok(PeerCertificate {
-            // Use an empty value if the result is not a valid header value.
-            forwarded: HeaderValue::from_str(&parts.join(";"))
-                .unwrap_or(HeaderValue::from_static("")),
-            uris: boxed(&names.uris),
-            dns_names: boxed(&names.dns),
-            subject: subject.into(),
-        })
-    })
+        parts.extend(client.uris.iter().map(|uri| format!("URI={uri}")));
+    }
+    if details.dns {
+        parts.extend(client.dns_names.iter().map(|name| format!("DNS={name}")));
+    }
+    parts.join(";")
 }

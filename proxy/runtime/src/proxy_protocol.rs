@@ -1,6 +1,12 @@
-//! PROXY protocol (versions 1 and 2) header, which passes the original client's addresses to an upstream.
+//! PROXY protocol (versions 1 and 2) header, which passes the original client's addresses from a load balancer to
+//! the proxy, or from the proxy to an upstream.
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use bytes::Buf as _;
+use trireme_http_codec::h1::Transport;
 
 /// Signature that starts a version 2 header.
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
@@ -10,12 +16,140 @@ const LOCAL: u8 = 0x20;
 const PROXY: u8 = 0x21;
 const TCP_OVER_IPV4: u8 = 0x11;
 const TCP_OVER_IPV6: u8 = 0x21;
+const V1_PREFIX: &[u8] = b"PROXY ";
+/// Maximum length of a version 1 header, including its CRLF.
+const MAX_V1_BYTES: usize = 107;
+/// Length of a version 2 header before its addresses. The header gives the length of the rest in 16 bits.
+const V2_FIXED_BYTES: usize = 16;
+/// Time within which the header must arrive. This is Envoy's default for listener filters.
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The source and original destination of a downstream connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionAddresses {
     pub peer: SocketAddr,
     pub destination: SocketAddr,
+}
+
+/// The result of parsing the start of a connection.
+#[derive(Debug, PartialEq, Eq)]
+enum Parsed {
+    Incomplete,
+    Invalid,
+    Header {
+        length: usize,
+        addresses: Option<ConnectionAddresses>,
+    },
+}
+
+/// Reads the header from the start of a connection. Returns `None` if the header has no addresses, as in the health
+/// checks of a load balancer.
+///
+/// # Errors
+/// Fails if the connection fails or does not start with a valid header.
+pub async fn read(transport: &mut Transport) -> io::Result<Option<ConnectionAddresses>> {
+    let reading = async {
+        loop {
+            match parse(&transport.input) {
+                Parsed::Incomplete => {}
+                Parsed::Invalid => {
+                    let message = "the connection does not start with a PROXY protocol header";
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+                }
+                Parsed::Header { length, addresses } => {
+                    transport.input.advance(length);
+                    return Ok(addresses);
+                }
+            }
+            if std::future::poll_fn(|context| transport.poll_fill(context)).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+    };
+    tokio::time::timeout(READ_TIMEOUT, reading).await?
+}
+
+fn parse(input: &[u8]) -> Parsed {
+    if input.starts_with(V1_PREFIX) {
+        parse_v1(input)
+    } else if input.starts_with(SIGNATURE) {
+        parse_v2(input)
+    } else if V1_PREFIX.starts_with(input) || SIGNATURE.starts_with(input) {
+        Parsed::Incomplete
+    } else {
+        Parsed::Invalid
+    }
+}
+
+fn parse_v1(input: &[u8]) -> Parsed {
+    let window = &input[..input.len().min(MAX_V1_BYTES)];
+    let Some(end) = window.windows(2).position(|pair| pair == b"\r\n") else {
+        return match window.len() {
+            MAX_V1_BYTES => Parsed::Invalid,
+            _ => Parsed::Incomplete,
+        };
+    };
+
+    let line = String::from_utf8_lossy(&input[V1_PREFIX.len()..end]);
+    let socket = |family: &str, ip: &str, port: &str| {
+        let address = SocketAddr::new(ip.parse().ok()?, port.parse().ok()?);
+        (family == if address.is_ipv4() { "TCP4" } else { "TCP6" }).then_some(address)
+    };
+    let addresses = match line.split(' ').collect::<Vec<_>>()[..] {
+        ["UNKNOWN", ..] => None,
+        [family, from, to, from_port, to_port] => {
+            match socket(family, from, from_port).zip(socket(family, to, to_port)) {
+                Some((peer, destination)) => Some(ConnectionAddresses { peer, destination }),
+                None => return Parsed::Invalid,
+            }
+        }
+        _ => return Parsed::Invalid,
+    };
+    Parsed::Header {
+        length: end + 2,
+        addresses,
+    }
+}
+
+fn parse_v2(input: &[u8]) -> Parsed {
+    let Some(&[command, family, high, low]) = input.get(SIGNATURE.len()..V2_FIXED_BYTES) else {
+        return Parsed::Incomplete;
+    };
+    let length = V2_FIXED_BYTES + usize::from(u16::from_be_bytes([high, low]));
+    let Some(payload) = input.get(V2_FIXED_BYTES..length) else {
+        return Parsed::Incomplete;
+    };
+
+    let addresses = match (command, family) {
+        (LOCAL, _) => {
+            return Parsed::Header {
+                length,
+                addresses: None,
+            };
+        }
+        (PROXY, TCP_OVER_IPV4) => v2_addresses::<4>(payload),
+        (PROXY, TCP_OVER_IPV6) => v2_addresses::<16>(payload),
+        _ => None,
+    };
+    match addresses {
+        Some(_) => Parsed::Header { length, addresses },
+        None => Parsed::Invalid,
+    }
+}
+
+/// Reads two IP addresses of `N` bytes and two ports. The TLVs that may follow are ignored.
+fn v2_addresses<const N: usize>(payload: &[u8]) -> Option<ConnectionAddresses>
+where
+    IpAddr: From<[u8; N]>,
+{
+    let (from, rest) = payload.split_first_chunk::<N>()?;
+    let (to, rest) = rest.split_first_chunk::<N>()?;
+    let (from_port, rest) = rest.split_first_chunk()?;
+    let to_port = rest.first_chunk()?;
+    Some(ConnectionAddresses {
+        peer: SocketAddr::new(IpAddr::from(*from), u16::from_be_bytes(*from_port)),
+        destination: SocketAddr::new(IpAddr::from(*to), u16::from_be_bytes(*to_port)),
+    })
 }
 
 /// Builds a version 1 or 2 header. If `client` is `None`, the header states that the proxy itself originated the
@@ -75,6 +209,26 @@ mod tests {
             peer: peer.parse().expect("valid address"),
             destination: destination.parse().expect("valid address"),
         })
+    }
+
+    #[test]
+    fn parsing_inverts_building_and_waits_for_the_whole_header() {
+        let clients = [
+            ends("10.0.0.1:4000", "10.0.0.2:80"),
+            ends("[::1]:1", "[::2]:2"),
+            None,
+        ];
+        for addresses in clients {
+            for version in [1, 2] {
+                let mut input = header(version, addresses);
+                let length = input.len();
+                for end in 0..length {
+                    assert_eq!(parse(&input[..end]), Parsed::Incomplete);
+                }
+                input.extend(b"GET");
+                assert_eq!(parse(&input), Parsed::Header { length, addresses });
+            }
+        }
     }
 
     #[test]

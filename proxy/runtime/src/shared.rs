@@ -10,6 +10,7 @@ use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::{Cluster, Endpoints, Snapshot, Update};
 use trireme_proxy_core::fault::ActiveFaults;
@@ -77,7 +78,10 @@ pub struct Shared {
     /// client. It is unset if the proxy runs with a static configuration.
     pub node_address: OnceLock<IpAddr>,
     /// Host name, for access logs.
-    pub hostname: Option<String>,
+    pub hostname: Option<Arc<str>>,
+    /// Cancelled when the pod starts to terminate. Inbound HTTP connections then ask their clients to reconnect, while
+    /// the application's own calls are unaffected.
+    pub inbound_drain: CancellationToken,
     /// Injected faults that are in progress.
     pub faults: Arc<ActiveFaults>,
     control_plane: Mutex<ControlPlane>,
@@ -114,7 +118,8 @@ impl Shared {
                 .flatten(),
             service_cluster: format!("{}.{}", peer.canonical_service, peer.namespace),
             node_address: OnceLock::new(),
-            hostname: std::env::var("HOSTNAME").ok(),
+            hostname: std::env::var("HOSTNAME").ok().map(Arc::from),
+            inbound_drain: CancellationToken::new(),
             faults: Arc::default(),
             peer: Arc::new(peer),
             control_plane: Mutex::default(),

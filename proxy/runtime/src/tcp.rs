@@ -262,13 +262,20 @@ pub async fn serve(
         flags: Flags::NONE,
         grpc_status: None,
         mtls: inbound && downstream.certificate.is_some(),
-        principal: info.peer_identity.filter(|_| inbound).map(Arc::from),
+        principal: info
+            .peer_certificate
+            .filter(|_| inbound)
+            .and_then(|certificate| certificate.identity())
+            .map(Arc::from),
         overrides: istio::overrides(&downstream.metrics, &info),
     };
 
     let mut attempts = 0;
     let connected = match &cluster {
-        Some(cluster) => connect(worker, &downstream, proxy, cluster, &mut attempts).await,
+        // Without the box, this large future would add to the size of every connection's task.
+        Some(cluster) => {
+            Box::pin(connect(worker, &downstream, proxy, cluster, &mut attempts)).await
+        }
         None => {
             stats.add(TcpStat::NoRoute);
             Err(ConnectFailure::new(
@@ -351,15 +358,13 @@ fn base_stream_info<'a>(
     StreamInfo {
         start_unix_nanos: worker.shared.unix_nanos(begin),
         downstream_remote_address: Some(downstream.peer),
-        downstream_direct_remote_address: Some(downstream.peer),
+        downstream_direct_remote_address: Some(downstream.direct_peer),
         downstream_local_address: Some(downstream.destination),
         requested_server_name: downstream.server_name.as_deref(),
         filter_chain_name: Some(&downstream.chain),
         connection_id: Some(downstream.id),
-        peer_identity: downstream
-            .certificate
-            .as_ref()
-            .and_then(|certificate| certificate.identity()),
+        tls_session: downstream.tls_session,
+        peer_certificate: downstream.certificate.as_deref(),
         response_code: Some(0),
         ..StreamInfo::default()
     }
@@ -397,7 +402,7 @@ async fn join(
             None => std::future::pending().await,
         }
     };
-    let ended = std::pin::pin!(downstream.active.drain.closed());
+    let ended = std::pin::pin!(downstream.drain.closed());
     tokio::select! {
         outcome = joined => outcome,
         () = PollOnWake::new(ended) => tunnel::Outcome::Idle,

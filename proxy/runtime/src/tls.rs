@@ -1,30 +1,33 @@
 //! TLS and mTLS for downstream and upstream connections. Builds rustls (with ring) configurations from xDS TLS contexts
 //! and secrets.
 
+mod revocation;
+mod trust;
+mod verifier;
+
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{
-    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
-};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
-use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
-    CipherSuite, ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore,
-    ServerConfig, SignatureScheme,
+    CipherSuite, ClientConfig, CommonState, ProtocolVersion, ServerConfig, SignatureAlgorithm,
 };
 use thiserror::Error;
-use trireme_proxy_core::config::{
-    DownstreamTls, SecretSource, StringMatch, StringMatcher, UpstreamTls, ValidationContext,
-};
+use trireme_proxy_core::config::{DownstreamTls, SecretSource, UpstreamTls, ValidationContext};
+use trireme_proxy_core::peer_certificate::TlsSession;
 
 use crate::peer_cert;
+use revocation::Revocations;
+use trust::Trust;
+pub use verifier::rejection_reason;
+use verifier::{CertConstraints, ClientVerifier, ServerVerifier};
 
-/// Maximum size of a certificate or key file.
+/// Maximum size of a certificate, key or revocation list file.
 const MAX_SECRET_BYTES: u64 = 1024 * 1024;
 
 /// The reason that a TLS configuration cannot be built.
@@ -58,6 +61,8 @@ pub struct Secret {
     pub private_key: Arc<[u8]>,
     /// PEM-encoded CA bundle.
     pub trusted_ca: Arc<[u8]>,
+    /// PEM-encoded certificate revocation lists of the CA bundle, if it has any.
+    pub revocation_lists: Option<Arc<[u8]>>,
 }
 
 /// Secrets by name.
@@ -117,12 +122,44 @@ pub(crate) fn key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
         .map_err(|error| TlsError::Secret(format!("failed to parse the private key: {error}")))
 }
 
-fn roots(pem: &[u8]) -> Result<Arc<RootCertStore>, TlsError> {
-    let mut store = RootCertStore::empty();
-    for certificate in chain(pem)? {
-        store.add(certificate)?;
+/// Loads a certificate chain and its private key. rustls's own loader rejects X.509 version 1.
+fn certified_key(
+    (certificate, private_key): &(SecretSource, SecretSource),
+    secrets: &Secrets,
+) -> Result<Arc<CertifiedKey>, TlsError> {
+    let certificates = chain(&load(certificate, Part::Chain, secrets)?)?;
+    let private_key = key(&load(private_key, Part::Key, secrets)?)?;
+    let private_key = provider().key_provider.load_private_key(private_key)?;
+    let certified = CertifiedKey::new(certificates, private_key);
+
+    let public_key = verifier::public_key(certified.end_entity_cert()?)?;
+    if certified
+        .key
+        .public_key()
+        .is_some_and(|key| key != public_key)
+    {
+        return Err(TlsError::Secret(
+            "the private key does not belong to the first certificate".into(),
+        ));
     }
-    Ok(Arc::new(store))
+    Ok(Arc::new(certified))
+}
+
+/// The certificates of a server, such as one with an RSA key and one with an ECDSA key.
+#[derive(Debug)]
+struct ServerCertificates(Vec<Arc<CertifiedKey>>);
+
+impl ResolvesServerCert for ServerCertificates {
+    /// Chooses a certificate whose signatures the client supports. As in Envoy, RSA is the last choice.
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let schemes = hello.signature_schemes();
+        let best = self.0.iter().min_by_key(|certified| {
+            let is_unsupported = certified.key.choose_scheme(schemes).is_none();
+            let is_rsa = certified.key.algorithm() == SignatureAlgorithm::RSA;
+            (is_unsupported, is_rsa)
+        });
+        best.cloned()
+    }
 }
 
 /// ALPN protocol that mesh proxies offer to each other.
@@ -134,25 +171,38 @@ const SYSTEM_ROOTS: &[&str] = &[
     "/etc/pki/tls/certs/ca-bundle.crt",
 ];
 
-fn trust_roots(
-    context: &ValidationContext,
-    secrets: &Secrets,
-) -> Result<Option<Arc<RootCertStore>>, TlsError> {
-    if let Some(source) = &context.trusted_ca {
-        return roots(&load(source, Part::TrustedCa, secrets)?).map(Some);
-    }
-    if !context.system_roots {
-        return Ok(None);
-    }
-    let found = SYSTEM_ROOTS
-        .iter()
-        .find_map(|path| std::fs::read(path).ok());
-    let pem = found.ok_or_else(|| TlsError::Secret("no system CA bundle is installed".into()))?;
-    roots(&pem).map(Some)
+/// Loads the CA bundle and the revocation lists. Returns `None` if certificate chains are not verified.
+fn trust(context: &ValidationContext, secrets: &Secrets) -> Result<Option<Trust>, TlsError> {
+    let bundle = match &context.trusted_ca {
+        Some(source) => load(source, Part::TrustedCa, secrets)?,
+        None if context.system_roots => {
+            let mut paths = SYSTEM_ROOTS.iter();
+            let found = paths.find_map(|path| std::fs::read(path).ok());
+            let missing = || TlsError::Secret("no system CA bundle is installed".into());
+            found.ok_or_else(missing)?.into()
+        }
+        None => return Ok(None),
+    };
+
+    let lists = match (&context.revocation_lists, &context.trusted_ca) {
+        (Some(source), _) => Some(load(source, Part::TrustedCa, secrets)?),
+        (None, Some(SecretSource::Sds(name))) => secrets
+            .get(name)
+            .and_then(|secret| secret.revocation_lists.clone()),
+        (None, _) => None,
+    };
+    let revocations = lists.as_deref().map(Revocations::parse).transpose()?;
+    Trust::new(chain(&bundle)?, revocations).map(Some)
 }
 
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+fn provider() -> &'static Arc<CryptoProvider> {
+    static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+        LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
+    &PROVIDER
+}
+
+fn algorithms() -> &'static WebPkiSupportedAlgorithms {
+    &provider().signature_verification_algorithms
 }
 
 fn versions(min: Option<u8>, max: Option<u8>) -> Vec<&'static rustls::SupportedProtocolVersion> {
@@ -212,7 +262,7 @@ const SUITES: [(&str, CipherSuite); 6] = [
 /// several suites in Envoy's `[A|B]` syntax. Unknown names are ignored. An empty list enables the default suites.
 fn provider_with_suites(names: &[Arc<str>]) -> Arc<CryptoProvider> {
     if names.is_empty() {
-        return provider();
+        return provider().clone();
     }
     let mut provider = rustls::crypto::ring::default_provider();
     let is_enabled = |suite: CipherSuite| {
@@ -236,39 +286,26 @@ fn provider_with_suites(names: &[Arc<str>]) -> Arc<CryptoProvider> {
 pub fn server(tls: &DownstreamTls, secrets: &Secrets) -> Result<Arc<ServerTls>, TlsError> {
     let builder = ServerConfig::builder_with_provider(provider_with_suites(&tls.cipher_suites))
         .with_protocol_versions(&versions(tls.min_version, tls.max_version))?;
-    let builder = match &tls.validation {
-        Some(context) => match trust_roots(context, secrets)? {
-            Some(roots) => {
-                let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider());
-                let verifier = if tls.require_client_certificate {
-                    verifier
-                } else {
-                    verifier.allow_unauthenticated()
-                };
-                let inner = verifier.build().map_err(|error| {
-                    TlsError::Secret(format!(
-                        "invalid CA bundle for client certificates: {error}"
-                    ))
-                })?;
-                builder.with_client_cert_verifier(Arc::new(ClientVerifier {
-                    inner,
-                    constraints: CertConstraints::from_context(context),
-                }))
-            }
-            None => builder.with_no_client_auth(),
-        },
+    let context = tls.validation.clone().unwrap_or_default();
+    let builder = match trust(&context, secrets)? {
+        Some(trust) => builder.with_client_cert_verifier(Arc::new(ClientVerifier {
+            ca_names: trust.roots.subjects(),
+            trust,
+            constraints: CertConstraints::from_context(&context),
+            is_mandatory: tls.require_client_certificate,
+        })),
         None => builder.with_no_client_auth(),
     };
 
-    let (certificate, private_key) = tls
-        .certificates
+    let sources = tls.certificates.iter();
+    let certificates = sources.map(|source| certified_key(source, secrets));
+    let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
+    let first = certificates
         .first()
         .ok_or_else(|| TlsError::Secret("the listener has no certificate".into()))?;
-    let certificate = chain(&load(certificate, Part::Chain, secrets)?)?;
-    let private_key = key(&load(private_key, Part::Key, secrets)?)?;
-    let leaf_names = certificate.first().map(peer_cert::names).transpose();
-    let uris = leaf_names.ok().flatten().unwrap_or_default().uris;
-    let mut config = builder.with_single_cert(certificate, private_key)?;
+    let uris = peer_cert::names(first.end_entity_cert()?)?.uris;
+
+    let mut config = builder.with_cert_resolver(Arc::new(ServerCertificates(certificates)));
     config.alpn_protocols = alpn(&tls.alpn);
     Ok(Arc::new(ServerTls {
         config: Arc::new(config),
@@ -276,218 +313,30 @@ pub fn server(tls: &DownstreamTls, secrets: &Secrets) -> Result<Arc<ServerTls>, 
     }))
 }
 
-/// SAN matchers and certificate hashes that a peer certificate must satisfy in addition to chain validation. An empty
-/// list allows any certificate.
-#[derive(Debug)]
-struct CertConstraints {
-    san_matchers: Vec<StringMatcher>,
-    hashes: Vec<Arc<str>>,
-}
-
-impl CertConstraints {
-    fn from_context(context: &ValidationContext) -> CertConstraints {
-        CertConstraints {
-            san_matchers: context.subject_alt_names.clone(),
-            hashes: context.certificate_hashes.clone(),
-        }
+/// Returns the negotiated version and cipher suite of an established connection.
+pub fn session(connection: &CommonState) -> Option<TlsSession> {
+    let suite = connection.negotiated_cipher_suite()?.suite();
+    if connection.protocol_version()? == ProtocolVersion::TLSv1_2 {
+        let (name, _) = SUITES.iter().find(|(_, known)| *known == suite)?;
+        return Some(TlsSession {
+            version: "TLSv1.2",
+            cipher_suite: name,
+        });
     }
-
-    fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), rustls::Error> {
-        let reject = || {
-            let error = rustls::CertificateError::ApplicationVerificationFailure;
-            Err(rustls::Error::InvalidCertificate(error))
-        };
-        if !self.hashes.is_empty() {
-            let digest = peer_cert::digest(certificate);
-            let plain = |hash: &str| hash.replace(':', "").to_ascii_lowercase();
-            if !self.hashes.iter().any(|hash| plain(hash) == digest) {
-                return reject();
-            }
-        }
-        if !self.san_matchers.is_empty() {
-            let presented = peer_cert::names(certificate)?;
-            let mut presented = presented.all();
-            if !presented.any(|name| {
-                self.san_matchers
-                    .iter()
-                    .any(|matcher| san_matches(matcher, name))
-            }) {
-                return reject();
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Describes a handshake failure that was caused by the client's certificate. Returns `None` for other failures.
-pub fn rejection_reason(error: &io::Error) -> Option<&'static str> {
-    use rustls::CertificateError as CertError;
-    let cause = match error.get_ref()?.downcast_ref::<rustls::Error>()? {
-        rustls::Error::NoCertificatesPresented => {
-            return Some("the client presented no certificate");
-        }
-        rustls::Error::InvalidCertificate(cause) => cause,
-        _ => return None,
-    };
-    Some(match cause {
-        CertError::Expired | CertError::ExpiredContext { .. } => {
-            "the client certificate has expired"
-        }
-        CertError::NotValidYet | CertError::NotValidYetContext { .. } => {
-            "the client certificate is not valid yet; check for clock skew"
-        }
-        CertError::UnknownIssuer | CertError::BadSignature => {
-            "the client certificate is not signed by a trusted CA"
-        }
-        CertError::ApplicationVerificationFailure => {
-            "the client certificate's name or trust domain is not allowed"
-        }
-        _ => "the certificate is not valid for client authentication",
+    Some(TlsSession {
+        version: "TLSv1.3",
+        cipher_suite: match suite {
+            CipherSuite::TLS13_AES_128_GCM_SHA256 => "TLS_AES_128_GCM_SHA256",
+            CipherSuite::TLS13_AES_256_GCM_SHA384 => "TLS_AES_256_GCM_SHA384",
+            CipherSuite::TLS13_CHACHA20_POLY1305_SHA256 => "TLS_CHACHA20_POLY1305_SHA256",
+            _ => return None,
+        },
     })
 }
 
-/// Verifies a client's certificate chain and then the SAN and hash constraints.
-#[derive(Debug)]
-struct ClientVerifier {
-    inner: Arc<dyn ClientCertVerifier>,
-    constraints: CertConstraints,
-}
-
-impl ClientCertVerifier for ClientVerifier {
-    fn client_auth_mandatory(&self) -> bool {
-        self.inner.client_auth_mandatory()
-    }
-
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.inner.root_hint_subjects()
-    }
-
-    fn verify_client_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<ClientCertVerified, rustls::Error> {
-        let verified = self
-            .inner
-            .verify_client_cert(end_entity, intermediates, now)?;
-        self.constraints.check(end_entity)?;
-        Ok(verified)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.inner
-            .verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.inner
-            .verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
-}
-
-/// Verifies a server certificate as Envoy does. The chain is verified only if a CA bundle is configured, and the SANs
-/// only if SAN matchers are configured.
-#[derive(Debug)]
-struct ServerVerifier {
-    roots: Option<Arc<RootCertStore>>,
-    constraints: CertConstraints,
-    /// True if the certificate must be valid for the SNI that was sent.
-    verify_sni: bool,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-/// Returns true if a SAN satisfies a matcher. In a wildcard SAN such as `*.example.com`, the `*` matches exactly one
-/// DNS label.
-fn san_matches(matcher: &StringMatcher, presented: &str) -> bool {
-    let fold = |text: &str| {
-        if matcher.ignore_case {
-            text.to_ascii_lowercase()
-        } else {
-            text.to_owned()
-        }
-    };
-    let presented = fold(presented);
-    match &matcher.pattern {
-        StringMatch::Exact(name) => {
-            let name = fold(name);
-            let by_wildcard = presented.strip_prefix("*.").is_some_and(|parent| {
-                name.split_once('.')
-                    .is_some_and(|(label, rest)| !label.is_empty() && rest == parent)
-            });
-            presented == name || by_wildcard
-        }
-        StringMatch::Prefix(start) => presented.starts_with(&fold(start)),
-        StringMatch::Suffix(end) => presented.ends_with(&fold(end)),
-        StringMatch::Contains(part) => presented.contains(&fold(part)),
-        StringMatch::Regex(pattern) => pattern.matches(&presented),
-    }
-}
-
-impl ServerCertVerifier for ServerVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        if self.roots.is_some() || self.verify_sni {
-            let parsed = rustls::server::ParsedCertificate::try_from(end_entity)?;
-            if let Some(roots) = &self.roots {
-                let algorithms = self.algorithms.all;
-                rustls::client::verify_server_cert_signed_by_trust_anchor(
-                    &parsed,
-                    roots,
-                    intermediates,
-                    now,
-                    algorithms,
-                )?;
-            }
-            if self.verify_sni {
-                rustls::client::verify_server_name(&parsed, server_name)?;
-            }
-        }
-        self.constraints.check(end_entity)?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signed, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signed, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+/// Returns true if `tls` is the mTLS with which mesh proxies connect to each other.
+pub fn is_mesh(tls: &UpstreamTls) -> bool {
+    tls.alpn.iter().any(|name| **name == *MESH_PROTOCOL)
 }
 
 /// Builds the upstream TLS configuration of a cluster. `protocols` is offered through ALPN if `tls` has no ALPN list of
@@ -501,29 +350,25 @@ pub fn client(
     protocols: &[&str],
     verify_sni: bool,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let provider = provider();
-    let algorithms = provider.signature_verification_algorithms;
     let context = tls.validation.clone().unwrap_or_default();
     let verifier = ServerVerifier {
-        roots: trust_roots(&context, secrets)?,
+        trust: trust(&context, secrets)?,
         constraints: CertConstraints::from_context(&context),
         verify_sni: tls.auto_san_validation || verify_sni,
-        algorithms,
     };
-    let builder = ClientConfig::builder_with_provider(provider)
+    let builder = ClientConfig::builder_with_provider(provider().clone())
         .with_protocol_versions(&versions(tls.min_version, tls.max_version))?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match &tls.certificate {
-        Some((certificate, private_key)) => {
-            let certificate = chain(&load(certificate, Part::Chain, secrets)?)?;
-            builder
-                .with_client_auth_cert(certificate, key(&load(private_key, Part::Key, secrets)?)?)?
+        Some(source) => {
+            let certified = SingleCertAndKey::from(certified_key(source, secrets)?);
+            builder.with_client_cert_resolver(Arc::new(certified))
         }
         None => builder.with_no_client_auth(),
     };
 
-    let is_mesh = tls.alpn.iter().any(|name| **name == *MESH_PROTOCOL);
+    let is_mesh = is_mesh(tls);
     config.alpn_protocols = if tls.alpn.is_empty() || (is_mesh && !protocols.is_empty()) {
         // Between mesh proxies, offer Istio's ALPN values, such as `istio-h2`, before the standard ones. The server's
         // proxy reads them from the ClientHello to learn which HTTP version the connection will carry, and selects its

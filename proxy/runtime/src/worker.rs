@@ -134,6 +134,8 @@ pub struct Worker {
     pub listeners: Listeners,
     /// Drain signal for all of the worker's connections.
     pub drain: Drain,
+    /// Drain signal for the connections of inbound listeners.
+    pub inbound_drain: Drain,
     /// Counter of open downstream connections.
     pub connections: Connections,
     /// Istio's metrics.
@@ -176,6 +178,7 @@ impl Worker {
             live: RefCell::new(shared.live()),
             net,
             listeners: Listeners::default(),
+            inbound_drain: drain.child(),
             drain,
             access_log: Rc::new(Writer::default()),
             spans: SpanQueue::default(),
@@ -512,6 +515,7 @@ impl Worker {
                     client.map(|client| SocketAddr::new(client.peer.ip(), 0))
                 }
             },
+            is_mesh: tls_context(config, host).is_some_and(|context| tls::is_mesh(context)),
             identity: tls.as_ref().and_then(|_| expected_identity(config, host)),
             tls,
             timeout: config.connection.connect_timeout,

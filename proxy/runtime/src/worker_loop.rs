@@ -29,6 +29,9 @@ impl Worker {
                     let live = configurations.borrow_and_update().clone();
                     apply(self, live).await;
                 }
+                () = self.shared.inbound_drain.cancelled(), if !self.inbound_drain.is_draining() => {
+                    self.inbound_drain.start();
+                }
                 _ = prune.tick() => self.prune(),
                 () = &mut stop => break,
             }

@@ -17,6 +17,9 @@ pub const EXTERNAL: &str = "external";
 /// upstream connections. If the field is set, only gRPC requests keep the client's version, and other requests use
 /// HTTP/1.1. Envoy and older Trireme proxies ignore the field.
 pub const GRPC_ONLY: &str = "grpc_alone";
+/// The response header with which a sidecar tells the client's proxy that it could not connect to its application, so
+/// that the request can be retried safely. It is valid only on a mesh mTLS connection.
+pub const UNREACHED_HEADER: &str = "x-trireme-unreached";
 /// The `filter_metadata` key from which Envoy reads an endpoint's subset labels.
 pub const ENVOY_LB: &str = "envoy.lb";
 /// The key in an endpoint's `filter_metadata` whose fields Envoy compares with the cluster's

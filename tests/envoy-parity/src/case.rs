@@ -140,7 +140,7 @@ impl Fixture {
         client::send(self.scope.listener, &request).await
     }
 
-    /// Pushes changed routes and endpoints to the proxy. Then sends `request` repeatedly until `is_applied` confirms
+    /// Pushes changed resources to the proxy. Then sends `request` repeatedly until `is_applied` confirms
     /// the change. The request numbers start at `first`. Returns all responses received.
     pub async fn change(
         &self,

@@ -76,7 +76,7 @@ impl Request {
         self
     }
 
-    fn bytes(&self) -> Vec<u8> {
+    pub fn bytes(&self) -> Vec<u8> {
         let mut text = format!("{} {} HTTP/1.1\r\n", self.method, self.target);
         for (name, value) in &self.headers {
             text.push_str(&format!("{name}: {value}\r\n"));
@@ -155,7 +155,7 @@ pub async fn send_bytes(to: SocketAddr, bytes: &[u8], head_only: bool) -> Result
     Ok(response)
 }
 
-/// Reads the next response from a connection.
+/// Reads the next response from a connection. The `link` headers of interim responses are added to its headers.
 pub async fn receive(stream: &mut TcpStream, head_only: bool) -> Result<Response> {
     let mut buffer = Vec::new();
     let mut response = Response {
@@ -175,8 +175,18 @@ pub async fn receive(stream: &mut TcpStream, head_only: bool) -> Result<Response
         if response.status == 100 {
             continue;
         }
+        if (102..200).contains(&response.status) {
+            let names = head
+                .headers
+                .iter()
+                .map(|(name, value)| (format!("{status} {name}"), value.clone()));
+            response
+                .headers
+                .extend(names.filter(|(name, _)| name.ends_with("link")));
+            continue;
+        }
         let bodiless = head_only || matches!(response.status, 101 | 204 | 304);
-        response.headers = head.headers.clone();
+        response.headers.extend(head.headers.clone());
         if bodiless {
             response.complete = true;
             return Ok(response);

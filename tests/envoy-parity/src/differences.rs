@@ -34,6 +34,14 @@ const DELIBERATE: &[Difference] = &[
         case: "protocol/disallowed upgrade",
         reason: "an upgrade request without a body is complete, so its connection stays open after the 403; Envoy closes it",
     },
+    Difference {
+        case: "generated/retry of a large HTTP/2 request",
+        reason: "at most 1 MiB of a body is kept for retries; for an HTTP/2 client, Envoy keeps as much as the stream's window",
+    },
+    Difference {
+        case: "generated/server certificate p384*",
+        reason: "an upstream may have a P-384 key; Envoy does not offer that curve by default",
+    },
 ];
 
 pub fn find(group: &str, name: &str) -> Option<&'static Difference> {

@@ -134,6 +134,7 @@ impl Proxy {
             (Kind::Endpoint, &resources.endpoints),
             (Kind::Route, &resources.routes),
             (Kind::Secret, &resources.secrets),
+            (Kind::Listener, &resources.listeners),
         ] {
             for resource in pack(kind, list)? {
                 let name = resource.name.clone();
@@ -337,6 +338,7 @@ fn envoy(ads: SocketAddr, admin: SocketAddr, scratch: &Path) -> Result<Command> 
         .arg("--config-path")
         .arg(&path)
         .args(["--concurrency", "1", "--disable-hot-restart"])
+        .args(["--drain-time-s", "45", "--drain-strategy", "immediate"])
         .args(["--file-flush-interval-msec", "10", "--log-level", "warning"]);
     Ok(command)
 }

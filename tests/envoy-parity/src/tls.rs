@@ -11,7 +11,12 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// DNS names in the test certificate.
-const NAMES: &[&str] = &["a.oracle.test", "b.oracle.test", "oracle.test"];
+const NAMES: &[&str] = &[
+    "a.oracle.test",
+    "b.oracle.test",
+    "oracle.test",
+    "*.chains.test",
+];
 
 /// A test CA and the one certificate that it has issued.
 pub struct Identity {

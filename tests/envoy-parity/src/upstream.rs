@@ -11,6 +11,7 @@
 //! - `half`: send a truncated body, and then close the connection.
 //! - `204-long`: send a 204 response with a body, which HTTP forbids.
 //! - `hang`: do not respond.
+//! - `raw-NAME`: send one of the [`unusual`] responses.
 //!
 //! An action may add a delay (`+after:MS`) or response headers (`503+retry-after:1`).
 //!
@@ -20,6 +21,7 @@
 mod http2;
 mod proxy_protocol;
 mod services;
+pub mod unusual;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -199,6 +201,11 @@ async fn perform(stream: &mut TcpStream, head: &Head, host: usize, action: &str)
         }
     }
 
+    if let Some(name) = kind.strip_prefix("raw-") {
+        let response = unusual::response(name).context("unknown response")?;
+        stream.write_all(response.as_bytes()).await?;
+        return Ok(!name.starts_with("closed"));
+    }
     match kind {
         "reset" => {
             // Closing with a linger time of 0 sends a TCP reset.

@@ -23,11 +23,18 @@ pub(super) enum Chunked {
     Trailers(usize),
 }
 
+/// Whether whitespace may follow a chunk size. Some servers send it. In a request it could be an attempt at smuggling.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Padding {
+    Allowed,
+    Rejected,
+}
+
 fn line_end(buffer: &[u8]) -> Option<usize> {
     buffer.iter().position(|byte| *byte == b'\n')
 }
 
-fn size_of(line: &[u8]) -> Result<u64, BodyError> {
+fn size_of(line: &[u8], padding: Padding) -> Result<u64, BodyError> {
     let digits = line
         .iter()
         .take_while(|byte| byte.is_ascii_hexdigit())
@@ -40,7 +47,8 @@ fn size_of(line: &[u8]) -> Result<u64, BodyError> {
         ));
     }
 
-    match line.get(digits) {
+    let is_padding = |byte: &&u8| padding == Padding::Allowed && matches!(byte, b' ' | b'\t');
+    match line[digits..].iter().find(|byte| !is_padding(byte)) {
         None | Some(b';') => {}
         Some(_) => {
             return Err(BodyError::Chunk(
@@ -71,7 +79,11 @@ fn size_of(line: &[u8]) -> Result<u64, BodyError> {
 }
 
 /// Decodes the next part of the body from `buffer`. Returns the new decoder state and the decoded part.
-pub(super) fn step(state: Chunked, buffer: &mut BytesMut) -> Result<(Chunked, Step), BodyError> {
+pub(super) fn step(
+    state: Chunked,
+    padding: Padding,
+    buffer: &mut BytesMut,
+) -> Result<(Chunked, Step), BodyError> {
     let mut state = state;
     loop {
         match state {
@@ -87,7 +99,7 @@ pub(super) fn step(state: Chunked, buffer: &mut BytesMut) -> Result<(Chunked, St
                         "the chunk size line does not end with CRLF",
                     ));
                 }
-                let size = size_of(&buffer[..end - 1])?;
+                let size = size_of(&buffer[..end - 1], padding)?;
                 buffer.advance(end + 1);
                 state = if size == 0 {
                     Chunked::Trailers(0)

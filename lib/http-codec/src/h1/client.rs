@@ -18,9 +18,10 @@ use trireme_http_types::headers::Headers;
 
 use super::decode::{BodyError, Decoder, Step};
 use super::encode::{self, Framing};
-use super::head::{self, HeadEnd, HeadError, MAX_HEAD_BYTES};
+use super::head::{self, HeadEnd, HeadError, MAX_RESPONSE_HEAD_BYTES};
 use super::transport::Transport;
 use crate::body::Body;
+use crate::interim::InterimResponse;
 use crate::stream::Stream;
 
 /// Body chunks are coalesced up to this size before they are written.
@@ -146,7 +147,16 @@ pub struct ResponseFuture {
     method: Method,
     end: HeadEnd,
     informational: u32,
+    interim: Option<Box<InterimResponse>>,
     pool: Option<Rc<dyn Recycler>>,
+}
+
+impl ResponseFuture {
+    /// Takes the first interim response that has arrived since the last call.
+    #[inline]
+    pub fn take_interim(&mut self) -> Option<Box<InterimResponse>> {
+        self.interim.take()
+    }
 }
 
 /// Sends a request, with an optional `extra` hop-by-hop header. The connection is returned to `pool` when the response
@@ -172,8 +182,9 @@ pub fn send(
         connection: Some(connection),
         outgoing,
         method: head.method.clone(),
-        end: HeadEnd::new(MAX_HEAD_BYTES),
+        end: HeadEnd::new(MAX_RESPONSE_HEAD_BYTES),
         informational: 0,
+        interim: None,
         pool,
     }
 }
@@ -208,6 +219,12 @@ impl Future for ResponseFuture {
                         body.send_continue();
                         context.waker().wake_by_ref();
                     }
+                    if received.status != StatusCode::CONTINUE && this.interim.is_none() {
+                        this.interim = Some(Box::new(InterimResponse {
+                            status: received.status,
+                            headers: received.headers,
+                        }));
+                    }
                     this.informational += 1;
                     if this.informational > MAX_INFORMATIONAL {
                         return Poll::Ready(Err(HeadError::Malformed(
@@ -215,7 +232,7 @@ impl Future for ResponseFuture {
                         )
                         .into()));
                     }
-                    this.end = HeadEnd::new(MAX_HEAD_BYTES);
+                    this.end = HeadEnd::new(MAX_RESPONSE_HEAD_BYTES);
                     continue;
                 }
                 if switching {

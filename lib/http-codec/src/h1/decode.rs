@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use thiserror::Error;
 
-use super::chunk::{self, Chunked};
+use super::chunk::{self, Chunked, Padding};
 
 /// The reason that a body could not be read.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub enum Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Length(u64),
-    Chunked(Chunked),
+    Chunked(Chunked, Padding),
     UntilClose,
     Done,
 }
@@ -69,7 +69,12 @@ impl Decoder {
     /// Creates a decoder for a chunked body.
     #[must_use]
     pub fn chunked() -> Self {
-        Self(Kind::Chunked(Chunked::Size))
+        Self(Kind::Chunked(Chunked::Size, Padding::Rejected))
+    }
+
+    /// Creates a decoder for the chunked body of a response, whose chunk sizes may be padded.
+    pub(super) fn chunked_response() -> Self {
+        Self(Kind::Chunked(Chunked::Size, Padding::Allowed))
     }
 
     /// Creates a decoder for a body that is delimited by connection close.
@@ -98,7 +103,7 @@ impl Decoder {
         match self.0 {
             Kind::Length(left) => Some(left),
             Kind::Done => Some(0),
-            Kind::Chunked(_) | Kind::UntilClose => None,
+            Kind::Chunked(..) | Kind::UntilClose => None,
         }
     }
 
@@ -129,12 +134,12 @@ impl Decoder {
                 };
                 Ok(Step::Data(data))
             }
-            Kind::Chunked(state) => {
-                let (next, step) = chunk::step(state, buffer)?;
+            Kind::Chunked(state, padding) => {
+                let (next, step) = chunk::step(state, padding, buffer)?;
                 self.0 = if step == Step::End {
                     Kind::Done
                 } else {
-                    Kind::Chunked(next)
+                    Kind::Chunked(next, padding)
                 };
                 Ok(step)
             }

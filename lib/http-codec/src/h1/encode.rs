@@ -3,12 +3,13 @@
 use std::io::Write as _;
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
+use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use trireme_http_types::head::RequestHead;
 use trireme_http_types::headers::Headers;
 
 use super::decode::BodyError;
+use crate::interim::InterimResponse;
 
 /// Initial output buffer capacity. Most heads fit, so the buffer is allocated only once.
 const INITIAL_HEAD_CAPACITY: usize = 1024;
@@ -64,6 +65,26 @@ fn content_length(headers: &Headers) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
+fn put_status_line(output: &mut Vec<u8>, status: StatusCode) {
+    reserve_head(output);
+    output.extend_from_slice(b"HTTP/1.1 ");
+    put_number(output, u64::from(status.as_u16()));
+    output.push(b' ');
+    output.extend_from_slice(status.canonical_reason().unwrap_or("Unknown").as_bytes());
+    output.extend_from_slice(b"\r\n");
+}
+
+/// Writes an interim response, without the headers that describe a connection or a body.
+pub(super) fn interim_head(output: &mut Vec<u8>, response: &InterimResponse) {
+    put_status_line(output, response.status);
+    for (name, value) in &response.headers {
+        if ![CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING].contains(name) {
+            put_header(output, name, value);
+        }
+    }
+    output.extend_from_slice(b"\r\n");
+}
+
 /// Writes an HTTP/1.1 response head to `output`, and returns how the body must be delimited: by length, chunked, or by
 /// closing the connection. `body_length` is the length of the body, if known. This function chooses the framing itself.
 /// Any framing headers in `headers` are used only to learn the body's length.
@@ -76,12 +97,7 @@ pub(super) fn response_head(
     close: bool,
     http_10: bool,
 ) -> Framing {
-    reserve_head(output);
-    output.extend_from_slice(b"HTTP/1.1 ");
-    put_number(output, u64::from(status.as_u16()));
-    output.push(b' ');
-    output.extend_from_slice(status.canonical_reason().unwrap_or("Unknown").as_bytes());
-    output.extend_from_slice(b"\r\n");
+    put_status_line(output, status);
     headers.remove(TRANSFER_ENCODING);
 
     let bodiless = *request_method == Method::HEAD

@@ -11,7 +11,9 @@ use trireme_http_types::headers::Headers;
 
 use super::decode::Decoder;
 
-/// Maximum size of a head. This is Envoy's default for `max_request_headers_kb`.
+/// Maximum size of an HTTP/1.1 response head. This is Envoy's default for `max_response_headers_kb`.
+pub const MAX_RESPONSE_HEAD_BYTES: usize = 80 * 1024;
+/// Maximum size of any other head. This is Envoy's default for `max_request_headers_kb`.
 pub const MAX_HEAD_BYTES: usize = 60 * 1024;
 /// Maximum number of headers. This is Envoy's default for `max_headers_count`.
 pub const MAX_HEADERS: usize = 100;
@@ -422,6 +424,26 @@ pub fn take(buffer: &mut BytesMut, length: usize) -> Bytes {
 /// # Errors
 /// Fails if the head is not valid HTTP/1 or its framing is ambiguous.
 pub fn response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, HeadError> {
+    unfolded_response(head, request_method)
+        .or_else(|error| unfolded_response(&unfold(head).ok_or(error)?, request_method))
+}
+
+/// Joins folded header lines, as RFC 9112 §5.2 requires of a proxy that forwards them. Returns `None` if there are none.
+fn unfold(head: &[u8]) -> Option<Bytes> {
+    let mut unfolded = Vec::with_capacity(head.len());
+    let mut is_folded = false;
+    for (index, line) in head.split_inclusive(|byte| *byte == b'\n').enumerate() {
+        // The first header cannot continue the status line.
+        if index > 1 && matches!(line, [b' ' | b'\t', ..]) {
+            is_folded = true;
+            unfolded.truncate(unfolded.trim_ascii_end().len());
+        }
+        unfolded.extend_from_slice(line);
+    }
+    is_folded.then(|| unfolded.into())
+}
+
+fn unfolded_response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, HeadError> {
     let mut storage = [const { MaybeUninit::uninit() }; MAX_HEADERS];
     let mut parsed = httparse::Response::new(&mut []);
     let parser = httparse::ParserConfig::default();
@@ -459,7 +481,7 @@ pub fn response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, H
     let body = match framing {
         _ if empty => Decoder::length(0),
         Framing::Length(length) => Decoder::length(length),
-        Framing::Chunked => Decoder::chunked(),
+        Framing::Chunked => Decoder::chunked_response(),
         Framing::None => Decoder::until_close(),
     };
     let version = if minor == 0 {

@@ -23,6 +23,7 @@ use super::transport::Transport;
 use crate::body::{Body, Response};
 use crate::deadline::Deadline;
 use crate::graceful_shutdown::Drain;
+use crate::interim::{InterimResponse, InterimSender, InterimWriter};
 use crate::poll_on_wake::PollOnWake;
 use crate::stream::Stream;
 
@@ -50,6 +51,8 @@ pub struct Request {
     pub headers: Headers,
     /// Request body.
     pub body: Body,
+    /// Sends interim responses to this request.
+    pub interim: InterimSender,
 }
 
 /// A handler's result for one request.
@@ -120,6 +123,12 @@ struct Shared {
 pub struct Incoming {
     shared: Rc<RefCell<Shared>>,
     sequence: u64,
+}
+
+impl InterimWriter for RefCell<Shared> {
+    fn write_interim(&self, _stream_id: u32, response: &InterimResponse) {
+        encode::interim_head(&mut self.borrow_mut().transport.output, response);
+    }
 }
 
 impl Shared {
@@ -283,6 +292,12 @@ async fn run_handler<F: Future<Output = Reply>>(
         }
         let mut shared = shared.borrow_mut();
         if shared.failed.is_some() {
+            return Poll::Ready(None);
+        }
+        // The handler may have queued an interim response.
+        if shared.transport.unsent() > 0
+            && let Poll::Ready(Err(_)) = shared.transport.poll_flush(context)
+        {
             return Poll::Ready(None);
         }
         if shared.decoder.is_done() && shared.poll_disconnected(context).is_ready() {
@@ -471,6 +486,10 @@ where
             uri: head.uri,
             headers: head.headers,
             body,
+            interim: match http_10 {
+                true => InterimSender::default(),
+                false => InterimSender::new(shared.clone(), 0),
+            },
         };
         let Some(reply) = run_handler(&shared, handler(request)).await else {
             let malformed = matches!(shared.borrow().failed, Some(BodyError::Chunk(_)));

@@ -26,6 +26,7 @@ use super::{CONNECTION_WINDOW_BYTES, KEEPALIVE_TIMEOUT, STREAM_WINDOW_BYTES};
 use crate::body::Body;
 use crate::h1::Transport;
 use crate::h1::head::{MAX_HEAD_BYTES, MAX_HEADERS};
+use crate::interim::InterimResponse;
 use crate::stream::Stream;
 
 /// Maximum number of reads per poll, so that other tasks on the worker are not starved.
@@ -109,6 +110,15 @@ pub enum SendError {
 /// An in-flight request. Resolves to the response head.
 pub struct ResponseFuture {
     stream: Option<(Handle, Option<Outgoing>)>,
+    interim: Option<Box<InterimResponse>>,
+}
+
+impl ResponseFuture {
+    /// Takes the first interim response that has arrived since the last call.
+    #[inline]
+    pub fn take_interim(&mut self) -> Option<Box<InterimResponse>> {
+        self.interim.take()
+    }
 }
 
 impl Sender {
@@ -199,6 +209,7 @@ impl Sender {
         };
         Ok(ResponseFuture {
             stream: Some((handle, (!end).then(|| Outgoing::new(body)))),
+            interim: None,
         })
     }
 }
@@ -225,7 +236,7 @@ impl Future for ResponseFuture {
             }
         }
 
-        match std::task::ready!(handle.poll_head(context)) {
+        match std::task::ready!(handle.poll_head(&mut this.interim, context)) {
             Err(lost) => {
                 this.stream = None;
                 Poll::Ready(Err(SendError::Lost(lost)))
@@ -248,7 +259,6 @@ impl Future for ResponseFuture {
 }
 
 impl Driver {
-    /// Returns the upstream's limit of concurrent streams, like [`Sender::max_streams`].
     /// Returns the upstream's limit of concurrent streams, or `None` before its SETTINGS have arrived.
     #[must_use]
     #[inline]

@@ -23,6 +23,7 @@ use crate::body::{Body, Response};
 use crate::deadline::Deadline;
 use crate::graceful_shutdown::Drain;
 use crate::h1::Transport;
+use crate::interim::{InterimResponse, InterimSender, InterimWriter};
 use crate::poll_on_wake::PollOnWake;
 
 /// Maximum number of reads per poll, so that other tasks on the worker are not starved.
@@ -57,6 +58,28 @@ pub enum Ended {
     Closed,
     /// The idle timeout expired.
     TimedOut,
+}
+
+impl InterimWriter for RefCell<Connection> {
+    fn write_interim(&self, stream_id: u32, response: &InterimResponse) {
+        let connection = &mut *self.borrow_mut();
+        let stream = connection.streams.get(&stream_id);
+        if stream.is_none_or(|stream| stream.lost.is_some()) {
+            return;
+        }
+
+        let output = &mut connection.transport.output;
+        let at = frame::begin_headers(output);
+        connection.encoder.begin(output);
+        connection.encoder.status(output, response.status);
+        for (name, value) in &response.headers {
+            if !is_connection_specific(name) && name != CONTENT_LENGTH {
+                connection.encoder.header(output, name, value);
+            }
+        }
+        frame::finish_headers(output, at, stream_id, false);
+        connection.wake_driver();
+    }
 }
 
 /// Serves one request, up to the last byte of its response.
@@ -110,7 +133,8 @@ async fn serve_stream(
         connection.encoder.begin(output);
         connection.encoder.status(output, status);
         for (name, value) in &headers {
-            if !is_connection_specific(name) {
+            let is_forbidden = status == StatusCode::NO_CONTENT && name == CONTENT_LENGTH;
+            if !is_connection_specific(name) && !is_forbidden {
                 connection.encoder.header(output, name, value);
             }
         }
@@ -226,7 +250,7 @@ pub async fn serve<H, F>(
     handler: H,
 ) -> Result<Ended, ConnectionError>
 where
-    H: Fn(Request, Body) -> F,
+    H: Fn(Request, Body, InterimSender) -> F,
     F: Future<Output = Response>,
 {
     let shared: Shared = Rc::new(RefCell::new(Connection::new(
@@ -252,7 +276,7 @@ async fn serve_streams<H, F>(
     handler: H,
 ) -> Result<Ended, ConnectionError>
 where
-    H: Fn(Request, Body) -> F,
+    H: Fn(Request, Body, InterimSender) -> F,
     F: Future<Output = Response>,
 {
     let begin = |new_requests: NewRequest| {
@@ -266,8 +290,9 @@ where
         } else {
             Body::Stream(Incoming::for_request(shared, new_requests.stream))
         };
+        let interim = InterimSender::new(shared.clone(), new_requests.stream);
         let method = new_requests.request.method.clone();
-        let handling = handler(new_requests.request, body);
+        let handling = handler(new_requests.request, body, interim);
         serve_stream(handle, method, &config.resetting, handling)
     };
 

@@ -21,6 +21,7 @@ use super::frame::{self, Reason, flag, kind};
 use super::message::is_connection_specific;
 use crate::body::Body;
 use crate::h1::BodyError;
+use crate::interim::InterimResponse;
 
 /// Maximum number of 1xx responses before the final response. A peer that sends more is treated as abusive.
 const MAX_INFORMATIONAL: u32 = 16;
@@ -100,6 +101,8 @@ pub struct Stream {
     pub(super) discards_data: bool,
     /// On a server, the client waits for a 100 response. On a client, one has arrived and is yet to be passed on.
     pub(super) pending_continue: bool,
+    /// On a client, an interim response that is yet to be passed on.
+    pub(super) interim: Option<Box<InterimResponse>>,
     /// Number of body bytes still expected according to `Content-Length`.
     pub(super) remaining: Option<u64>,
     pub(super) trailers: Option<Box<HeaderMap>>,
@@ -129,6 +132,7 @@ impl Stream {
             blocked: false,
             discards_data: false,
             pending_continue: false,
+            interim: None,
             remaining: None,
             trailers: None,
             lost: None,
@@ -262,14 +266,19 @@ impl Handle {
     }
 
     /// Polls for the response head. The boolean is true if the response has no body.
+    /// An interim response that has arrived is moved to `interim`.
     pub(super) fn poll_head(
         &self,
+        interim: &mut Option<Box<InterimResponse>>,
         context: &mut Context<'_>,
     ) -> Poll<Result<(StatusCode, Headers, bool), Lost>> {
         let mut connection = self.connection.borrow_mut();
         let Some(stream) = connection.streams.get_mut(&self.stream_id) else {
             return Poll::Ready(Err(Lost::Connection(io::ErrorKind::NotConnected)));
         };
+        if stream.interim.is_some() {
+            *interim = stream.interim.take();
+        }
         if let Some(head) = stream.head.take() {
             return Poll::Ready(Ok((head.0, head.1, stream.is_finished())));
         }

@@ -73,7 +73,7 @@ fn server_config(options: Options) -> ServerConfig {
     }
 }
 
-async fn handle(request: Request, body: Body) -> Response {
+async fn handle(request: Request, body: Body, _: trireme_http_codec::InterimSender) -> Response {
     match request.path.path() {
         "/echo" => Response::new(body),
         "/headers" => {

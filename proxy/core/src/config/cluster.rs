@@ -533,6 +533,8 @@ pub struct Cluster {
     pub thresholds: Thresholds,
     /// Outlier detection settings. `None` disables outlier detection.
     pub outlier: Option<OutlierDetection>,
+    /// The response statuses that outlier detection counts as errors. If the list is empty, it counts all 5xx statuses.
+    pub error_statuses: Vec<u16>,
     /// Upstream HTTP options.
     pub http: HttpProtocolOptions,
     /// Upstream socket options.
@@ -581,6 +583,7 @@ impl Cluster {
             subsets: None,
             thresholds: Thresholds::default(),
             outlier: None,
+            error_statuses: Vec::new(),
             http: HttpProtocolOptions::default(),
             connection: UpstreamConnection::default(),
             tls: None,

@@ -1,6 +1,7 @@
 //! Listeners and their filter chains.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -65,8 +66,15 @@ pub struct Listener {
     pub origin: Option<Origin>,
 }
 
+impl Listener {
+    /// Returns the filter chains, followed by the default chain.
+    pub fn all_chains(&self) -> impl Iterator<Item = &FilterChain> {
+        self.filter_chains.iter().chain(&self.default_filter_chain)
+    }
+}
+
 /// The listener filters, which inspect a connection before a filter chain is selected.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListenerFilters {
     /// Whether to recover the original destination of an intercepted connection.
     pub original_dst: bool,
@@ -89,38 +97,20 @@ pub struct ListenerFilters {
     pub http_inspector_disabled: PortRanges,
 }
 
-/// The destination ports for which a listener skips TLS or HTTP inspection, as a small set of half-open ranges
-/// (`[start, end)`). The capacity is fixed, and is large enough for the listener filter `filter_disabled` settings that
-/// the control plane generates.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PortRanges {
-    ranges: [(u16, u16); MAX_PORT_RANGES],
-    count: u8,
-}
-
-/// Maximum number of port ranges that a listener can exempt from protocol inspection. Ports are exempted if they carry
-/// a server-first protocol, in which the client waits for the server to send data. If a pod needs more ranges than
-/// this, the remaining ports are still inspected, so connections to those ports are delayed for up to the listener
-/// filter timeout.
-const MAX_PORT_RANGES: usize = 16;
+/// The destination ports for which a listener skips TLS or HTTP inspection.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PortRanges(Vec<Range<u16>>);
 
 impl PortRanges {
-    /// Adds the range `[start, end)`. Returns false if the set is full.
-    pub fn add(&mut self, start: u16, end: u16) -> bool {
-        let Some(slot) = self.ranges.get_mut(usize::from(self.count)) else {
-            return false;
-        };
-        *slot = (start, end);
-        self.count += 1;
-        true
+    /// Adds the range `[start, end)`.
+    pub fn add(&mut self, start: u16, end: u16) {
+        self.0.push(start..end);
     }
 
     /// Returns true if `port` is in one of the ranges.
     #[must_use]
     pub fn contains(&self, port: u16) -> bool {
-        self.ranges[..usize::from(self.count)]
-            .iter()
-            .any(|(start, end)| (*start..*end).contains(&port))
+        self.0.iter().any(|range| range.contains(&port))
     }
 }
 

@@ -134,6 +134,8 @@ pub enum HashSource {
         ttl: Option<Duration>,
         /// The `Path` attribute of a generated cookie.
         path: Arc<str>,
+        /// Further attributes of a generated cookie, such as `Secure` or `SameSite=Strict`.
+        attributes: Vec<Arc<str>>,
     },
     /// The client's IP address.
     SourceIp,

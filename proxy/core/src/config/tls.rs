@@ -26,8 +26,12 @@ pub struct ValidationContext {
     pub system_roots: bool,
     /// Subject alternative names, one of which must match. An empty list allows any.
     pub subject_alt_names: Vec<StringMatcher>,
-    /// Hex-encoded SHA-256 certificate hashes, one of which must match. An empty list allows any.
+    /// Hex-encoded SHA-256 certificate hashes, one of which must match unless the public key's hash does.
     pub certificate_hashes: Vec<Arc<str>>,
+    /// Base64-encoded SHA-256 hashes of public keys. If both lists of hashes are empty, any certificate is allowed.
+    pub public_key_hashes: Vec<Arc<str>>,
+    /// Certificate revocation lists. A CA bundle from SDS brings its own.
+    pub revocation_lists: Option<SecretSource>,
 }
 
 /// TLS settings for downstream connections.

@@ -28,7 +28,7 @@ impl Exchange {
         let connection = &self.connection;
         RbacContext {
             head: Some(&self.head),
-            peer: connection.remote.ip(),
+            peer: connection.direct_remote.ip(),
             client: self.remote.ip(),
             destination: connection.local,
             server_name: connection.server_name.as_deref(),

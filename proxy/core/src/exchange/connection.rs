@@ -8,7 +8,7 @@ use rand_core::RngCore;
 
 use crate::config::{HttpConnectionManager, LimitState};
 use crate::fault::ActiveFaults;
-use crate::peer_certificate::PeerCertificate;
+use crate::peer_certificate::{PeerCertificate, TlsSession};
 use crate::time::Nanos;
 use crate::upstream::LiveConfig;
 
@@ -40,8 +40,10 @@ impl Protocol {
 pub struct Connection {
     /// The HTTP connection manager of the selected filter chain.
     pub hcm: Arc<HttpConnectionManager>,
-    /// The address of the directly connected peer.
+    /// The client's address, which a load balancer may have reported with the PROXY protocol.
     pub remote: SocketAddr,
+    /// The address of the directly connected peer.
+    pub direct_remote: SocketAddr,
     /// The local address. For an intercepted connection, this is the original destination.
     pub local: SocketAddr,
     /// The destination before interception, for original destination clusters.
@@ -50,6 +52,8 @@ pub struct Connection {
     pub protocol: Protocol,
     /// Whether the connection uses TLS.
     pub tls: bool,
+    /// The negotiated TLS parameters.
+    pub tls_session: Option<TlsSession>,
     /// The verified client certificate, if the client presented one.
     pub peer_certificate: Option<Arc<PeerCertificate>>,
     /// The SNI that the client sent.
@@ -59,6 +63,8 @@ pub struct Connection {
     /// The IP address of the proxy's workload. It replaces a loopback client address in `x-forwarded-for`. If it is
     /// `None`, the connection's local address is used.
     pub node_address: Option<IpAddr>,
+    /// The hostname of the proxy's machine or pod.
+    pub hostname: Option<Arc<str>>,
     /// A unique connection ID.
     pub id: u64,
     /// The token buckets of the local rate limits that apply to each connection separately. Each entry is keyed by the
@@ -78,14 +84,17 @@ impl Connection {
         Connection {
             hcm,
             remote,
+            direct_remote: remote,
             local,
             original_destination: None,
             protocol,
             tls: false,
+            tls_session: None,
             peer_certificate: None,
             server_name: None,
             filter_chain: Arc::from(""),
             node_address: None,
+            hostname: None,
             id: 0,
             limits: Mutex::new(Vec::new()),
         }

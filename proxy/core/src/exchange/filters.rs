@@ -11,7 +11,7 @@ use super::{Exchange, Stage, Wait};
 use crate::config::{FaultPolicy, HttpFilter, LimitState, LocalRateLimit, RateLimitFilter};
 use crate::fault::{self, Abort};
 use crate::flags::Flags;
-use crate::header_change::change_request;
+use crate::header_change::{add_to_request, request_values};
 use crate::headers::Headers;
 use crate::time::Nanos;
 use crate::upstream::ClusterStats;
@@ -266,13 +266,9 @@ impl Exchange {
         }
 
         if !limit.enforced.covers(context.rng.next_u64()) {
-            let changes = crate::config::HeaderChanges {
-                request_add: limit.request_headers_to_add.clone(),
-                ..crate::config::HeaderChanges::default()
-            };
-            let mut head = self.head.clone();
-            change_request(&changes, &mut head, &self.stream_info(None));
-            self.head = head;
+            let additions = &limit.request_headers_to_add;
+            let values = request_values(additions, &self.head, &self.stream_info(None));
+            add_to_request(additions, &values, &mut self.head);
             return FilterStatus::Continue;
         }
 

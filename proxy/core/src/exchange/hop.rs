@@ -41,7 +41,9 @@ const INTERNAL_ONLY: [&str; 14] = [
 
 /// The headers that an edge proxy (one that uses the connection's peer address as the client address) removes from
 /// external requests, in addition to `INTERNAL_ONLY`.
-const EDGE_ONLY: [&str; 3] = [
+const EDGE_ONLY: [&str; 5] = [
+    "x-envoy-original-path",
+    "x-envoy-original-host",
     "x-envoy-decorator-operation",
     "x-envoy-downstream-service-cluster",
     "x-envoy-downstream-service-node",

@@ -86,7 +86,7 @@ impl Exchange {
             upstream_transport_failure_reason: self.transport_failure.as_deref(),
             upstream_attempts: self.attempts(),
             downstream_remote_address: Some(self.remote),
-            downstream_direct_remote_address: Some(connection.remote),
+            downstream_direct_remote_address: Some(connection.direct_remote),
             downstream_local_address: Some(connection.local),
             requested_server_name: connection.server_name.as_deref(),
             route_name: self
@@ -96,10 +96,9 @@ impl Exchange {
             filter_chain_name: text(&connection.filter_chain),
             connection_id: Some(connection.id),
             metadata: Some(&self.metadata),
-            peer_identity: connection
-                .peer_certificate
-                .as_ref()
-                .and_then(|certificate| certificate.identity()),
+            hostname: connection.hostname.as_deref(),
+            tls_session: connection.tls_session,
+            peer_certificate: connection.peer_certificate.as_deref(),
             trace: self.span().map(|span| span.trace),
             ..StreamInfo::default()
         }

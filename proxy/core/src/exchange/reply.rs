@@ -166,7 +166,7 @@ impl Exchange {
         {
             let info = self.stream_info(None);
             for changes in matched.header_changes() {
-                change_response(changes, &mut headers, &info);
+                change_response(changes, &mut headers, || info);
             }
         }
 

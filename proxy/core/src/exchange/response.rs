@@ -42,12 +42,15 @@ impl Exchange {
         else {
             return;
         };
-        let change = forwarding.cluster.report(
-            &host,
-            Outcome::Status(grpc.map_or(status, grpc_to_http)),
-            context.now,
-            context.rng,
-        );
+        let outcome = match forwarding.cluster.config.error_statuses.as_slice() {
+            [] => grpc.map_or(status, grpc_to_http),
+            errors if errors.contains(&status) => 500,
+            _ => 200,
+        };
+        let change =
+            forwarding
+                .cluster
+                .report(&host, Outcome::Status(outcome), context.now, context.rng);
         effects.extend(change.map(Effect::Ejected));
         if let Some(retries) = &mut forwarding.retries {
             let limits = Limits {
@@ -118,7 +121,7 @@ impl Exchange {
 
         if let Some(matched) = &self.matched_route {
             for changes in matched.header_changes() {
-                change_response(changes, &mut head.headers, &self.stream_info(None));
+                change_response(changes, &mut head.headers, || self.stream_info(None));
             }
             if matched.virtual_host().include_attempt_count_in_response {
                 head.headers

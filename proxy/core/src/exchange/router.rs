@@ -16,7 +16,7 @@ use crate::config::{HostRewrite, RetryPolicy, RouteAction};
 use crate::flags::Flags;
 use crate::format::StreamInfo;
 use crate::head::RequestHead;
-use crate::header_change::change_request;
+use crate::header_change::{add_to_request, request_values};
 use crate::outlier_detection::Outcome;
 use crate::retry_backoff::{Decision, Limits, ResetReason, RetryState};
 use crate::route::MatchedRoute;
@@ -120,7 +120,7 @@ impl Exchange {
             return;
         };
         let policy = matched.retry_policy();
-        self.prepare(matched, policy, envoy_headers);
+        self.prepare(matched, &host, policy, envoy_headers);
         self.mirror(matched, context, effects);
         self.attempt(matched, host, context, effects);
     }
@@ -171,6 +171,7 @@ impl Exchange {
     fn prepare(
         &mut self,
         matched: &MatchedRoute,
+        host: &crate::upstream::Host,
         policy: Option<&Arc<RetryPolicy>>,
         envoy_headers: bool,
     ) {
@@ -203,27 +204,25 @@ impl Exchange {
                 .insert(ATTEMPT_COUNT, HeaderValue::from_static("1"));
         }
 
-        let connection = self.connection.clone();
         let mut has_control_headers = self.has_control_headers;
         for changes in matched.header_changes() {
+            for name in &changes.request_remove {
+                self.head.headers.remove(name);
+            }
+            if changes.request_add.is_empty() {
+                continue;
+            }
+
             // The configured header additions may include `x-envoy-*` headers that control retries, so assume that the
             // request now has such headers.
             has_control_headers = true;
             let info = StreamInfo {
                 upstream_cluster: Some(&forwarding.name),
-                downstream_remote_address: Some(self.remote),
-                downstream_direct_remote_address: Some(connection.remote),
-                downstream_local_address: Some(connection.local),
-                protocol: Some(connection.protocol.text()),
-                requested_server_name: connection.server_name.as_deref(),
-                route_name: Some(&matched.route().name),
-                start_unix_nanos: self.start_unix_nanos,
-                connection_id: Some(connection.id),
-                filter_chain_name: Some(&connection.filter_chain),
-                flags: self.flags,
-                ..StreamInfo::default()
+                upstream_host: Some(host.address),
+                ..self.stream_info(None)
             };
-            change_request(changes, &mut self.head, &info);
+            let values = request_values(&changes.request_add, &self.head, &info);
+            add_to_request(&changes.request_add, &values, &mut self.head);
         }
 
         rewrite::rewrite_authority(matched, &mut self.head, envoy_headers);

@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{put, strftime};
+use super::{CertificateField, put, strftime};
 use crate::flags::Flags;
 use crate::head::RequestHead;
 use crate::headers::Headers;
 use crate::metadata::Metadata;
+use crate::peer_certificate::{PeerCertificate, TlsSession};
 
 /// The request attributes that format strings can refer to, like Envoy's `StreamInfo`. A field is `None` until its
 /// value is known.
@@ -76,8 +77,10 @@ pub struct StreamInfo<'a> {
     pub local_reply_body: Option<&'a str>,
     /// Dynamic metadata set by filters.
     pub metadata: Option<&'a Metadata>,
-    /// The first URI SAN of the client certificate.
-    pub peer_identity: Option<&'a str>,
+    /// The TLS session of the downstream connection.
+    pub tls_session: Option<TlsSession>,
+    /// The client's verified certificate.
+    pub peer_certificate: Option<&'a PeerCertificate>,
     /// The trace ID, if the request is sampled.
     pub trace: Option<u128>,
 }
@@ -177,12 +180,16 @@ pub enum Operator {
     /// `%DYNAMIC_METADATA(FILTER:KEY:…)%` expands to a value in the request's dynamic metadata. The fields are the name
     /// of the filter that set it and the path of keys.
     Metadata(Arc<str>, Vec<Arc<str>>),
-    /// `%DOWNSTREAM_PEER_URI_SAN%` expands to the first URI SAN of the client certificate.
-    PeerIdentity,
+    /// `%DOWNSTREAM_PEER_…%` expands to a field of the client certificate.
+    PeerCertificate(CertificateField),
+    /// `%DOWNSTREAM_TLS_VERSION%` expands to the TLS version of the client's connection.
+    TlsVersion,
+    /// `%DOWNSTREAM_TLS_CIPHER%` expands to the cipher suite of the client's connection.
+    TlsCipherSuite,
     /// `%TRACE_ID%` expands to the request's trace ID, if the request is sampled.
     Trace,
-    /// An Envoy command operator that this proxy accepts but never has a value for, such as those for filter state and
-    /// most certificate fields. The field is the operator's name.
+    /// An Envoy command operator that this proxy accepts but never has a value for, such as those for filter state.
+    /// The field is the operator's name.
     Absent(Arc<str>),
 }
 
@@ -330,7 +337,14 @@ impl Operator {
                     other => write_display(other, out),
                 }
             }
-            Operator::PeerIdentity => text(info.peer_identity, out),
+            Operator::PeerCertificate(field) => {
+                let value = info.peer_certificate.map(|peer| field.value(peer));
+                text(value.as_deref(), out)
+            }
+            Operator::TlsVersion => text(info.tls_session.map(|session| session.version), out),
+            Operator::TlsCipherSuite => {
+                text(info.tls_session.map(|session| session.cipher_suite), out)
+            }
             Operator::Trace => {
                 write_display(info.trace.map(|trace_id| format!("{trace_id:032x}")), out)
             }

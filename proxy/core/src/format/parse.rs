@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::operator::Operator;
-use super::{FormatError, Segment};
+use super::{CertificateField, FormatError, Segment};
 
 /// Splits a format string into literal text and operators.
 pub(super) fn parse_segments(text: &str) -> Result<Vec<Segment>, FormatError> {
@@ -90,6 +90,9 @@ fn operator_by_name(name: &str, argument: Option<&str>) -> Result<Operator, Form
             None => (Arc::from(lower), None),
         })
     };
+    if let Some(field) = CertificateField::of_operator(name, argument) {
+        return Ok(Operator::PeerCertificate(field));
+    }
     Ok(match name {
         "REQ" => {
             let (main, other) = headers()?;
@@ -150,7 +153,8 @@ fn operator_by_name(name: &str, argument: Option<&str>) -> Result<Operator, Form
                 .map(Arc::<str>::from);
             Operator::Metadata(keys.next().unwrap_or_default(), keys.collect())
         }
-        "DOWNSTREAM_PEER_URI_SAN" => Operator::PeerIdentity,
+        "DOWNSTREAM_TLS_VERSION" => Operator::TlsVersion,
+        "DOWNSTREAM_TLS_CIPHER" => Operator::TlsCipherSuite,
         "TRACE_ID" => Operator::Trace,
         other if is_known_but_absent(other) => Operator::Absent(Arc::from(other)),
         other => return Err(FormatError::UnknownOperator(other.to_owned())),

@@ -212,6 +212,7 @@ fn all_routes() -> Vec<Route> {
                     name: Arc::from("sid"),
                     ttl: Some(Duration::from_secs(60)),
                     path: Arc::from("/p"),
+                    attributes: Vec::new(),
                 },
                 terminal: false,
             }];

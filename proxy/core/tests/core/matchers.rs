@@ -25,7 +25,7 @@ fn cidr_contains_addresses_in_range() {
 #[test]
 fn port_ranges_are_half_open() {
     let mut ports = PortRanges::default();
-    assert!(ports.add(3306, 3307));
+    ports.add(3306, 3307);
     assert!(ports.contains(3306) && !ports.contains(3307));
 }
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use http::HeaderValue;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -26,12 +25,8 @@ fn as_caller<T>(word: &str, check: impl FnOnce(&RbacContext<'_>) -> T) -> T {
     for value in ["other", word] {
         head.headers.append("x-team", value.parse().expect("valid"));
     }
-    let certificate = PeerCertificate {
-        forwarded: HeaderValue::from_static(""),
-        uris: vec![format!("spiffe://cluster.local/ns/{word}/sa/web").into()],
-        dns_names: Vec::new(),
-        subject: "".into(),
-    };
+    let certificate =
+        PeerCertificate::with_identity(&format!("spiffe://cluster.local/ns/{word}/sa/web"));
     let mut metadata = Metadata::default();
     metadata.set(
         FILTER,
@@ -103,6 +98,32 @@ fn policies(sides: impl IntoIterator<Item = (AccessMatch, AccessMatch)>) -> Vec<
             principals: vec![principal],
         });
     generated.collect()
+}
+
+#[test]
+fn an_ipv4_rule_matches_a_mapped_address() {
+    let range = Cidr::single([192, 0, 2, 1].into());
+    for principal in [
+        AccessMatch::ClientAddress(range),
+        AccessMatch::PeerAddress(range),
+    ] {
+        let rules = AccessRules::new(
+            AccessAction::Deny,
+            policies([(AccessMatch::Any, principal)]),
+        );
+        let mapped = "::ffff:192.0.2.1".parse().expect("valid");
+        let denial = as_caller("a", |context| {
+            denial_details(
+                &rules,
+                &RbacContext {
+                    peer: mapped,
+                    client: mapped,
+                    ..*context
+                },
+            )
+        });
+        assert!(denial.is_some());
+    }
 }
 
 const WORDS: [&str; 10] = ["", "a", "A", "ab", "aB", "abc", "ac", "b", "ab*", "x/ns/a"];

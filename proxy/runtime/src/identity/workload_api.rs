@@ -81,7 +81,7 @@ async fn serve(shared: &Arc<Shared>, stream: UnixStream) {
         drain: Drain::new(),
     };
 
-    let handler = |request: h2::Request, _| {
+    let handler = |request: h2::Request, _, _| {
         let mut response = handle_request(shared, &request);
         response
             .headers

@@ -34,6 +34,8 @@ use crate::worker::Worker;
 use crate::{cli, xds};
 
 pub(super) const ENROLLMENT_FILE: &str = "order.json";
+/// The file that the node agent creates when the pod starts to terminate.
+pub(super) const TERMINATING_FILE: &str = "terminating";
 /// The admin and status ports that the worker serves. They are the same as in a sidecar, so that scrapers and debugging
 /// tools work unchanged.
 const PORTS: [(u16, Scope); 4] = [
@@ -54,6 +56,8 @@ pub(super) struct PodWorker {
     pub name: String,
     pub directory: PathBuf,
     pub states: States,
+    /// Cancelled when the pod starts to terminate.
+    pub terminating: CancellationToken,
     pub stop: CancellationToken,
 }
 
@@ -156,12 +160,21 @@ impl PodWorker {
             token: Some("/token".into()),
             node: identity.node,
         };
-        tokio::task::spawn_local(xds::run_tracking_members(shared, net, options, None));
+        tokio::task::spawn_local(xds::run_tracking_members(
+            shared.clone(),
+            net,
+            options,
+            None,
+        ));
 
         let end = async {
             self.stop
                 .run_until_cancelled(self.report_readiness(&worker))
                 .await;
+            self.stop
+                .run_until_cancelled(self.terminating.cancelled())
+                .await;
+            shared.inbound_drain.cancel();
             self.stop.cancelled().await;
             tokio::time::sleep(FLUSH_TIMEOUT).await;
         };

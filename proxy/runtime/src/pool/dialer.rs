@@ -27,6 +27,8 @@ pub struct Dialer {
         tokio_rustls::TlsConnector,
         rustls::pki_types::ServerName<'static>,
     )>,
+    /// True if the upstream is a mesh proxy, authenticated with mTLS.
+    pub is_mesh: bool,
     /// URI SAN that the server's certificate must contain. With `None`, only the TLS configuration's own checks apply.
     pub identity: Option<Arc<str>>,
     /// Connect timeout, including the TLS handshake.

@@ -36,11 +36,7 @@ fn sds(source: &SecretSource, into: &mut BTreeSet<Arc<str>>) {
 fn listener_dependencies(listener: &Listener) -> (BTreeSet<Arc<str>>, BTreeSet<Arc<str>>) {
     let mut routes = BTreeSet::new();
     let mut secrets = BTreeSet::new();
-    for chain in listener
-        .filter_chains
-        .iter()
-        .chain(&listener.default_filter_chain)
-    {
+    for chain in listener.all_chains() {
         if let Filter::Http(manager) = &chain.filter
             && let RouteSource::Rds(name) = &manager.routes
         {
@@ -99,6 +95,7 @@ fn secret(content: &SecretContent) -> Secret {
         certificate_chain: empty.clone(),
         private_key: empty.clone(),
         trusted_ca: empty.clone(),
+        revocation_lists: None,
     };
     match content {
         SecretContent::Certificate { chain, key } => {
@@ -110,6 +107,7 @@ fn secret(content: &SecretContent) -> Secret {
             if let Some(source) = &context.trusted_ca {
                 result.trusted_ca = inline(source);
             }
+            result.revocation_lists = context.revocation_lists.as_ref().map(inline);
         }
     }
     result
@@ -226,13 +224,18 @@ impl ResourceStore {
         self.secrets.retain(|name, _| secrets.contains(name));
     }
 
-    fn cluster_ready(&self, cluster: &Cluster) -> bool {
+    fn cluster_ready(&self, cluster: &Cluster, current: &Snapshot) -> bool {
+        // While it waits for a secret, the previous version would go on sending plaintext.
+        let previous = current.clusters.get(&cluster.name);
+        let replaces_plaintext =
+            cluster.tls.is_some() && previous.is_some_and(|previous| previous.tls.is_none());
         let has_endpoints =
             cluster.kind != ClusterKind::Eds || self.has(Kind::Endpoint, cluster.endpoints_name());
         has_endpoints
-            && cluster_secrets(cluster)
-                .iter()
-                .all(|name| self.has(Kind::Secret, name))
+            && (replaces_plaintext
+                || cluster_secrets(cluster)
+                    .iter()
+                    .all(|name| self.has(Kind::Secret, name)))
     }
 
     fn listener_ready(&self, listener: &Listener) -> bool {
@@ -249,7 +252,7 @@ impl ResourceStore {
         changes(
             &self.clusters,
             &current.clusters,
-            |cluster| self.cluster_ready(cluster),
+            |cluster| self.cluster_ready(cluster, current),
             &mut update.clusters,
         );
         changes(

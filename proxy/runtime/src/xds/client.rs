@@ -277,6 +277,7 @@ pub(super) async fn dial(
     };
 
     let dialer = Dialer {
+        is_mesh: false,
         net: net.clone(),
         address: SocketAddr::new(address, port),
         source: None,

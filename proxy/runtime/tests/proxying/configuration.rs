@@ -155,3 +155,72 @@ fn removed_listener_is_closed() {
         }
     });
 }
+
+#[test]
+fn a_terminating_pod_closes_only_its_inbound_keep_alive_connections() {
+    run(async {
+        let backend = responding(|_| ok("well")).await;
+        let [inbound, outbound] = [reserve_address(), reserve_address()];
+        let serving = |name, address| {
+            let manager = manager(vec![route(
+                "/",
+                RouteAction::Forward(Box::new(forward("back"))),
+            )]);
+            listener(name, address, vec![chain(Filter::Http(Arc::new(manager)))])
+        };
+        let mut inbound_listener = serving("inbound", inbound);
+        inbound_listener.direction = trireme_proxy_core::config::TrafficDirection::Inbound;
+        let snapshot = Snapshot::default()
+            .with_listener(inbound_listener)
+            .with_listener(serving("outbound", outbound))
+            .with_cluster(cluster("back", &[backend.address]));
+        let proxy = proxy(snapshot, outbound).await;
+        assert_eq!(get(inbound, "/").await.header("connection"), None);
+
+        proxy.shared.inbound_drain.cancel();
+        tokio::task::yield_now().await;
+        let response = get(inbound, "/").await;
+        assert_eq!(
+            (response.status, response.header("connection")),
+            (200, Some("close"))
+        );
+        assert_eq!(get(outbound, "/").await.header("connection"), None);
+    });
+}
+
+#[test]
+fn the_last_request_of_a_draining_connection_gets_the_new_configuration() {
+    run(async {
+        let [old, new] = [
+            responding(|_| ok("old")).await,
+            responding(|_| ok("new")).await,
+        ];
+        let address = reserve_address();
+        let to = |name| {
+            let manager = manager(vec![route(
+                "/",
+                RouteAction::Forward(Box::new(forward(name))),
+            )]);
+            Snapshot::default()
+                .with_listener(listener(
+                    "http",
+                    address,
+                    vec![chain(Filter::Http(Arc::new(manager)))],
+                ))
+                .with_cluster(cluster("old", &[old.address]))
+                .with_cluster(cluster("new", &[new.address]))
+        };
+        let proxy = proxy(to("old"), address).await;
+        let request = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
+        let mut pooled = Client::connect(address).await;
+        assert_eq!(pooled.request(request).await.body, "old");
+
+        proxy.shared.replace(to("new"));
+        while get(address, "/").await.body != "new" {}
+        let response = pooled.request(request).await;
+        assert_eq!(
+            (&*response.body, response.header("connection")),
+            ("new", Some("close"))
+        );
+    });
+}

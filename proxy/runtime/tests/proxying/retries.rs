@@ -194,3 +194,27 @@ fn body_overflowing_buffer_during_ext_authz_is_sent_once_in_full() {
         );
     });
 }
+
+#[test]
+fn the_retry_marker_of_an_application_is_discarded() {
+    run(async {
+        let backend = responding(|_| {
+            status(
+                "503 Service Unavailable\r\nx-trireme-unreached: true",
+                "relayed",
+            )
+        })
+        .await;
+        let action = RouteAction::Forward(Box::new(forward("back")));
+        let proxy = http(
+            vec![route("/", action)],
+            vec![cluster("back", &[backend.address])],
+        )
+        .await;
+        let response = get(proxy.address, "/").await;
+        assert_eq!(
+            (response.status, response.header("x-trireme-unreached")),
+            (503, None)
+        );
+    });
+}

@@ -280,6 +280,7 @@ fn active_pool_presents_rotated_certificate() {
         for name in ["first.test", "second.test"] {
             let (certificate, key) = ca.issue(name);
             let secret = trireme_proxy::Secret {
+                revocation_lists: None,
                 certificate_chain: bytes(certificate),
                 private_key: bytes(key),
                 trusted_ca: Arc::from([].as_slice()),

@@ -86,6 +86,7 @@ fn read(message: &proto::Cluster) -> ParseResult<Cluster> {
         .transpose()
         .at("outlier_detection")?;
     cluster.http = protocol::options(message)?;
+    cluster.error_statuses = protocol::error_statuses(message)?;
     cluster.connection = connection(message)?;
     sockets(message, &mut cluster)?;
 

@@ -235,7 +235,7 @@ pub const IGNORED: &[(&str, &str)] = &[
         "session resumption and OCSP stapling do not affect responses",
     ),
     (
-        "CertificateValidationContext.watched_directory, only_verify_leaf_cert_crl, suppress_client_ca_list",
-        "certificates are delivered over SDS instead of watched files, and the proxy does not support CRLs",
+        "CertificateValidationContext.watched_directory, suppress_client_ca_list",
+        "certificates are delivered over SDS instead of watched files, and the names of the CAs are public",
     ),
 ];

@@ -208,6 +208,12 @@ fn listener_filter(
     if url == type_url::<OriginalDst>() {
         filters.original_dst = true;
     } else if url == type_url::<ProxyProtocol>() {
+        let config: ProxyProtocol = unpack(any).at("typed_config")?;
+        let field = "typed_config.allow_requests_without_proxy_protocol";
+        unsupported(config.allow_requests_without_proxy_protocol, field)?;
+        unsupported(!config.rules.is_empty(), "typed_config.rules")?;
+        let field = "typed_config.disallowed_versions";
+        unsupported(!config.disallowed_versions.is_empty(), field)?;
         filters.proxy_protocol = true;
     } else if url == type_url::<OriginalSrc>() {
         // This proxy takes the source address of upstream connections from the cluster, not from the `original_src`
@@ -249,12 +255,7 @@ fn add_ports(
                     )
                 })
             };
-            if !ranges.add(bound(range.start)?, bound(range.end)?) {
-                return Err(invalid_field(
-                    "destination_port_range",
-                    "has more port ranges than this proxy supports",
-                ));
-            }
+            ranges.add(bound(range.start)?, bound(range.end)?);
             Ok(())
         }
         Some(Rule::OrMatch(set)) => {

@@ -210,11 +210,16 @@ pub(super) fn hash(message: &route::route_action::HashPolicy) -> ParseResult<Has
             if cookie.name.is_empty() {
                 return Err(invalid_field("cookie.name", "must not be empty"));
             }
-            unsupported(!cookie.attributes.is_empty(), "cookie.attributes")?;
+            let attributes = cookie.attributes.iter();
+            let attributes = attributes.map(|attribute| match attribute.value.as_str() {
+                "" => attribute.name.as_str().into(),
+                value => format!("{}={value}", attribute.name).into(),
+            });
             HashSource::Cookie {
                 name: cookie.name.as_str().into(),
                 ttl: duration("cookie.ttl", cookie.ttl.as_ref())?,
                 path: cookie.path.as_str().into(),
+                attributes: attributes.collect(),
             }
         }
         Some(PolicySpecifier::ConnectionProperties(properties)) if properties.source_ip => {

@@ -6,9 +6,12 @@ use super::error::{ErrorContext, ParseResult, invalid_field, unsupported};
 use super::http::{http2, preserves_case};
 use super::value::{duration, number, positive};
 use crate::pb::envoy::config::cluster::v3::Cluster;
+use crate::pb::envoy::config::common::matcher::v3::{MatchPredicate, match_predicate};
 use crate::pb::envoy::config::core::v3 as core;
+use crate::pb::envoy::config::route::v3::header_matcher::HeaderMatchSpecifier;
 use crate::pb::envoy::extensions::upstreams::http::v3 as proto;
 use crate::pb::envoy::extensions::upstreams::tcp::v3::TcpProtocolOptions;
+use crate::pb::envoy::r#type::matcher::v3::string_matcher::MatchPattern;
 use crate::{metadata, type_url, unpack};
 
 /// The `typed_extension_protocol_options` key for HTTP options.
@@ -42,6 +45,51 @@ pub(super) fn options(message: &Cluster) -> ParseResult<HttpProtocolOptions> {
         options.protocol = HttpProtocol::DownstreamForGrpc;
     }
     Ok(options)
+}
+
+/// Returns the response statuses that outlier detection counts as errors instead of 5xx.
+pub(super) fn error_statuses(message: &Cluster) -> ParseResult<Vec<u16>> {
+    let mut statuses = Vec::new();
+    let extensions = &message.typed_extension_protocol_options;
+    let Some(any) = extensions.get(HTTP_OPTIONS_KEY) else {
+        return Ok(statuses);
+    };
+    let options: proto::HttpProtocolOptions = unpack(any)?;
+    let detection = options.outlier_detection.unwrap_or_default();
+    if let Some(matcher) = &detection.error_matcher {
+        collect_statuses(matcher, &mut statuses).ok_or_else(|| {
+            invalid_field(
+                "outlier_detection.error_matcher",
+                "must be a list of exact values of :status",
+            )
+        })?;
+    }
+    Ok(statuses)
+}
+
+/// Adds the statuses that `predicate` matches. Returns `None` if it depends on anything else.
+fn collect_statuses(predicate: &MatchPredicate, statuses: &mut Vec<u16>) -> Option<()> {
+    match predicate.rule.as_ref()? {
+        match_predicate::Rule::OrMatch(set) => {
+            let mut rules = set.rules.iter();
+            rules.try_for_each(|rule| collect_statuses(rule, statuses))
+        }
+        match_predicate::Rule::HttpResponseHeadersMatch(matched) => {
+            let [header] = matched.headers.as_slice() else {
+                return None;
+            };
+            let Some(HeaderMatchSpecifier::StringMatch(value)) = &header.header_match_specifier
+            else {
+                return None;
+            };
+            let Some(MatchPattern::Exact(status)) = &value.match_pattern else {
+                return None;
+            };
+            statuses.push(status.parse().ok()?);
+            (header.name == ":status" && !header.invert_match).then_some(())
+        }
+        _ => None,
+    }
 }
 
 /// Applies the deprecated protocol fields of `Cluster`, which predate the `HttpProtocolOptions` extension.
@@ -81,7 +129,6 @@ fn extension(
         .iter()
         .all(|filter| filter.name == "envoy.filters.http.upstream_codec");
     unsupported(!only_codec, "http_filters")?;
-    unsupported(message.outlier_detection.is_some(), "outlier_detection")?;
     unsupported(
         !message.request_mirror_policies.is_empty(),
         "request_mirror_policies",

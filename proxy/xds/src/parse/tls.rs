@@ -97,10 +97,9 @@ fn validation(message: &proto::CertificateValidationContext) -> ParseResult<Vali
         "ca_certificate_provider_instance",
     )?;
     unsupported(
-        !message.verify_certificate_spki.is_empty(),
-        "verify_certificate_spki",
+        message.only_verify_leaf_cert_crl,
+        "only_verify_leaf_cert_crl",
     )?;
-    unsupported(message.crl.is_some(), "crl")?;
     unsupported(
         message.allow_expired_certificate,
         "allow_expired_certificate",
@@ -135,11 +134,14 @@ fn validation(message: &proto::CertificateValidationContext) -> ParseResult<Vali
     names.extend(each("match_subject_alt_names", untyped, matcher::string)?);
 
     let trusted_ca = message.trusted_ca.as_ref().map(data_source).transpose();
+    let revocation_lists = message.crl.as_ref().map(data_source).transpose();
     Ok(ValidationContext {
         trusted_ca: trusted_ca.at("trusted_ca")?,
         system_roots: message.system_root_certs.is_some(),
         subject_alt_names: names,
         certificate_hashes: texts(&message.verify_certificate_hash),
+        public_key_hashes: texts(&message.verify_certificate_spki),
+        revocation_lists: revocation_lists.at("crl")?,
     })
 }
 

@@ -5,6 +5,7 @@ mod connections;
 mod dns;
 mod ext_authz;
 mod fault_injection;
+mod generated;
 mod global_rate_limit;
 mod grpc_web;
 mod headers;
@@ -29,6 +30,8 @@ use crate::case::Case;
 /// Returns all cases, in the order in which the report lists them.
 pub fn all() -> Vec<Case> {
     [
+        // These come first, because one of them waits for listeners to drain.
+        generated::cases(),
         matching::cases(),
         rbac::cases(),
         jwt::cases(),

@@ -9,6 +9,7 @@ use crate::h1::head::expects_continue;
 use crate::h2::frame::{self, Head, Reason, flag, kind, setting};
 use crate::h2::message::{Block, MessageError};
 use crate::h2::stream::Lost;
+use crate::interim::InterimResponse;
 
 /// Maximum number of CONTINUATION frames in one header block. Even 60 KiB of headers needs fewer frames. The limit
 /// stops attacks that send a flood of empty CONTINUATION frames (CVE-2024-27316).
@@ -285,8 +286,13 @@ impl Connection {
             if response.status.is_informational() {
                 if response.status == StatusCode::CONTINUE {
                     stream.pending_continue = true;
-                    stream.wake();
+                } else if stream.interim.is_none() {
+                    stream.interim = Some(Box::new(InterimResponse {
+                        status: response.status,
+                        headers: response.headers,
+                    }));
                 }
+                stream.wake();
                 if end_stream || !stream.informational() {
                     return Err(FrameError::Stream(stream_id, Reason::PROTOCOL_ERROR));
                 }

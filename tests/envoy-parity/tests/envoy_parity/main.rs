@@ -3,6 +3,8 @@
 //! Set `TRIREME_ORACLE=envoy` to run the cases only against Envoy. This checks the expectations that each case states,
 //! without a comparison. Set `TRIREME_ORACLE_CASES=text` to run only the cases whose names contain `text`.
 
+mod protocol_suites;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
