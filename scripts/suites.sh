@@ -13,6 +13,7 @@ upgrades|Mixed clusters with every earlier release
 cluster|Partitions, clock jumps, failovers of full nodes and generated manifests
 large-cluster|Heartbeats and leader changes with hundreds of nodes and thousands of pods
 manual|The installation and operations pages, run on machines with systemd, and the API documentation
+mesh|Generated Istio objects and traffic, judged by Envoy; h2spec and Autobahn
 network|IPv6, host firewalls, network managers and the rotation of mesh certificates
 kubernetes|Parity with kube-apiserver, the controllers and the kubelet; imports from Kubernetes
 etcd|Parity of the etcd API with etcd; Patroni, CoreDNS and kube-apiserver as its clients
@@ -42,6 +43,7 @@ JEPSEN_TESTS=$(e2e jepsen)
 STORE_TESTS=$(e2e data_directory)
 UPGRADE_TESTS=$(e2e upgrade 'etcd::import::release_.*' 'jepsen::late_servers_finds_.*')
 NETWORK_TESTS=$(e2e admission ambient firewalls host ipv6 workshop)
+MESH_TESTS='(package(trireme-mesh) | package(envoy-parity))'
 KUBERNETES_TESTS=$(e2e custom import)
 ETCD_TESTS=$(e2e etcd)
 CLIENT_TESTS=$(e2e client_libraries grpc)
@@ -100,7 +102,7 @@ suite_jepsen() {
 
 suite_store() {
   prepare
-  step 'store' ignored_tests "$STORE_TESTS | not (package(e2e) | binary(optimized) | $UNIT_TARGETS)"
+  step 'store' ignored_tests "$STORE_TESTS | not (package(e2e) | binary(optimized) | $UNIT_TARGETS | $MESH_TESTS)"
 }
 
 # Fails unless the binaries under test contain their own RocksDB.
@@ -158,6 +160,13 @@ suite_manual() {
   prepare
   step 'procedures' ignored_tests "$MANUAL_TESTS"
   step 'rustdoc' env RUSTDOCFLAGS=-Dwarnings cargo doc --locked --workspace --no-deps --keep-going
+}
+
+suite_mesh() {
+  prepare
+  step 'generated objects and protocol suites' ignored_tests "$MESH_TESTS"
+  step 'generated traffic' env TRIREME_ORACLE_CASES=generated/ TRIREME_ORACLE_SEEDS=1000 \
+    scripts/run-tests.sh -E 'binary(envoy_parity)'
 }
 
 suite_network() {

@@ -15,6 +15,7 @@ ROOT_TESTS='package(trireme-agent) | package(trireme-container) | package(trirem
 # The unit tests that take more than about ten CPU-seconds each, because they try every case or write large stores.
 EXHAUSTIVE_TESTS='(package(trireme-fuzz-properties)
   | (package(trireme-rules) & test(/^(odd_values::unexpected_values_|limits::validation::validation_takes_)/))
+  | (package(trireme-mesh) & test(/^kinds::generated::/))
   | (package(trireme-check) & test(/thousand_operations/))
   | (package(trireme-image) & test(/^build::tar_formats::/))
   | (binary(replica) & test(/^(snapshots|salvage|store_size)::|::overwritten_values_|::truncation_/)))'

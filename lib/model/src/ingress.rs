@@ -11,6 +11,11 @@ pub use access_control::is_access_control;
 /// The controller name of IngressClasses that the built-in gateway serves.
 pub const CONTROLLER: &str = "trireme.dev/ingress";
 
+/// Returns true if the built-in gateway serves the classes of a controller: its own, or Istio's, which it replaces.
+pub fn is_built_in(controller: &str) -> bool {
+    controller == CONTROLLER || controller == "istio.io/ingress-controller"
+}
+
 const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 const REWRITE_TARGET: &str = "nginx.ingress.kubernetes.io/rewrite-target";
 const USE_REGEX: &str = "nginx.ingress.kubernetes.io/use-regex";

@@ -9,6 +9,7 @@ pub(crate) mod crd;
 mod device;
 mod environment;
 pub(crate) mod istio;
+pub(crate) mod mesh_ca;
 pub(crate) mod pod;
 mod pod_exclusions;
 pub(crate) mod pod_status;

@@ -29,6 +29,7 @@ pub mod discovery;
 pub mod expression_cost;
 pub mod kinds;
 pub mod limit_range;
+pub mod mesh_fields;
 pub mod metallb;
 pub mod openapi;
 pub mod patch;

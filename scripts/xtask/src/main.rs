@@ -20,6 +20,7 @@ mod fields;
 mod layers;
 mod licences;
 mod manifests;
+mod mesh_fields;
 mod modules;
 
 use std::path::{Path, PathBuf};
@@ -205,6 +206,7 @@ fn tidy(root: &Path, findings: &mut Vec<String>) -> Result<()> {
     }
     features::check(findings)?;
     fields::check_unread_fields(root, findings)?;
+    mesh_fields::check_states(root, findings)?;
     if findings.is_empty() {
         println!(
             "tidy: all checks passed (purity, dependency direction, module cycles, file sizes, duplicate builds, unread fields)"

@@ -2,43 +2,45 @@
 //! or has crashed. The sidecar still accepts connections, so clients see no connect failure. The sidecar therefore adds
 //! a marker header to the error response that it generates, and clients that retry on `connect-failure` also retry on
 //! that header. This is as safe as retrying a connect failure, because the application never received the request.
+//!
+//! The marker is valid for one hop between two proxies. An application that relayed it would cause the retry of a
+//! request that it has already processed. So a sidecar sends the marker only over mesh mTLS, and every route
+//! configuration removes it from the responses that pass through.
+
+use trireme_proxy_xds::metadata::UNREACHED_HEADER;
 
 use crate::proto::{accesslog, core, hcm, route};
 
-/// The header that a sidecar adds to its error response when it cannot connect to its own application. Client proxies
-/// retry such responses.
-const HEADER: &str = "x-trireme-unreached";
 /// Envoy's response flag for an upstream connection failure.
 const CONNECTION_FAILURE: &str = "UF";
 const CONNECT_FAILURE: &str = "connect-failure";
 const RETRIABLE_HEADERS: &str = "retriable-headers";
 
-/// Returns the Envoy local reply configuration for a sidecar's inbound listener. It adds `x-trireme-unreached` to the
-/// error response when the sidecar cannot connect to its application.
-pub fn local_reply_config() -> hcm::LocalReplyConfig {
+/// Makes a sidecar's inbound connection manager add the marker to its error response when it cannot connect to its
+/// application.
+pub fn mark_local_replies(manager: &mut hcm::HttpConnectionManager) {
     use accesslog::access_log_filter::FilterSpecifier;
     let failed = accesslog::ResponseFlagFilter {
         flags: vec![CONNECTION_FAILURE.to_owned()],
     };
-    hcm::LocalReplyConfig {
-        mappers: vec![hcm::ResponseMapper {
-            filter: Some(accesslog::AccessLogFilter {
-                filter_specifier: Some(FilterSpecifier::ResponseFlagFilter(failed)),
+    let mapper = hcm::ResponseMapper {
+        filter: Some(accesslog::AccessLogFilter {
+            filter_specifier: Some(FilterSpecifier::ResponseFlagFilter(failed)),
+        }),
+        headers_to_add: vec![core::HeaderValueOption {
+            header: Some(core::HeaderValue {
+                key: UNREACHED_HEADER.to_owned(),
+                value: "true".to_owned(),
+                ..core::HeaderValue::default()
             }),
-            headers_to_add: vec![core::HeaderValueOption {
-                header: Some(core::HeaderValue {
-                    key: HEADER.to_owned(),
-                    value: "true".to_owned(),
-                    ..core::HeaderValue::default()
-                }),
-                append_action: core::header_value_option::HeaderAppendAction::OverwriteIfExistsOrAdd
-                    as i32,
-                ..core::HeaderValueOption::default()
-            }],
-            ..hcm::ResponseMapper::default()
+            append_action: core::header_value_option::HeaderAppendAction::OverwriteIfExistsOrAdd
+                as i32,
+            ..core::HeaderValueOption::default()
         }],
-        ..hcm::LocalReplyConfig::default()
-    }
+        ..hcm::ResponseMapper::default()
+    };
+    let replies = manager.local_reply_config.get_or_insert_default();
+    replies.mappers.push(mapper);
 }
 
 /// If `policy` retries on `connect-failure`, makes it also retry responses with the `x-trireme-unreached` header. The
@@ -51,7 +53,7 @@ pub fn add_retry_condition(policy: &mut route::RetryPolicy) {
     }
     policy.retry_on = format!("{},{RETRIABLE_HEADERS}", policy.retry_on);
     policy.retriable_headers.push(route::HeaderMatcher {
-        name: HEADER.to_owned(),
+        name: UNREACHED_HEADER.to_owned(),
         header_match_specifier: Some(HeaderMatchSpecifier::PresentMatch(true)),
         ..route::HeaderMatcher::default()
     });

@@ -10,6 +10,7 @@ use crate::endpoint::Endpoint;
 use crate::locality::Locality;
 use crate::mesh_config::MeshConfig;
 use crate::proto::{address, core, endpoint as pb, uint};
+use crate::service::Service;
 
 /// The properties of the requesting proxy that affect its load assignment.
 #[derive(Debug, Clone, Copy)]
@@ -37,6 +38,30 @@ pub fn locality_setting(mesh: &MeshConfig, policy: &TrafficPolicy) -> Option<Loc
         .cloned()
         .unwrap_or_default();
     (setting.enabled != Some(false)).then_some(setting)
+}
+
+/// Expresses a Service's `trafficDistribution` as failover priorities, unless `policy` has its own locality setting.
+/// Use the result only for load assignments: its outlier detection is there to enable the priorities.
+pub fn with_traffic_distribution(mut policy: TrafficPolicy, service: &Service) -> TrafficPolicy {
+    if service.preferred_topology.is_empty() {
+        return policy;
+    }
+    let setting = &mut policy
+        .load_balancer
+        .get_or_insert_default()
+        .locality_lb_setting;
+    if setting.is_none() {
+        *setting = Some(LocalityLbSetting {
+            failover_priority: service
+                .preferred_topology
+                .iter()
+                .map(|label| (*label).to_owned())
+                .collect(),
+            ..LocalityLbSetting::default()
+        });
+        policy.outlier_detection.get_or_insert_default();
+    }
+    policy
 }
 
 /// Returns true if client proxies in different localities may get different EDS load assignments under this traffic

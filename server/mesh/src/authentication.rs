@@ -6,9 +6,9 @@
 
 pub mod origins;
 
-use trireme_model::istio::JwtRule;
+use trireme_model::istio::{JwtRule, RequestAuthentication};
 
-use crate::policy_target::targeting;
+use crate::policy_target::{Frontends, targeting};
 use crate::proto::{accesslog, extensions, hcm, http_filter, inline, protobuf, route};
 use crate::route::match_any;
 use crate::view::View;
@@ -40,12 +40,24 @@ pub fn legacy_error_body() -> hcm::ResponseMapper {
     }
 }
 
+/// Returns the RequestAuthentications that apply to a workload's port.
+pub fn request_authentications<'a>(
+    view: &'a View,
+    workload: &Workload,
+    port: u32,
+) -> Vec<&'a RequestAuthentication> {
+    let objects = &view.request_authentications;
+    let mut all = targeting(view, objects, workload);
+    all.extend(Frontends::of(view, workload, port).policies(view, objects));
+    all
+}
+
 /// Builds the `jwt_authn` filter for a port, or returns `None` if no JWT rules apply.
 pub fn filter(view: &View, workload: &Workload, port: u32) -> Option<hcm::HttpFilter> {
     let policy = WorkloadPort::of(view, workload, port).policy(view);
     let origins = policy.map_or(&[][..], |policy| &policy.spec.origins);
     let mut rules: Vec<JwtRule> = origins.iter().map(|origin| origin.jwt.rule()).collect();
-    for object in targeting(view, &view.request_authentications, workload) {
+    for object in request_authentications(view, workload, port) {
         rules.extend(object.spec.jwt_rules.iter().cloned());
     }
     if rules.is_empty() {

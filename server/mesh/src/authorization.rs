@@ -3,6 +3,9 @@
 //! Filters run in this order: `CUSTOM` providers, JWT validation, `DENY`, `ALLOW`. If any `ALLOW` policy applies,
 //! requests that match none are denied. On TCP connections, an `ALLOW` rule with HTTP-only fields never matches, and a
 //! `DENY` rule matches on its remaining fields. A misconfiguration therefore fails closed.
+//!
+//! The `ALLOW` policies that target a Service or waypoint form a filter of their own. As in Istio, where a separate
+//! proxy enforces them, a request must pass both them and the workload's policies.
 
 mod custom;
 pub mod roles;
@@ -12,10 +15,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use trireme_model::istio::{
     AuthorizationAction, AuthorizationPolicy, AuthorizationPolicySpec, AuthorizationSource,
+    Targeted,
 };
 
 use crate::authentication;
-use crate::policy_target::targeting;
+use crate::policy_target::{Frontends, targeting};
 use crate::proto::{extensions, hcm, http_filter, listener, network_filter, rbac};
 use crate::view::View;
 use crate::workload::Workload;
@@ -112,29 +116,35 @@ impl Rules {
 /// Returns the authentication and authorization HTTP filters for a workload port. Port 0 stands for all undeclared
 /// ports.
 pub fn http_filters(view: &View, workload: &Workload, port: u32) -> Vec<hcm::HttpFilter> {
+    let target = Port::of(view, workload, port);
     let mut filters = Vec::new();
-    for name in providers(view, workload) {
+    for name in target.providers() {
         let ext_authz = custom::http_ext_authz(view, name);
-        let gate = provider_rules(view, workload, name, true, ext_authz.is_some());
+        let gate = target.provider_rules(name, true, ext_authz.is_some());
         filters.extend([gate.into_http_filter()].into_iter().chain(ext_authz));
     }
     filters.extend(authentication::filter(view, workload, port));
-    filters.extend(
-        rules(view, workload, port, true)
-            .into_iter()
-            .map(Rules::into_http_filter),
-    );
+    filters.extend(target.rules(true).into_iter().map(Rules::into_http_filter));
     filters
 }
 
 /// The inbound port for which the authorization filters of a TCP filter chain are built.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 pub struct TcpPort {
     pub port: u32,
     /// True if the port also serves HTTP through protocol detection. A client can evade detection by sending data
     /// slowly or sending a malformed request. Such a client reaches the TCP filter chain, and must not bypass HTTP-only
     /// policies there.
     pub detects_http: bool,
+}
+
+impl TcpPort {
+    pub fn of_gateway(port: u32) -> TcpPort {
+        TcpPort {
+            port,
+            detects_http: false,
+        }
+    }
 }
 
 /// Returns the network authorization filters for a TCP filter chain, followed by the terminal filter `last`.
@@ -144,12 +154,13 @@ pub fn network_filters(
     tcp_port: TcpPort,
     last: listener::Filter,
 ) -> Vec<listener::Filter> {
+    let target = Port::of(view, workload, tcp_port.port);
     let mut filters = Vec::new();
-    for name in providers(view, workload) {
+    for name in target.providers() {
         let ext_authz = custom::network_ext_authz(view, name);
         let is_http_only = ext_authz.is_none() && custom::http_ext_authz(view, name).is_some();
         if tcp_port.detects_http || !is_http_only {
-            let gate = provider_rules(view, workload, name, false, ext_authz.is_some());
+            let gate = target.provider_rules(name, false, ext_authz.is_some());
             filters.extend([gate.into_network_filter()].into_iter().chain(ext_authz));
         }
     }
@@ -157,7 +168,8 @@ pub fn network_filters(
         filters.push(Rules::deny_all("origin-authentication").into_network_filter());
     }
     filters.extend(
-        rules(view, workload, tcp_port.port, false)
+        target
+            .rules(false)
             .into_iter()
             .map(Rules::into_network_filter),
     );
@@ -195,25 +207,19 @@ fn is_dry_run(policy: &AuthorizationPolicy) -> bool {
     annotations.is_some_and(|all| all.get(DRY_RUN).is_some_and(|value| value == "true"))
 }
 
-/// Returns a workload's policies with the given action: the dry-run ones if `dry_run` is true, otherwise the enforced
-/// ones.
-pub fn policies<'a>(
-    view: &'a View,
-    workload: &Workload,
-    action: AuthorizationAction,
-    dry_run: bool,
-) -> Vec<&'a AuthorizationPolicy> {
-    let mut all = targeting(view, &view.authorization_policies, workload);
-    all.retain(|policy| policy.spec.action == action && is_dry_run(policy) == dry_run);
-    all
-}
-
 /// Translates the rules of an AuthorizationPolicy into Envoy RBAC policies.
-pub fn rbac_policies(view: &View, policy: &AuthorizationPolicy, http: bool) -> Policies {
+pub fn rbac_policies(
+    view: &View,
+    frontends: &Frontends<'_>,
+    policy: &AuthorizationPolicy,
+    http: bool,
+) -> Policies {
     let namespace = policy.namespace();
     let name = policy.name();
     let builder = PolicyBuilder {
-        domain: &view.mesh.trust_domain,
+        mesh: &view.mesh,
+        frontends,
+        is_targeted: !policy.spec.targets().is_empty(),
         namespace,
         http,
         denies: matches!(
@@ -256,62 +262,123 @@ fn provider(policy: &AuthorizationPolicy) -> &str {
         .map_or("", |provider| &provider.name)
 }
 
-fn providers<'a>(view: &'a View, workload: &Workload) -> BTreeSet<&'a str> {
-    let custom_policies = policies(view, workload, AuthorizationAction::Custom, false);
-    custom_policies.into_iter().map(provider).collect()
+/// One port of a workload, with the AuthorizationPolicies that apply to it.
+pub struct Port<'a> {
+    view: &'a View,
+    workload: &'a Workload,
+    number: u32,
+    frontends: Frontends<'a>,
+    workload_policies: Vec<&'a AuthorizationPolicy>,
+    frontend_policies: Vec<&'a AuthorizationPolicy>,
 }
 
-/// Builds the RBAC rules for the `CUSTOM` AuthorizationPolicies that use the `ext_authz` provider `name`. These are
-/// shadow (non-enforcing) rules that only mark the traffic that the provider must check. If the provider is
-/// unavailable, the rules deny that traffic instead.
-fn provider_rules(
-    view: &View,
-    workload: &Workload,
-    name: &str,
-    http: bool,
-    is_available: bool,
-) -> Rules {
-    let all = policies(view, workload, AuthorizationAction::Custom, false);
-    let matching = all.into_iter().filter(|policy| provider(policy) == name);
-    let rules = matching.flat_map(|policy| rbac_policies(view, policy, http));
-    let rules = rules
-        .map(|(rule, policy)| (custom::policy_prefix(name) + &rule, policy))
-        .collect();
-    match is_available {
-        true => Rules {
-            action: Action::Deny,
-            enforced: None,
-            shadow: Some(rules),
-            shadow_prefix: custom::SHADOW_STAT_PREFIX,
-        },
-        false => Rules::denying(rules),
+fn with_action<'a>(
+    policies: &[&'a AuthorizationPolicy],
+    action: AuthorizationAction,
+    dry_run: bool,
+) -> Vec<&'a AuthorizationPolicy> {
+    let mut all = policies.to_vec();
+    all.retain(|policy| policy.spec.action == action && is_dry_run(policy) == dry_run);
+    all
+}
+
+impl<'a> Port<'a> {
+    pub fn of(view: &'a View, workload: &'a Workload, number: u32) -> Port<'a> {
+        let objects = &view.authorization_policies;
+        let frontends = match objects.is_empty() {
+            true => Frontends::default(),
+            false => Frontends::of(view, workload, number),
+        };
+        Port {
+            view,
+            workload,
+            number,
+            workload_policies: targeting(view, objects, workload),
+            frontend_policies: frontends.policies(view, objects),
+            frontends,
+        }
     }
-}
 
-fn rules(view: &View, workload: &Workload, port: u32, http: bool) -> Vec<Rules> {
-    let each = ACTIONS
-        .into_iter()
-        .map(|(istio_action, action, shadow_prefix)| {
-            let make = |dry_run: bool| {
-                let mut all = match action {
-                    Action::Allow => roles::allowed(view, workload, port, http, dry_run),
-                    _ => None,
+    /// Returns the policies with the given action: the dry-run ones if `dry_run` is true, otherwise the enforced ones.
+    pub fn policies(
+        &self,
+        action: AuthorizationAction,
+        dry_run: bool,
+    ) -> Vec<&'a AuthorizationPolicy> {
+        let all = [self.frontend_policies.as_slice(), &self.workload_policies].concat();
+        with_action(&all, action, dry_run)
+    }
+
+    fn providers(&self) -> BTreeSet<&'a str> {
+        let custom_policies = self.policies(AuthorizationAction::Custom, false);
+        custom_policies.into_iter().map(provider).collect()
+    }
+
+    /// Builds the RBAC rules for the `CUSTOM` AuthorizationPolicies that use the `ext_authz` provider `name`. These are
+    /// shadow (non-enforcing) rules that only mark the traffic that the provider must check. If the provider is
+    /// unavailable, the rules deny that traffic instead.
+    fn provider_rules(&self, name: &str, http: bool, is_available: bool) -> Rules {
+        let all = self.policies(AuthorizationAction::Custom, false);
+        let matching = all.into_iter().filter(|policy| provider(policy) == name);
+        let rules =
+            matching.flat_map(|policy| rbac_policies(self.view, &self.frontends, policy, http));
+        let rules = rules
+            .map(|(rule, policy)| (custom::policy_prefix(name) + &rule, policy))
+            .collect();
+        match is_available {
+            true => Rules {
+                action: Action::Deny,
+                enforced: None,
+                shadow: Some(rules),
+                shadow_prefix: custom::SHADOW_STAT_PREFIX,
+            },
+            false => Rules::denying(rules),
+        }
+    }
+
+    /// Returns the RBAC filters of the Services and waypoints, followed by those of the workload.
+    fn rules(&self, http: bool) -> Vec<Rules> {
+        let roles = |dry_run| roles::allowed(self.view, self.workload, self.number, http, dry_run);
+        let mut all = self.rules_of(&self.frontend_policies, http, |_| None);
+        all.extend(self.rules_of(&self.workload_policies, http, roles));
+        all
+    }
+
+    /// Builds one filter for each action. `roles` returns what ServiceRoles allow, given whether the run is dry.
+    fn rules_of(
+        &self,
+        policies: &[&AuthorizationPolicy],
+        http: bool,
+        roles: impl Fn(bool) -> Option<Policies>,
+    ) -> Vec<Rules> {
+        let each = ACTIONS
+            .into_iter()
+            .map(|(istio_action, action, shadow_prefix)| {
+                let make = |dry_run: bool| {
+                    let mut all = match action {
+                        Action::Allow => roles(dry_run),
+                        _ => None,
+                    };
+                    for policy in with_action(policies, istio_action, dry_run) {
+                        // An `ALLOW` policy without rules denies everything. An empty map of RBAC policies expresses that,
+                        // so create the map even if no rules are added to it.
+                        all.get_or_insert_default().extend(rbac_policies(
+                            self.view,
+                            &self.frontends,
+                            policy,
+                            http,
+                        ));
+                    }
+                    all
                 };
-                for policy in policies(view, workload, istio_action, dry_run) {
-                    // An `ALLOW` policy without rules denies everything. An empty map of RBAC policies expresses that,
-                    // so create the map even if no rules are added to it.
-                    all.get_or_insert_default()
-                        .extend(rbac_policies(view, policy, http));
+                Rules {
+                    action,
+                    enforced: make(false),
+                    shadow: make(true),
+                    shadow_prefix,
                 }
-                all
-            };
-            Rules {
-                action,
-                enforced: make(false),
-                shadow: make(true),
-                shadow_prefix,
-            }
-        });
-    each.filter(|rules| rules.enforced.is_some() || rules.shadow.is_some())
-        .collect()
+            });
+        each.filter(|rules| rules.enforced.is_some() || rules.shadow.is_some())
+            .collect()
+    }
 }

@@ -11,7 +11,9 @@ use std::sync::Arc;
 
 use crate::authorization::{TcpPort, network_filters};
 use crate::gateway::{Server, Traffic, ingress, is_tls_passthrough, servers, terminates_tls};
-use crate::listener::{Chain, ManagerOptions, Routes, manager, name, tls_inspector, weighted};
+use crate::listener::{
+    Chain, ManagerOptions, Routes, manager, name, proxy_protocol, tls_inspector, weighted,
+};
 use crate::listener_class::ListenerClass;
 use crate::ownership::{self, GatewayOwners};
 use crate::proto::{core, http, listener as pb};
@@ -65,6 +67,10 @@ pub fn listeners(
             metadata,
             ..pb::Listener::default()
         };
+        let topology = &view.mesh.default_config.gateway_topology;
+        if topology.proxy_protocol.is_some() || view.overrides(workload).proxy_protocol {
+            listener.listener_filters.push(proxy_protocol());
+        }
         if tls {
             listener.listener_filters.push(tls_inspector());
         }
@@ -133,7 +139,7 @@ fn chains_of(
     }
 
     let transport_socket = match (&server.certificate, &server.server.tls) {
-        (Some(secret), _) => Some(server_tls::with_certificate(secret, true)),
+        (Some(secret), _) => Some(server_tls::with_certificate(view, secret, true)),
         (None, Some(settings)) => {
             match server_tls::downstream(view, settings, server.protocol == Protocol::Https) {
                 Some(socket) => Some(socket),
@@ -167,7 +173,7 @@ fn chains_of(
             true => names,
             false => Vec::new(),
         },
-        filters: network_filters(view, workload, TcpPort::default(), filter),
+        filters: network_filters(view, workload, TcpPort::of_gateway(server.port), filter),
         metadata,
         transport_socket,
         ..Chain::default()
@@ -250,7 +256,7 @@ fn sni_chains(
                     filters: network_filters(
                         context.view,
                         context.workload,
-                        TcpPort::default(),
+                        TcpPort::of_gateway(server.port),
                         weighted(context, &route.route, &prefix),
                     ),
                     metadata,

@@ -68,6 +68,8 @@ mod transport_socket;
 mod validate;
 mod validation_cache;
 mod view;
+mod waypoint;
+mod waypoint_label;
 mod workload;
 mod workload_port;
 

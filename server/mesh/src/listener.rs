@@ -99,6 +99,15 @@ pub fn tls_inspector() -> pb::ListenerFilter {
     )
 }
 
+/// Returns the filter that takes the client's address from a PROXY protocol header, which it requires.
+pub fn proxy_protocol() -> pb::ListenerFilter {
+    use extensions::filters::listener::proxy_protocol::v3::ProxyProtocol;
+    listener_filter(
+        "envoy.filters.listener.proxy_protocol",
+        &ProxyProtocol::default(),
+    )
+}
+
 fn http_inspector() -> pb::ListenerFilter {
     use extensions::filters::listener::http_inspector::v3::HttpInspector;
     listener_filter(

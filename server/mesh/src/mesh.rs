@@ -420,6 +420,7 @@ impl Mesh {
         let policy = rule
             .map(|rule| rule.policy(number, subset))
             .unwrap_or_default();
+        let policy = assignment::with_traffic_distribution(policy, service);
         let is_locality_aware = assignment::depends_on_locality(&self.view.mesh, &policy);
         let location = match is_locality_aware || service.node_local {
             true => client_location_key(workload),
@@ -445,6 +446,8 @@ impl Mesh {
         found.retain(|endpoint| {
             subset.is_none_or(|subset| selects(&subset.labels, &endpoint.labels))
         });
+        // EDS cannot carry the host name of a WorkloadEntry.
+        found.retain(|endpoint| endpoint.address.parse::<std::net::IpAddr>().is_ok());
         found.retain(|endpoint| !service.node_local || endpoint.node == workload.node_name);
         let client = client(workload);
         let load = assignment::assignment(name, &found, &self.view.mesh, &policy, client);

@@ -159,10 +159,14 @@ pub fn accepts_mtls(view: &View, pod: &Pod, port: u32) -> bool {
         && mode_at(view, workload_port) != Mode::Plain
 }
 
-fn common(alpn: &[&str], names: Vec<tls::SubjectAltNameMatcher>) -> tls::CommonTlsContext {
+fn common(
+    view: &View,
+    alpn: &[&str],
+    names: Vec<tls::SubjectAltNameMatcher>,
+) -> tls::CommonTlsContext {
     use tls::common_tls_context::{CombinedCertificateValidationContext, ValidationContextType};
     tls::CommonTlsContext {
-        tls_params: Some(versions()),
+        tls_params: Some(versions(view.mesh.mesh_mtls.min_protocol_version)),
         alpn_protocols: alpn.iter().map(|protocol| (*protocol).to_owned()).collect(),
         tls_certificate_sds_secret_configs: vec![sds_config(WORKLOAD_CERT_SECRET.to_owned())],
         validation_context_type: Some(ValidationContextType::CombinedValidationContext(
@@ -191,6 +195,12 @@ fn uri_prefix(text: String) -> tls::SubjectAltNameMatcher {
     }
 }
 
+/// Builds matchers for the identities in the trust domain or one of its aliases whose path starts with `path`.
+fn in_trust_domains(view: &View, path: &str) -> Vec<tls::SubjectAltNameMatcher> {
+    let prefix = |domain| uri_prefix(format!("spiffe://{domain}/{path}"));
+    view.mesh.trust_domains().map(prefix).collect()
+}
+
 /// Builds the server-side mTLS socket, which accepts and authenticates any client in the trust domain.
 pub fn downstream(view: &View, http: bool) -> core::TransportSocket {
     // A client that offers only the `istio` ALPN value may use any HTTP version.
@@ -198,9 +208,9 @@ pub fn downstream(view: &View, http: bool) -> core::TransportSocket {
         true => &["h2", "http/1.1", "istio"],
         false => &[],
     };
-    let names = vec![uri_prefix(format!("spiffe://{}/", view.mesh.trust_domain))];
+    let names = in_trust_domains(view, "");
     let context = tls::DownstreamTlsContext {
-        common_tls_context: Some(common(alpn, names)),
+        common_tls_context: Some(common(view, alpn, names)),
         require_client_certificate: boolean(true),
         ..tls::DownstreamTlsContext::default()
     };
@@ -218,7 +228,7 @@ pub fn upstream(
     names: &[String],
 ) -> core::TransportSocket {
     let names = match names.is_empty() {
-        true => vec![uri_prefix(identity(view, namespace, ""))],
+        true => in_trust_domains(view, &format!("ns/{namespace}/sa/")),
         false => names.iter().map(|name| san(name)).collect(),
     };
     let alpn: &[&str] = match (protocol.is_http2(), protocol.treatment()) {
@@ -227,7 +237,7 @@ pub fn upstream(
         _ => &TCP_ALPN,
     };
     let context = tls::UpstreamTlsContext {
-        common_tls_context: Some(common(alpn, names)),
+        common_tls_context: Some(common(view, alpn, names)),
         sni,
         ..tls::UpstreamTlsContext::default()
     };

@@ -105,6 +105,7 @@ pub fn configuration(name: &str, hosts: Vec<pb::VirtualHost>) -> pb::RouteConfig
         validate_clusters: boolean(false),
         max_direct_response_body_size_bytes: uint(DIRECT_RESPONSE_MAX_BYTES),
         ignore_port_in_host_matching: true,
+        response_headers_to_remove: vec![trireme_proxy_xds::metadata::UNREACHED_HEADER.to_owned()],
         ..pb::RouteConfiguration::default()
     }
 }

@@ -58,10 +58,16 @@ pub fn secrets(
                 .gateways
                 .get(key)
                 .is_some_and(|gateway| !gateway.spec.selector.is_empty());
-        let tls = server.server.tls.iter();
-        for name in tls.flat_map(|tls| tls.credential_names.iter().chain([&tls.credential_name])) {
+        let Some(tls) = &server.server.tls else {
+            continue;
+        };
+        for name in tls.credential_names.iter().chain([&tls.credential_name]) {
             *referenced.entry(name).or_default() |= is_gateway || (can_be_gateway && is_selected);
         }
+        let ca_name = tls.ca_cert_credential_name.as_str();
+        referenced
+            .entry(ca_name.trim_end_matches(CA_SECRET_SUFFIX))
+            .or_default();
     }
 
     for name in client_credentials(scope, workload) {
@@ -168,7 +174,17 @@ fn find(view: &View, namespace: &str, name: &str, plain: &str) -> Option<(Object
         Some(base) => {
             let mut both = [plain, base].into_iter().filter_map(lookup);
             let (key, found) = both.find(|(_, credential)| !credential.ca_bundle.is_empty())?;
-            (key, Type::ValidationContext(ca_bundle(found)))
+            // A revocation list counts in either Secret, so that it is never ignored.
+            let both = [plain, base].into_iter().filter_map(lookup);
+            let lists = both.filter_map(|(_, credential)| credential.revocation_lists.as_deref());
+            // With its line break, even an empty list is configured, and rejects every peer.
+            let lists: Vec<u8> = lists.flat_map(|list| [list, b"\n"].concat()).collect();
+            let context = tls::CertificateValidationContext {
+                trusted_ca: Some(bytes(&found.ca_bundle)),
+                crl: (!lists.is_empty()).then(|| bytes(&lists)),
+                ..tls::CertificateValidationContext::default()
+            };
+            (key, Type::ValidationContext(context))
         }
         None => {
             let (key, found) =
@@ -195,12 +211,5 @@ fn certificate(credential: &Credential) -> tls::TlsCertificate {
         certificate_chain: Some(bytes(&credential.certificate)),
         private_key: Some(bytes(&credential.private_key)),
         ..tls::TlsCertificate::default()
-    }
-}
-
-fn ca_bundle(credential: &Credential) -> tls::CertificateValidationContext {
-    tls::CertificateValidationContext {
-        trusted_ca: Some(bytes(&credential.ca_bundle)),
-        ..tls::CertificateValidationContext::default()
     }
 }

@@ -6,7 +6,7 @@ use trireme_reconcile::ObjectKey;
 use crate::mtls;
 use crate::proto::{boolean, core, tls};
 use crate::transport_socket::{
-    CA_SECRET_SUFFIX, TLS_SOCKET, file, san, sds_config, secret, socket,
+    CA_SECRET_SUFFIX, TLS_SOCKET, file, minimum_version, san, sds_config, secret, socket,
 };
 use crate::view::View;
 
@@ -22,10 +22,12 @@ pub fn secret_name(secret: &ObjectKey) -> String {
 }
 
 /// Builds a transport socket that terminates TLS with one certificate.
-pub fn with_certificate(secret: &ObjectKey, http: bool) -> core::TransportSocket {
+pub fn with_certificate(view: &View, secret: &ObjectKey, http: bool) -> core::TransportSocket {
     let common = tls::CommonTlsContext {
         tls_params: Some(tls::TlsParameters {
-            tls_minimum_protocol_version: Version::TlSv12 as i32,
+            tls_minimum_protocol_version: minimum_version(
+                view.mesh.tls_defaults.min_protocol_version,
+            ),
             ..tls::TlsParameters::default()
         }),
         alpn_protocols: protocols(http),
@@ -47,12 +49,14 @@ pub fn downstream(
     }
     let mut common = tls::CommonTlsContext {
         tls_params: Some(tls::TlsParameters {
-            tls_minimum_protocol_version: match settings.min_protocol_version {
-                TlsProtocol::Auto => Version::TlSv12,
-                version => envoy_tls_version(version),
-            } as i32,
+            tls_minimum_protocol_version: minimum_version(match settings.min_protocol_version {
+                TlsProtocol::Auto if settings.max_protocol_version != TlsProtocol::V1_2 => {
+                    view.mesh.tls_defaults.min_protocol_version
+                }
+                version => version,
+            }),
             tls_maximum_protocol_version: envoy_tls_version(settings.max_protocol_version) as i32,
-            cipher_suites: settings.cipher_suites.clone(),
+            cipher_suites: cipher_suites(settings),
             ..tls::TlsParameters::default()
         }),
         alpn_protocols: protocols(http),
@@ -111,10 +115,11 @@ pub fn downstream(
     };
     common.validation_context_type = Some(match names.last() {
         Some(name) => {
-            let ca_name = match settings.ca_cert_credential_name.as_str() {
-                "" => format!("{name}{CA_SECRET_SUFFIX}"),
-                configured_name => configured_name.to_owned(),
+            let ca_secret = match settings.ca_cert_credential_name.as_str() {
+                "" => name.as_str(),
+                configured => configured.trim_end_matches(CA_SECRET_SUFFIX),
             };
+            let ca_name = format!("{ca_secret}{CA_SECRET_SUFFIX}");
             ValidationContextType::CombinedValidationContext(CombinedCertificateValidationContext {
                 default_validation_context: Some(validation),
                 validation_context_sds_secret_config: Some(secret(&ca_name)),
@@ -128,6 +133,16 @@ pub fn downstream(
         }),
     });
     Some(finish(common, require_client_cert))
+}
+
+/// Omits the cipher suites that the proxy lacks. If none would remain, the list is kept, because an empty list enables all.
+fn cipher_suites(settings: &ServerTlsSettings) -> Vec<String> {
+    let mut suites = settings.cipher_suites.clone();
+    suites.retain(|suite| ServerTlsSettings::supports_cipher_suite(suite));
+    match suites.is_empty() {
+        true => settings.cipher_suites.clone(),
+        false => suites,
+    }
 }
 
 fn protocols(http: bool) -> Vec<String> {

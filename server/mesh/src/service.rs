@@ -11,10 +11,15 @@ use trireme_reconcile::ObjectKey;
 use crate::host;
 use crate::ip_family::IpFamily;
 use crate::protocol::Protocol;
+use crate::waypoint_label;
 
 /// The wildcard address, used for a service without a virtual IP. It matches any destination on the service's port.
 pub const ANY_ADDRESS: &str = "0.0.0.0";
 const EXPORT_TO_ANNOTATION: &str = "networking.istio.io/exportTo";
+const DISTRIBUTION_ANNOTATION: &str = "networking.istio.io/traffic-distribution";
+const REGION: &str = "topology.kubernetes.io/region";
+const ZONE: &str = "topology.kubernetes.io/zone";
+const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// How a proxy discovers the endpoints of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -119,9 +124,21 @@ pub struct Service {
     pub publish_not_ready: bool,
     /// True if clients get only the endpoints on their own node.
     pub node_local: bool,
+    /// The topology labels in which a preferred endpoint equals its client, from `trafficDistribution`.
+    pub preferred_topology: &'static [&'static str],
+    /// The waypoint that the Service's labels name.
+    pub waypoint: Option<ObjectKey>,
     /// Endpoints defined inline in the ServiceEntry.
     pub endpoints: Vec<istio::WorkloadEntrySpec>,
     pub subject_alt_names: Vec<String>,
+}
+
+fn preferred_topology(traffic_distribution: Option<&str>) -> &'static [&'static str] {
+    match traffic_distribution {
+        Some("PreferClose" | "PreferSameZone") => &[REGION, ZONE],
+        Some("PreferSameNode") => &[REGION, ZONE, HOSTNAME],
+        _ => &[],
+    }
 }
 
 impl Service {
@@ -209,14 +226,23 @@ impl Service {
             }
         });
 
-        let export_to = service
-            .metadata
-            .annotations
-            .as_ref()
-            .and_then(|annotations| annotations.get(EXPORT_TO_ANNOTATION))
-            .map_or("", String::as_str);
+        let annotation = |name: &str| {
+            service
+                .metadata
+                .annotations
+                .as_ref()?
+                .get(name)
+                .map(String::as_str)
+        };
+        let export_to = annotation(EXPORT_TO_ANNOTATION).unwrap_or_default();
+        let distribution = spec
+            .traffic_distribution
+            .as_deref()
+            .or(annotation(DISTRIBUTION_ANNOTATION));
+        let labels = service.metadata.labels.as_ref();
         Some(Service {
             host: host::service(&name, &namespace),
+            waypoint: labels.and_then(|labels| waypoint_label::named_in(labels, &namespace)),
             has_export_to: !export_to.is_empty(),
             visibility: Visibility::read(export_to.split(','), &namespace),
             source: ObjectKey::new(namespace.clone(), name.clone()),
@@ -237,6 +263,7 @@ impl Service {
             external_name,
             publish_not_ready: spec.publish_not_ready_addresses == Some(true),
             node_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
+            preferred_topology: preferred_topology(distribution),
             endpoints: Vec::new(),
             subject_alt_names: Vec::new(),
         })
@@ -271,6 +298,10 @@ impl Service {
         // The first address decides whether the service's listener matches by CIDR.
         let mut addresses = spec.addresses.clone();
         addresses.sort_by_key(|address| !address.contains('/'));
+        let labels = entry.metadata.labels.as_ref();
+        let annotations = entry.metadata.annotations.as_ref();
+        let distribution =
+            annotations.and_then(|annotations| annotations.get(DISTRIBUTION_ANNOTATION));
         let hosts = spec.hosts.iter().map(|host| host.to_ascii_lowercase());
         hosts
             .map(|host| Service {
@@ -302,6 +333,9 @@ impl Service {
                 external_name: String::new(),
                 publish_not_ready: false,
                 node_local: false,
+                preferred_topology: preferred_topology(distribution.map(String::as_str)),
+                waypoint: labels
+                    .and_then(|labels| waypoint_label::named_in(labels, entry.namespace())),
                 endpoints: spec.endpoints.clone(),
                 subject_alt_names: spec.subject_alt_names.clone(),
             })

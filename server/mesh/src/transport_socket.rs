@@ -1,7 +1,11 @@
 //! Building blocks of TLS transport sockets, shared by clusters and listeners: TLS versions, SAN matchers and SDS
 //! references.
 
+use trireme_model::istio::TlsProtocol;
+
 use crate::proto::{ads, core, exact, tls};
+
+use tls::tls_parameters::TlsProtocol as Version;
 
 pub const TLS_SOCKET: &str = "envoy.transport_sockets.tls";
 
@@ -17,11 +21,19 @@ pub fn socket<M: prost::Message + prost::Name>(name: &str, config: &M) -> core::
     }
 }
 
-pub fn versions() -> tls::TlsParameters {
-    use tls::tls_parameters::TlsProtocol;
+/// Returns Envoy's value for a minimum TLS version. The proxy has no version below TLS 1.2.
+pub fn minimum_version(configured: TlsProtocol) -> i32 {
+    match configured {
+        TlsProtocol::V1_3 => Version::TlSv13 as i32,
+        _ => Version::TlSv12 as i32,
+    }
+}
+
+/// Returns the parameters that allow all TLS versions from `minimum`.
+pub fn versions(minimum: TlsProtocol) -> tls::TlsParameters {
     tls::TlsParameters {
-        tls_minimum_protocol_version: TlsProtocol::TlSv12 as i32,
-        tls_maximum_protocol_version: TlsProtocol::TlSv13 as i32,
+        tls_minimum_protocol_version: minimum_version(minimum),
+        tls_maximum_protocol_version: Version::TlSv13 as i32,
         ..tls::TlsParameters::default()
     }
 }

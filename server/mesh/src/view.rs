@@ -23,6 +23,7 @@ use trireme_model::istio::{self, gateway_api, v1alpha1_security};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::typed;
 use trireme_reconcile::{Change, ObjectKey};
+use trireme_rules::{mesh_fields, validate};
 
 use crate::invalidation::{Invalidation, Types};
 use crate::locality::Locality;
@@ -60,6 +61,10 @@ pub struct Credential {
     pub certificate: Vec<u8>,
     pub private_key: Vec<u8>,
     pub ca_bundle: Vec<u8>,
+    /// The revocation lists of the CAs in `ca_bundle`.
+    pub revocation_lists: Option<Vec<u8>>,
+    /// The reason why proxies cannot use `private_key`.
+    pub key_problem: Option<&'static str>,
 }
 
 /// Typed, indexed copies of all objects that mesh configuration is generated from.
@@ -109,6 +114,8 @@ pub struct View {
     pub(crate) service_owners: BTreeMap<ObjectKey, (Source, Vec<String>)>,
     /// The addresses and pod CIDRs of each node.
     pub(crate) node_ranges: BTreeMap<String, Vec<IpRange>>,
+    /// The errors of the stored Istio objects that admission would now reject, by kind and key.
+    pub(crate) admission_errors: BTreeMap<(&'static Kind, ObjectKey), Vec<String>>,
 }
 
 /// The effect of one object change on a [`View`].
@@ -166,12 +173,17 @@ impl View {
 
     /// Applies the creation, update or deletion of one watched object to these in-memory copies. A malformed object
     /// changes nothing.
-    pub(crate) fn update(&mut self, kind: &Kind, change: Change) -> Result<Update, MeshError> {
+    pub(crate) fn update(
+        &mut self,
+        kind: &'static Kind,
+        change: Change,
+    ) -> Result<Update, MeshError> {
         let (key, value) = match change {
             Change::Upsert(value) => (key_of(&value), Some(value)),
             Change::Delete(key) => (key, None),
         };
         let affects_gateway = self.api.update_object(kind, &key, value.as_ref());
+        let errors_changed = self.update_admission_errors(kind, &key, value.as_ref());
         let claimed_before = self.claims_hosts(kind, &key);
         let mut endpoints_changed = BTreeSet::new();
         let mut invalidation = match (kind.group(), kind.kind()) {
@@ -201,7 +213,7 @@ impl View {
             (gateway_api::GROUP, _) => self.api.update(kind, &key, value)?,
             _ => self.update_policy(kind, &key, value)?,
         };
-        invalidation.conditions |= affects_gateway;
+        invalidation.conditions |= affects_gateway || errors_changed;
         self.invalidate_owners(
             claimed_before || self.claims_hosts(kind, &key),
             &mut invalidation,
@@ -217,6 +229,31 @@ impl View {
         })
     }
 
+    /// Returns true if the object's errors have changed.
+    fn update_admission_errors(
+        &mut self,
+        kind: &'static Kind,
+        key: &ObjectKey,
+        object: Option<&Value>,
+    ) -> bool {
+        if !kind.is_istio() || kind.group() == gateway_api::GROUP {
+            return false;
+        }
+        let errors = object.map(|object| validate::create(kind, object));
+        let errors = errors
+            .iter()
+            .flatten()
+            .filter(|error| error.field.starts_with("spec"));
+        let errors: Vec<String> = errors.map(ToString::to_string).collect();
+
+        let slot = (kind, key.clone());
+        let changed = self.admission_errors.remove(&slot).unwrap_or_default() != errors;
+        if !errors.is_empty() {
+            self.admission_errors.insert(slot, errors);
+        }
+        changed
+    }
+
     fn update_istio(
         &mut self,
         kind: &Kind,
@@ -224,7 +261,6 @@ impl View {
         value: Option<Value>,
     ) -> Result<Invalidation, MeshError> {
         const ROUTING: Types = Types::ROUTES.union(Types::LISTENERS);
-        const UPSTREAM: Types = Types::CLUSTERS.union(Types::ENDPOINTS).union(Types::ROUTES);
         let types = match kind.kind() {
             "VirtualService" => {
                 // A VirtualService affects listeners only if it has TCP or TLS routes.
@@ -243,8 +279,9 @@ impl View {
                 })
             }
             "DestinationRule" => {
+                // A rule also sets the timeouts of TCP listeners, and refers to Secrets.
                 store_object(&mut self.destination_rules, key, read(kind, key, value)?)
-                    .then_some(UPSTREAM)
+                    .then_some(Types::ALL)
             }
             "Gateway" => store_object(&mut self.gateways, key, read(kind, key, value)?)
                 .then_some(ROUTING.union(Types::SECRETS)),
@@ -479,17 +516,23 @@ impl View {
             let data = secret.data.unwrap_or_default();
             let take = |names: &[&str]| {
                 let mut found = names.iter().filter_map(|name| data.get(*name));
-                found.next().map(|bytes| bytes.0.clone())
+                found.next().map(|bytes| bytes.0.as_slice())
             };
             let ca_bundle = take(&["ca.crt", "cacert"]);
             let certificate = take(&["tls.crt", "cert"]);
             let private_key = take(&["tls.key", "key"]);
+            let revocation_lists = take(&["ca.crl", "crl"]);
             let usable = (certificate.is_some() && private_key.is_some())
-                || (ca_bundle.is_some() && secret.type_.as_deref() == Some("Opaque"));
+                || (ca_bundle.or(revocation_lists).is_some()
+                    && secret.type_.as_deref() == Some("Opaque"));
             usable.then(|| Credential {
-                certificate: certificate.unwrap_or_default(),
-                private_key: private_key.unwrap_or_default(),
-                ca_bundle: ca_bundle.unwrap_or_default(),
+                key_problem: certificate.zip(private_key).and_then(|(certificate, key)| {
+                    mesh_fields::private_key_problem(certificate, key)
+                }),
+                certificate: certificate.unwrap_or_default().to_vec(),
+                private_key: private_key.unwrap_or_default().to_vec(),
+                ca_bundle: ca_bundle.unwrap_or_default().to_vec(),
+                revocation_lists: revocation_lists.map(<[u8]>::to_vec),
             })
         });
 

@@ -475,7 +475,14 @@ impl WorkloadView<'_> {
         {
             return Some(secret.clone());
         }
-        let (certificate, key) = self.issue?(&issue_request)?;
+        let Some((certificate, key)) = self.issue?(&issue_request) else {
+            // The previous certificate is better than none.
+            return self
+                .generated
+                .certificate
+                .as_ref()
+                .map(|(_, secret)| secret.clone());
+        };
         let secret = trireme_mesh::secret::workload_certificate(&certificate, &key);
         let secret = Arc::new(resource_of(Kind::Secret, secret));
         self.generated.certificate = Some((issue_request, secret.clone()));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::CONTROLLER;
+use super::{CONTROLLER, is_built_in};
 
 /// Annotation on the Namespace `kube-system` that lists, as JSON, the IngressClasses that once belonged to a
 /// third-party ingress controller. It keeps the built-in gateway from taking over their Ingresses. Admission control
@@ -61,13 +61,13 @@ impl Classes {
     pub fn assignment(&self, class: Option<&str>, created: Option<Timestamp>) -> Assignment<'_> {
         let former = match class.filter(|name| !name.is_empty()) {
             Some(class) => match self.present.get(class) {
-                Some(present) if present.controller == CONTROLLER => return Assignment::BuiltIn,
+                Some(present) if is_built_in(&present.controller) => return Assignment::BuiltIn,
                 Some(_) => return Assignment::Other,
                 None => self.former.get_key_value(class),
             },
             None => {
                 let mut present = self.present.values();
-                if present.any(|present| present.is_default && present.controller != CONTROLLER) {
+                if present.any(|present| present.is_default && !is_built_in(&present.controller)) {
                     return Assignment::Other;
                 }
                 let created = created.map_or(i64::MIN, |time| time.as_second());

@@ -60,6 +60,24 @@ message! {
     }
 }
 
+impl ServerTlsSettings {
+    /// Returns true if the proxy implements an entry of `cipher_suites`, or one suite of a group such as `[A|B]`.
+    pub fn supports_cipher_suite(entry: &str) -> bool {
+        let mut names = entry.split(['[', '|', ']']);
+        names.any(|name| CIPHER_SUITES.contains(&name))
+    }
+}
+
+/// The cipher suites of TLS 1.2 that the proxy implements.
+pub const CIPHER_SUITES: [&str; 6] = [
+    "ECDHE-ECDSA-AES128-GCM-SHA256",
+    "ECDHE-ECDSA-AES256-GCM-SHA384",
+    "ECDHE-ECDSA-CHACHA20-POLY1305",
+    "ECDHE-RSA-AES128-GCM-SHA256",
+    "ECDHE-RSA-AES256-GCM-SHA384",
+    "ECDHE-RSA-CHACHA20-POLY1305",
+];
+
 choice! {
     pub enum ServerTlsMode {
         Passthrough = "PASSTHROUGH",

@@ -13,6 +13,8 @@ pub use crate::kinds::gateway_api::is_experimental_crd;
 pub const GROUP: &str = crate::kinds::gateway_api::GROUP;
 /// The controller name of GatewayClasses that Trireme implements.
 pub const CONTROLLER: &str = "trireme.io/gateway-controller";
+/// The GatewayClass of Istio's waypoints. It has no proxies: the proxy of each destination enforces their policies.
+pub const WAYPOINT_CLASS: &str = "istio-waypoint";
 /// Label on the pods of a Gateway. Its value is the Gateway's name.
 pub const NAME_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
 

@@ -12,6 +12,7 @@ pub use providers::*;
 use super::proxy_config::ProxySettings;
 use super::{
     Duration, H2UpgradePolicy, HttpRetry, LocalityLbSetting, OutboundTrafficPolicy, TcpKeepalive,
+    TlsProtocol,
 };
 
 pub const NAMESPACE: &str = "istio-system";
@@ -39,6 +40,13 @@ pub struct MeshConfig {
     pub root_namespace: String,
     /// The trust domain of workload SPIFFE identities.
     pub trust_domain: String,
+    /// Other trust domains whose identities count as the same workloads.
+    pub trust_domain_aliases: Vec<String>,
+    /// TLS settings of mTLS between workloads.
+    #[serde(rename = "meshMTLS")]
+    pub mesh_mtls: TlsConfig,
+    /// TLS settings of the servers that terminate other TLS and do not specify their own.
+    pub tls_defaults: TlsConfig,
     /// Whether sidecars use mTLS with each other unless a rule specifies otherwise. Defaults to true.
     pub enable_auto_mtls: Option<bool>,
     /// Whether sidecars may send traffic to hosts that are unknown to the mesh. Defaults to `ALLOW_ANY`.
@@ -65,6 +73,13 @@ pub struct MeshConfig {
     pub default_providers: DefaultProviders,
 }
 
+/// The supported fields of Istio's TLSConfig.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct TlsConfig {
+    pub min_protocol_version: TlsProtocol,
+}
+
 /// The supported fields of Istio's ProxyConfig.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -89,7 +104,13 @@ pub struct Topology {
     /// The number of proxies that are trusted to report the client address in `X-Forwarded-For`.
     pub num_trusted_proxies: u32,
     pub forward_client_cert_details: ForwardClientCertDetails,
+    /// If set, every connection to a gateway must start with a PROXY protocol header.
+    pub proxy_protocol: Option<Enabled>,
 }
+
+/// A message without fields, `{}`, whose presence enables a feature.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+pub struct Enabled {}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
@@ -132,6 +153,9 @@ impl Default for MeshConfig {
         MeshConfig {
             root_namespace: NAMESPACE.to_owned(),
             trust_domain: "cluster.local".to_owned(),
+            trust_domain_aliases: Vec::new(),
+            mesh_mtls: TlsConfig::default(),
+            tls_defaults: TlsConfig::default(),
             enable_auto_mtls: None,
             outbound_traffic_policy: None,
             connect_timeout: None,
@@ -222,6 +246,12 @@ impl MeshConfig {
         self.extension_providers
             .iter()
             .find(|provider| provider.name == name)
+    }
+
+    /// Returns the trust domain and its aliases.
+    pub fn trust_domains(&self) -> impl Iterator<Item = &str> {
+        let all = [&self.trust_domain].into_iter();
+        all.chain(&self.trust_domain_aliases).map(String::as_str)
     }
 
     /// Returns the lifetime of workload certificates. The default is 24 hours, as in Istio.

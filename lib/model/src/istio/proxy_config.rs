@@ -26,6 +26,8 @@ pub struct Overrides {
     pub http10: Option<bool>,
     pub num_trusted_proxies: Option<u32>,
     pub forward_client_cert_details: Option<ForwardClientCertDetails>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub proxy_protocol: bool,
     /// Traced requests per million.
     pub sampling: Option<u32>,
 }
@@ -150,6 +152,10 @@ impl ProxySettings {
                 overrides.forward_client_cert_details =
                     Option::deserialize(value).map_err(|_| "it must be a mode such as SANITIZE")?
             }
+            ("gatewayTopology", "proxyProtocol") if value.is_object() => {
+                overrides.proxy_protocol = true
+            }
+            ("gatewayTopology", "proxyProtocol") => return Err("it must be {}"),
             ("tracing", "sampling") => match text.parse::<f64>() {
                 Ok(percent @ 0.0..=100.0) => {
                     overrides.sampling = Some((percent * 10_000.0).round() as u32)

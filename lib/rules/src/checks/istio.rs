@@ -20,6 +20,7 @@ pub(crate) mod request_authentication;
 mod rules;
 pub(crate) mod service_entry;
 pub(crate) mod sidecar;
+mod support;
 pub(crate) mod telemetry;
 mod tls;
 mod traffic_policy;
@@ -76,7 +77,7 @@ impl Report {
 }
 
 /// Validates an Istio object whose type has the OpenAPI name `definition`. First checks the constraints that the type's
-/// schema declares. Then decodes the object and calls `check` on it.
+/// schema declares, and that the mesh supports the fields. Then decodes the object and calls `check` on it.
 ///
 /// An object that satisfies the constraints should always decode. If decoding fails anyway, the failure is reported as
 /// a validation error.
@@ -90,7 +91,10 @@ where
 {
     let mut report = Report::default();
     rules::check(definition, object, &mut report);
-    if !report.errors.is_empty() {
+    let is_well_formed = report.errors.is_empty();
+    // A stored object may have such errors. They must not hide the new errors of an update.
+    support::check(definition, object, &mut report);
+    if !is_well_formed {
         return report;
     }
     match Object::<S>::read(object.clone()) {

@@ -27,7 +27,15 @@ impl SecretAccess {
             name,
             ..Attributes::default()
         };
-        self.checks.is_allowed(&self.identity, &attributes)
+        // Istio's documentation grants `list`, which also reveals the content of every Secret.
+        let listing = Attributes {
+            verb: "list",
+            name: "",
+            ..attributes
+        };
+        [attributes, listing]
+            .iter()
+            .any(|attributes| self.checks.is_allowed(&self.identity, attributes))
     }
 }
 

@@ -39,8 +39,7 @@ fn pod_with_sidecar_features(name: &str) -> Value {
     pod
 }
 
-const SIDECAR_WARNINGS: [&str; 4] = [
-    "waypoint proxies are not used",
+const SIDECAR_WARNINGS: [&str; 3] = [
     "userVolume]: has no effect without a sidecar",
     "Workload API",
     "port 15006 of container app",
@@ -91,7 +90,7 @@ async fn sidecar_only_features_produce_warnings() {
         cluster
             .call("POST", PODS, pod_with_sidecar_features("old"))
             .await,
-        &SIDECAR_WARNINGS[..1],
+        &[],
     );
     assert_warnings(
         label_default(&cluster, json!({LABEL: "ambient"})).await,

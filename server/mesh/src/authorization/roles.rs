@@ -12,6 +12,7 @@ use trireme_reconcile::ObjectKey;
 
 use super::Policies;
 use super::rule::PolicyBuilder;
+use crate::policy_target::Frontends;
 use crate::service::Service;
 use crate::view::{View, in_namespace};
 use crate::workload::{Role, Workload};
@@ -74,7 +75,9 @@ pub fn allowed(
 
     let namespace = workload.namespace.as_str();
     let builder = PolicyBuilder {
-        domain: &view.mesh.trust_domain,
+        mesh: &view.mesh,
+        frontends: &Frontends::default(),
+        is_targeted: false,
         namespace,
         http,
         denies: false,

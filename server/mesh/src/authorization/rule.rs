@@ -6,6 +6,8 @@ use trireme_model::istio::{
 };
 
 use crate::claims;
+use crate::mesh_config::MeshConfig;
+use crate::policy_target::Frontends;
 use crate::proto::{
     cidr, core, extensions, matcher, rbac, regex, route, text_match, wildcard_match, wildcard_regex,
 };
@@ -14,6 +16,9 @@ use extensions::path::r#match::uri_template::v3::UriTemplateMatchConfig;
 use matcher::string_matcher::MatchPattern;
 use rbac::permission::Rule;
 use rbac::principal::Identifier;
+
+/// In a policy, this trust domain stands for that of the mesh, whatever its name.
+const LOCAL_DOMAIN: &str = "cluster.local";
 
 /// The error returned when an `ALLOW` rule uses HTTP-only fields but is being translated for a TCP filter chain.
 pub struct RequiresHttp;
@@ -193,7 +198,10 @@ pub fn match_all() -> rbac::Policy {
 
 /// Builds Envoy RBAC policies from AuthorizationPolicy rules.
 pub struct PolicyBuilder<'a> {
-    pub domain: &'a str,
+    pub mesh: &'a MeshConfig,
+    pub frontends: &'a Frontends<'a>,
+    /// True if the policy has `targetRefs`.
+    pub is_targeted: bool,
     /// The namespace of the AuthorizationPolicy whose rules are being translated.
     pub namespace: &'a str,
     pub http: bool,
@@ -290,7 +298,9 @@ impl PolicyBuilder<'_> {
         self.add_http_only(terms, methods, of_header(":method"))?;
         let paths = (&*spec.paths, &*spec.not_paths);
         self.add_http_only(terms, paths, |value| permission(path(value)))?;
-        self.add(terms, (&spec.ports, &spec.not_ports), port);
+        self.add(terms, (&spec.ports, &spec.not_ports), |value| {
+            self.port(value)
+        });
         Ok(())
     }
 
@@ -299,7 +309,9 @@ impl PolicyBuilder<'_> {
         spec: &AuthorizationSource,
         terms: &mut Vec<rbac::Principal>,
     ) -> Result<(), RequiresHttp> {
-        self.add(terms, (&spec.principals, &spec.not_principals), principal);
+        self.add(terms, (&spec.principals, &spec.not_principals), |value| {
+            self.principal(value)
+        });
         let users = (&*spec.request_principals, &*spec.not_request_principals);
         self.add_http_only(terms, users, request_principal)?;
         let namespaces = (&*spec.namespaces, &*spec.not_namespaces);
@@ -311,14 +323,54 @@ impl PolicyBuilder<'_> {
             address(value, Identifier::DirectRemoteIp)
         });
         let blocks = (&*spec.remote_ip_blocks, &*spec.not_remote_ip_blocks);
-        self.add_http_only(terms, blocks, |value| address(value, Identifier::RemoteIp))
+        self.add(terms, blocks, |value| address(value, Identifier::RemoteIp));
+        Ok(())
     }
 
     /// Matches a service account, given as `NAMESPACE/NAME` or as a name in the policy's namespace.
     fn account(&self, value: &str) -> rbac::Principal {
         let (namespace, name) = value.split_once('/').unwrap_or((self.namespace, value));
-        let domain = self.domain;
-        principal(&format!("{domain}/ns/{namespace}/sa/{name}"))
+        self.principal(&format!("{LOCAL_DOMAIN}/ns/{namespace}/sa/{name}"))
+    }
+
+    /// Matches a principal. One in the trust domain or an alias matches in all of them.
+    fn principal(&self, value: &str) -> rbac::Principal {
+        let is_local = |domain| {
+            domain == LOCAL_DOMAIN || self.mesh.trust_domains().any(|other| other == domain)
+        };
+        let Some((_, path)) = value
+            .split_once('/')
+            .filter(|(domain, _)| is_local(*domain))
+        else {
+            return principal(value);
+        };
+
+        // In Istio, the requests of all clients in the mesh arrive with the waypoint's identity.
+        let mut waypoints = self.frontends.waypoints.iter();
+        if !self.is_targeted
+            && waypoints
+                .any(|waypoint| path == format!("ns/{}/sa/{}", waypoint.namespace, waypoint.name))
+        {
+            return principal("*");
+        }
+
+        let domains = self.mesh.trust_domains();
+        let mut all: Vec<_> = domains
+            .map(|domain| principal(&format!("{domain}/{path}")))
+            .collect();
+        match all.len() {
+            1 => all.remove(0),
+            _ => Term::one_of(all),
+        }
+    }
+
+    /// Matches a port. A policy with `targetRefs` may also name it by the number that its Service gives it.
+    fn port(&self, value: &str) -> rbac::Permission {
+        let mut services = self.frontends.services.iter();
+        match self.is_targeted && services.any(|(_, port)| value.parse() == Ok(port.number)) {
+            true => Term::match_any(),
+            false => port(value),
+        }
     }
 
     fn condition(
@@ -347,22 +399,20 @@ impl PolicyBuilder<'_> {
                 address(value, Identifier::DirectRemoteIp)
             }),
             "source.namespace" => self.add(principal_terms, values, in_namespace),
-            "source.principal" => self.add(principal_terms, values, principal),
+            "source.principal" => self.add(principal_terms, values, |value| self.principal(value)),
             "source.serviceAccount" => {
                 self.add(principal_terms, values, |value| self.account(value))
             }
             "destination.ip" => self.add(permission_terms, values, |value| {
                 cidr(value).map_or_else(never_match, |range| permission(Rule::DestinationIp(range)))
             }),
-            "destination.port" => self.add(permission_terms, values, port),
+            "destination.port" => self.add(permission_terms, values, |value| self.port(value)),
             "connection.sni" => self.add(permission_terms, values, |value| {
                 permission(Rule::RequestedServerName(wildcard_match(value)))
             }),
-            "remote.ip" => {
-                self.add_http_only(principal_terms, values, |value| {
-                    address(value, Identifier::RemoteIp)
-                })?;
-            }
+            "remote.ip" => self.add(principal_terms, values, |value| {
+                address(value, Identifier::RemoteIp)
+            }),
             key => {
                 let name = key.strip_prefix("request.headers[");
                 match name.and_then(|name| name.strip_suffix(']')) {

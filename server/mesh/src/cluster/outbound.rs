@@ -7,11 +7,11 @@ use super::{ClusterBuilder, policy, service_reference, transport};
 use crate::assignment::{self, Client};
 use crate::cluster_name::{self, BLACK_HOLE, PASSTHROUGH};
 use crate::endpoint::endpoints;
-use crate::proto::{ads, cluster as pb};
+use crate::proto::{ads, cluster as pb, uint};
 use crate::protocol::{Protocol, Treatment};
 use crate::resource::Resource;
 use crate::scope::Scope;
-use crate::service::{Origin, Port, Resolution, Service};
+use crate::service::{Origin, Port, Resolution, Service, TargetPort};
 use crate::view::{View, selects};
 use crate::workload::Role;
 
@@ -141,7 +141,20 @@ fn build(
                 builder.cluster.respect_dns_ttl = true;
             }
         }
-        DiscoveryType::OriginalDst | DiscoveryType::Static => {}
+        DiscoveryType::OriginalDst => {
+            if let (Origin::ServiceEntry, TargetPort::Number(target)) =
+                (service.origin, &port.target)
+                && *target != port.number
+            {
+                let config = pb::cluster::OriginalDstLbConfig {
+                    upstream_port_override: uint(*target),
+                    ..Default::default()
+                };
+                builder.cluster.lb_config =
+                    Some(pb::cluster::LbConfig::OriginalDstLbConfig(config));
+            }
+        }
+        DiscoveryType::Static => {}
     }
 
     set_upstream_protocol(&mut builder, port, &policy, view, scope.key.role);

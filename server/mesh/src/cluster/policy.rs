@@ -59,7 +59,7 @@ fn connection_pool(
                 budget_percent: Some(kind::Percent {
                     value: budget.percent.unwrap_or(RETRY_BUDGET_PERCENT),
                 }),
-                budget_interval: budget.budget_interval.and_then(duration),
+                budget_interval: None,
                 min_retry_concurrency: uint(match budget.min_retry_concurrency {
                     0 => RETRY_BUDGET_MIN,
                     min => min,

@@ -1,11 +1,14 @@
 //! Upstream TLS: applies a DestinationRule's TLS settings. Without such settings, auto mTLS applies: mTLS is used for
 //! every endpoint that accepts mTLS.
 
-use trireme_model::istio::{ClientTlsMode, ClientTlsSettings, ProxyProtocolVersion, TrafficPolicy};
+use trireme_model::istio::{
+    ClientTlsMode, ClientTlsSettings, ProxyProtocolVersion, TlsProtocol, TrafficPolicy,
+};
 use trireme_proxy_xds::metadata::{self, Fields};
 
 use super::ClusterBuilder;
 use crate::proto::{cluster as pb, core, extensions, tls};
+use crate::protocol::Treatment;
 use crate::scope::Scope;
 use crate::service::{Origin, Port, Service};
 use crate::transport_socket::{CA_SECRET_SUFFIX, TLS_SOCKET, file, san, secret, socket, versions};
@@ -36,6 +39,11 @@ pub fn apply(
             Some(settings) => settings.sni.clone(),
             None => format!("outbound_.{}_._.{}", port.number, service.host),
         };
+        let names = if names.is_empty() {
+            &service.subject_alt_names
+        } else {
+            names
+        };
         mtls::upstream(view, sni, port.protocol, &service.namespace, names)
     };
     let mut socket = None;
@@ -45,7 +53,7 @@ pub fn apply(
         .map(|settings| (settings, settings.mode))
     {
         Some((settings, ClientTlsMode::Simple | ClientTlsMode::Mutual)) => {
-            socket = upstream(builder, service, settings, scope);
+            socket = upstream(builder, service, port, settings, scope);
         }
         Some((settings, ClientTlsMode::IstioMutual)) if has_identity => {
             socket = Some(mtls_socket(&settings.subject_alt_names));
@@ -93,6 +101,7 @@ fn plain() -> core::TransportSocket {
 fn upstream(
     builder: &mut ClusterBuilder,
     service: &Service,
+    port: &Port,
     settings: &ClientTlsSettings,
     scope: &Scope,
 ) -> Option<core::TransportSocket> {
@@ -101,8 +110,19 @@ fn upstream(
     let selected = scope
         .rule(&service.host)
         .is_some_and(|rule| !rule.selector.is_empty());
+    let without_secret;
+    let mut settings = settings;
     if !settings.credential_name.is_empty() && scope.key.role == Role::Sidecar && !selected {
-        return None;
+        // Other protocols may already be encrypted by the application. HTTP must not leave as plaintext.
+        if port.protocol.treatment() != Treatment::Http {
+            return None;
+        }
+        without_secret = ClientTlsSettings {
+            mode: ClientTlsMode::Simple,
+            credential_name: String::new(),
+            ..settings.clone()
+        };
+        settings = &without_secret;
     }
 
     let skip = settings.insecure_skip_verify == Some(true);
@@ -123,7 +143,7 @@ fn upstream(
     }
 
     let mut common = tls::CommonTlsContext {
-        tls_params: Some(versions()),
+        tls_params: Some(versions(TlsProtocol::V1_2)),
         ..tls::CommonTlsContext::default()
     };
     let validation = tls::CertificateValidationContext {

@@ -6,7 +6,9 @@ mod features;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use trireme_model::istio::Object;
-use trireme_model::istio::gateway_api::{CONTROLLER, GROUP, GatewayClass, Listener};
+use trireme_model::istio::gateway_api::{
+    CONTROLLER, GROUP, Gateway, GatewayClass, Listener, WAYPOINT_CLASS,
+};
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{
     Action, EventKind, EventRecord, Intent, ObjectKey, Regarding, Subresource,
@@ -75,6 +77,9 @@ pub fn intents(mesh: &Mesh, now: Timestamp) -> Vec<Intent> {
         );
     }
 
+    let gateways = view.api.gateways.values();
+    let waypoints = gateways.filter(|gateway| gateway.spec.gateway_class_name == WAYPOINT_CLASS);
+    intents.extend(waypoints.filter_map(|waypoint| waypoint_status(waypoint, now)));
     intents.extend(deployment::unused_object_deletions(view).map(|action| {
         intent(
             "the owning Gateway no longer uses these dedicated proxies".to_owned(),
@@ -202,6 +207,14 @@ fn class_status(object: &GatewayClass, now: Timestamp) -> Option<Intent> {
     let features = features::supported_features(object.name());
     let status = json!({"conditions": conditions, "supportedFeatures": features});
     writer.write(kinds::GATEWAY_CLASS, status)
+}
+
+fn waypoint_status(object: &Gateway, now: Timestamp) -> Option<Intent> {
+    let writer = Writer { object, now };
+    let message = "The proxy of each destination enforces the policies of this waypoint";
+    let ready = ["Accepted", "Programmed"].map(|name| (name, true, (name, message.to_owned())));
+    let conditions = writer.conditions(Some(writer.before()), ready.to_vec());
+    writer.write(kinds::KUBERNETES_GATEWAY, json!({"conditions": conditions}))
 }
 
 fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> Option<Intent> {

@@ -203,6 +203,25 @@ fn credentials(
                 found.missing("credentialName", &format!("{namespace}/{name}"));
                 continue;
             }
+            if let Some(problem) = credential(name).and_then(|secret| secret.key_problem) {
+                let message = format!("The private key in Secret {namespace}/{name} {problem}");
+                found.add(Concern::Unresolved, "", "UnsupportedPrivateKey", message);
+            }
+
+            let name = match tls.ca_cert_credential_name.as_str() {
+                "" => name.as_str(),
+                ca_name => ca_name.trim_end_matches(CA_SECRET_SUFFIX),
+            };
+            for name in [name.to_owned(), format!("{name}{CA_SECRET_SUFFIX}")] {
+                let lists = credential(&name).and_then(|secret| secret.revocation_lists.as_deref());
+                if let Some(problem) =
+                    lists.and_then(trireme_rules::mesh_fields::revocation_list_problem)
+                {
+                    let message =
+                        format!("The revocation list in Secret {namespace}/{name} {problem}");
+                    found.add(Concern::Unresolved, "", "InvalidRevocationList", message);
+                }
+            }
             let has_ca = credential(name).is_some_and(|secret| !secret.ca_bundle.is_empty())
                 || credential(&format!("{name}{CA_SECRET_SUFFIX}"))
                     .is_some_and(|secret| !secret.ca_bundle.is_empty());

@@ -14,9 +14,9 @@ use crate::mesh_config::{BUILT_IN_METRICS, BUILT_IN_TRACING, Provider};
 use crate::provider::ProviderService;
 use crate::service::Origin;
 use crate::telemetry::is_workload_scoped;
-use crate::view::{Typed, View, in_namespace};
+use crate::view::{Pod, Typed, View, in_namespace, selects};
 use crate::workload_port::target_matches;
-use crate::{access_log, jwks, validate};
+use crate::{access_log, jwks, validate, waypoint};
 
 pub fn policy_kind(key: &ObjectKey) -> &'static str {
     if key.namespace.is_empty() {
@@ -114,18 +114,54 @@ fn targets(mesh: &Mesh, spec: &impl Targeted, mesh_wide_in_root: bool, found: &m
         check_selector(mesh, labels, (!mesh_wide).then_some(&key.namespace), found);
     }
     for target in spec.targets() {
-        match ManagedGateway::lookup(view, &ObjectKey::new(&key.namespace, &target.name)) {
-            None => found.missing("Gateway", &target.name),
-            Some(gateway) if gateway.service.namespace != key.namespace => {
-                let message = format!(
-                    "This policy has no effect on Gateway {}, which shares the proxies of {}; use GatewayClass \
-                     istio to give the Gateway dedicated proxies",
-                    target.name, gateway.service
-                );
-                found.add(Concern::Limited, "", "SharedGateway", message);
-            }
-            Some(_) => {}
+        let target_key = ObjectKey::new(&key.namespace, &target.name);
+        match target.kind.as_str() {
+            "Service" => service_target(view, &target_key, found),
+            "Gateway" => gateway_target(view, &target_key, found),
+            _ => {}
         }
+    }
+}
+
+fn service_target(view: &View, key: &ObjectKey, found: &mut Findings<'_>) {
+    let Some(service) = view.registry.for_source(Origin::Kubernetes, key).first() else {
+        return found.missing("Service", &key.name);
+    };
+    let lacks_proxy =
+        |pod: &Pod| !pod.sidecar && !pod.gateway && selects(&service.selector, &pod.labels);
+    if service.selector.is_empty() || in_namespace(&view.pods, &key.namespace).any(lacks_proxy) {
+        let message = format!(
+            "This policy is not enforced for the endpoints of Service {} that it does not select, or that are outside the mesh",
+            key.name
+        );
+        found.add(Concern::Limited, "", "EndpointsOutsideMesh", message);
+    }
+}
+
+fn gateway_target(view: &View, key: &ObjectKey, found: &mut Findings<'_>) {
+    match ManagedGateway::lookup(view, key) {
+        None if found.kind != "Telemetry" && waypoint::is_used(view, key) => {
+            let services = view.registry.all().flat_map(|(_, services)| services);
+            for service in services.filter(|service| service.origin == Origin::ServiceEntry) {
+                if waypoint::of_service(view, service).as_ref() == Some(key) {
+                    let message = format!(
+                        "This policy is not enforced for ServiceEntry {}; use an egress gateway",
+                        service.source
+                    );
+                    found.add(Concern::Limited, "", "EgressWaypoint", message);
+                }
+            }
+        }
+        None => found.missing("Gateway with proxies, or waypoint in use", &key.name),
+        Some(gateway) if gateway.service.namespace != key.namespace => {
+            let message = format!(
+                "This policy has no effect on Gateway {}, which shares the proxies of {}; use GatewayClass \
+                 istio to give the Gateway dedicated proxies",
+                key.name, gateway.service
+            );
+            found.add(Concern::Limited, "", "SharedGateway", message);
+        }
+        Some(_) => {}
     }
 }
 

@@ -10,8 +10,9 @@ use trireme_model::istio::{
 use trireme_proxy_xds::parse;
 
 use super::policies::each;
-use super::{Finding, Findings};
+use super::{Concern, Finding, Findings};
 use crate::mesh::{Mesh, client};
+use crate::policy_target::Frontends;
 use crate::route::{Context, translate};
 use crate::scope::Scope;
 use crate::view::{Typed, View};
@@ -90,7 +91,18 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
             clusters(mesh, rule, found)
         }),
     ];
-    all.concat()
+    let mut all = all.concat();
+    for ((kind, key), errors) in &view.admission_errors {
+        let mut found = Findings::of(kind.kind(), key);
+        for error in errors {
+            let message = format!(
+                "This stored object stays in use, but a new one would be rejected: {error}"
+            );
+            found.add(Concern::Limited, "", "NoLongerAccepted", message);
+        }
+        all.append(&mut found.found);
+    }
+    all
 }
 
 fn routes(view: &View, object: &VirtualService) -> Vec<String> {
@@ -113,7 +125,7 @@ fn rules(view: &View, object: &AuthorizationPolicy) -> Vec<String> {
         AuthorizationAction::Allow | AuthorizationAction::Audit => "matches no requests",
         AuthorizationAction::Deny | AuthorizationAction::Custom => "matches all requests",
     };
-    let rejected = authorization::rbac_policies(view, object, true)
+    let rejected = authorization::rbac_policies(view, &Frontends::default(), object, true)
         .into_iter()
         .filter_map(|(name, policy)| {
             let (_, index) = authorization::origin(&name)?;

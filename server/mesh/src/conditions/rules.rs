@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use trireme_model::istio::{ClientTlsMode, Subset, TrafficPolicy};
 use trireme_reconcile::ObjectKey;
 
+use super::gateways::check_selector;
 use super::{Concern, Finding, Findings, service};
 use crate::endpoint::endpoints;
 use crate::host;
 use crate::mesh::Mesh;
 use crate::service::{Origin, Service};
+use crate::transport_socket::CA_SECRET_SUFFIX;
 use crate::view::{View, selects};
 
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {
@@ -107,6 +109,14 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
         }
 
         rule.push(key);
+        if let Some(selector) = &object.spec.workload_selector {
+            check_selector(
+                mesh,
+                &selector.match_labels,
+                Some(&key.namespace),
+                &mut object_findings,
+            );
+        }
         let top_level = object.spec.traffic_policy.iter();
         let subset_policies = object
             .spec
@@ -115,6 +125,9 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
             .filter_map(|subset| subset.traffic_policy.as_ref());
         for policy in top_level.chain(subset_policies) {
             transport(view, policy, &host, &mut object_findings);
+            if object.spec.workload_selector.is_some() {
+                credentials(view, policy, &mut object_findings);
+            }
         }
         found.append(&mut object_findings.found);
     }
@@ -137,6 +150,31 @@ fn has_subset(view: &View, service: &Service, subset: &Subset) -> bool {
         let mut all = endpoints(view, service, port).into_iter();
         all.any(|endpoint| selects(&subset.labels, &endpoint.labels))
     })
+}
+
+/// Reports the missing Secrets of a rule with a workload selector, whose workloads are in the rule's namespace.
+fn credentials(view: &View, policy: &TrafficPolicy, found: &mut Findings<'_>) {
+    let port_settings = policy
+        .port_level_settings
+        .iter()
+        .filter_map(|settings| settings.tls.as_ref());
+    let names = policy
+        .tls
+        .iter()
+        .chain(port_settings)
+        .map(|settings| &settings.credential_name);
+    for name in names.filter(|name| !name.is_empty()) {
+        let exists = |name: &str| {
+            view.credentials
+                .contains_key(&ObjectKey::new(&found.key.namespace, name))
+        };
+        if !exists(name) && !exists(&format!("{name}{CA_SECRET_SUFFIX}")) {
+            found.missing(
+                "credentialName (a Secret with ca.crt, or tls.crt and tls.key)",
+                name,
+            );
+        }
+    }
 }
 
 fn transport(view: &View, policy: &TrafficPolicy, host: &str, found: &mut Findings<'_>) {

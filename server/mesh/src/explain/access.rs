@@ -18,7 +18,6 @@ use super::{Explanation, Request};
 use crate::authorization::{self, roles};
 use crate::conditions::policy_kind;
 use crate::mesh::Mesh;
-use crate::policy_target::targeting;
 use crate::resource::Subscription;
 use crate::workload::Workload;
 use crate::workload_port::WorkloadPort;
@@ -265,7 +264,8 @@ impl<'a> AccessCheck<'a> {
     /// `ALLOW` rules. If `shadow` is true, lists the dry-run objects instead of the enforced ones.
     fn allow_sources(&self, shadow: bool) -> String {
         let view = self.mesh.view();
-        let policies = authorization::policies(view, self.host, AuthorizationAction::Allow, shadow)
+        let policies = authorization::Port::of(view, self.host, self.port)
+            .policies(AuthorizationAction::Allow, shadow)
             .into_iter();
         let names = policies
             .map(|policy| format!("AuthorizationPolicy {}", ObjectKey::of(&policy.metadata)));
@@ -282,7 +282,8 @@ impl<'a> AccessCheck<'a> {
     /// Returns the names of the objects that define the workload's trusted JWT issuers.
     fn issuers(&self) -> String {
         let view = self.mesh.view();
-        let all = targeting(view, &view.request_authentications, self.host).into_iter();
+        let all =
+            crate::authentication::request_authentications(view, self.host, self.port).into_iter();
         let names = all.map(|authentication| {
             format!(
                 "RequestAuthentication {}",

@@ -145,12 +145,7 @@ pub fn at_endpoints(
             check.certificate = mesh
                 .identity(client)
                 .filter(|_| uses_mtls)
-                .map(|(_, identity)| PeerCertificate {
-                    forwarded: http::HeaderValue::from_static(""),
-                    uris: vec![identity.into()],
-                    dns_names: Vec::new(),
-                    subject: "".into(),
-                });
+                .map(|(_, identity)| PeerCertificate::with_identity(&identity));
             pod.is_behind_proxy(port)
                 .then(|| check.at_sidecar(explanation))?
         });

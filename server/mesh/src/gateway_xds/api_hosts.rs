@@ -137,11 +137,16 @@ pub fn chains(
     for (route, names) in attached(view, gateway, listener) {
         let last = to_route_backends(route, context);
         let mut chain = Chain {
-            filters: network_filters(view, context.workload, TcpPort::default(), last),
+            filters: network_filters(
+                view,
+                context.workload,
+                TcpPort::of_gateway(server.port),
+                last,
+            ),
             transport_socket: server
                 .certificate
                 .as_ref()
-                .map(|secret| server_tls::with_certificate(secret, false)),
+                .map(|secret| server_tls::with_certificate(context.view, secret, false)),
             ..Chain::default()
         };
         trireme_proxy_xds::metadata::set_object(&mut chain.metadata, &route.reference());

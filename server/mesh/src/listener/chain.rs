@@ -1,5 +1,7 @@
 //! Builder for the filter chains of a listener.
 
+use std::collections::BTreeSet;
+
 use crate::proto::{cidr, core, listener as pb, uint};
 
 use super::{PLAIN_HTTP, http_inspector, tls_inspector};
@@ -45,7 +47,12 @@ impl Chain {
             && sorted(&self.destinations) == sorted(&other.destinations)
     }
 
-    pub fn build(self) -> pb::FilterChain {
+    pub fn build(mut self) -> pb::FilterChain {
+        // Envoy takes a repeated entry for a second chain with the same match.
+        for list in [&mut self.server_names, &mut self.destinations] {
+            let mut seen = BTreeSet::new();
+            list.retain(|entry| seen.insert(entry.clone()));
+        }
         let all_names = self.server_names.iter().any(|name| name == "*");
         let has_match = !self.is_match_all();
         let matched = pb::FilterChainMatch {

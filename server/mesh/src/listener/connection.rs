@@ -10,7 +10,7 @@ use crate::proto::{
 use crate::protocol::Protocol;
 use crate::view::View;
 use crate::workload::Workload;
-use crate::{access_log, app_unreachable, authentication, authorization};
+use crate::{access_log, authentication, authorization};
 
 use hcm::http_connection_manager as options;
 
@@ -68,8 +68,7 @@ pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionM
         );
     }
 
-    let mut replies =
-        (manager.class == ListenerClass::Inbound).then(app_unreachable::local_reply_config);
+    let mut replies: Option<hcm::LocalReplyConfig> = None;
     if manager.class != ListenerClass::Outbound {
         // Authorize first, so that no other filter runs for a denied request.
         filters.splice(

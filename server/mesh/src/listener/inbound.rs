@@ -1,15 +1,18 @@
 //! Inbound listeners of a sidecar.
 
+use trireme_proxy_xds::metadata::UNREACHED_HEADER;
+
 use super::{
     Chain, INBOUND_PORT, ManagerOptions, Routes, VIRTUAL_INBOUND, base, detection_timeout,
     http_inspector, listener_filters, manager, name, original_destination, single, tls_inspector,
 };
+use crate::app_unreachable;
 use crate::authorization::{TcpPort, network_filters};
 use crate::cluster_name::{self, BLACK_HOLE, INBOUND_PASSTHROUGH};
 use crate::inbound_port::{InboundPort, inbound_ports};
 use crate::listener_class::ListenerClass;
 use crate::mtls::{self, Mode};
-use crate::proto::{boolean, core, http, kind, listener as pb, no_timeout, route};
+use crate::proto::{boolean, core, edit, http, kind, listener as pb, no_timeout, route};
 use crate::protocol::{Protocol, Treatment};
 use crate::resource::Resource;
 use crate::scope::Scope;
@@ -32,7 +35,10 @@ pub fn inbound(view: &View, scope: &Scope, workload: &Workload) -> Vec<Resource>
     let ports = inbound_ports(view, scope, workload);
     let mut listeners = vec![virtual_inbound(view, workload, &ports)];
     for port in ports.iter().filter(|port| port.bind.is_some()) {
-        listeners.push(bound_listener(view, workload, port));
+        let listener = bound_listener(view, workload, port);
+        if !listener.filter_chains.is_empty() {
+            listeners.push(listener);
+        }
     }
     super::finish(view, workload, ListenerClass::Inbound, listeners)
 }
@@ -133,7 +139,12 @@ impl PortFilters {
                 transport_socket: Some(mtls::downstream(view, http)),
                 ..chain(filters)
             };
-            chains.extend(self.http.iter().map(|filters| terminating(filters, true)));
+            if let Some(mut filters) = self.http.clone() {
+                for filter in &mut filters {
+                    edit(filter, app_unreachable::mark_local_replies);
+                }
+                chains.push(terminating(&filters, true));
+            }
             chains.extend(self.tcp.iter().map(|filters| terminating(filters, false)));
             if strict {
                 if self.port.is_some() {
@@ -340,6 +351,7 @@ fn local_routes(
             ..route::VirtualHost::default()
         }],
         validate_clusters: boolean(false),
+        response_headers_to_remove: vec![UNREACHED_HEADER.to_owned()],
         ..route::RouteConfiguration::default()
     };
     crate::filters::routes(

@@ -34,6 +34,17 @@ pub fn to_service(context: &Context<'_>, port: u32, subset: &str, host: &str) ->
         cluster_specifier: Some(tcp::tcp_proxy::ClusterSpecifier::Cluster(name)),
         ..tcp::TcpProxy::default()
     };
+    apply_rule(&mut proxy, context, port, subset, host);
+    network_filter(TCP_PROXY, &proxy)
+}
+
+fn apply_rule(
+    proxy: &mut tcp::TcpProxy,
+    context: &Context<'_>,
+    port: u32,
+    subset: &str,
+    host: &str,
+) {
     if let Some(rule) = context.scope.rule(host) {
         let policy = rule.policy(port, rule.subset(subset));
         let settings = policy.connection_pool.and_then(|pool| pool.tcp);
@@ -53,7 +64,6 @@ pub fn to_service(context: &Context<'_>, port: u32, subset: &str, host: &str) ->
             }];
         }
     }
-    network_filter(TCP_PROXY, &proxy)
 }
 
 /// Builds a TCP proxy that splits connections among a route's destinations by weight.
@@ -83,23 +93,23 @@ pub fn weighted(
             })
         })
         .collect();
-    if clusters.is_empty() {
+    let Some(first) = clusters.first() else {
         return single(context.view, cluster_name::BLACK_HOLE);
-    }
+    };
 
-    let specifier =
-        tcp::tcp_proxy::ClusterSpecifier::WeightedClusters(tcp::tcp_proxy::WeightedCluster {
-            clusters,
-        });
-    network_filter(
-        TCP_PROXY,
-        &tcp::TcpProxy {
-            stat_prefix: stat_prefix.to_owned(),
-            access_log: access_log::access_logs(&context.view.mesh),
-            cluster_specifier: Some(specifier),
-            ..tcp::TcpProxy::default()
-        },
-    )
+    let mut proxy = tcp::TcpProxy {
+        stat_prefix: stat_prefix.to_owned(),
+        access_log: access_log::access_logs(&context.view.mesh),
+        ..tcp::TcpProxy::default()
+    };
+    // A filter has one set of timeouts. As in Istio, they come from the first destination.
+    if let Some((port, subset, host)) = cluster_name::parse_outbound(&first.name) {
+        apply_rule(&mut proxy, context, port, subset, host);
+    }
+    proxy.cluster_specifier = Some(tcp::tcp_proxy::ClusterSpecifier::WeightedClusters(
+        tcp::tcp_proxy::WeightedCluster { clusters },
+    ));
+    network_filter(TCP_PROXY, &proxy)
 }
 
 /// Returns the filter that forwards connections to the backends of a TLSRoute or TCPRoute.

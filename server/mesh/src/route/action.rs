@@ -6,6 +6,7 @@ use trireme_model::istio::{
     ConsistentHash, Destination, HeaderOperations, Headers, HttpMatchRequest, HttpRoute,
     HttpRouteDestination,
 };
+use trireme_rules::mesh_fields;
 
 use super::{matching, policy};
 use crate::proto::{
@@ -477,6 +478,7 @@ impl HeaderChanges {
         let mut changes = HeaderChanges::default();
         if let Some(request) = &headers.request {
             (changes.request_add, changes.request_remove) = operations(request);
+            changes.discard_client_values(request);
             let authority = |(name, _): &(&String, &String)| {
                 *name == ":authority" || name.eq_ignore_ascii_case("host")
             };
@@ -488,6 +490,29 @@ impl HeaderChanges {
             (changes.response_add, changes.response_remove) = operations(response);
         }
         changes
+    }
+
+    /// Envoy skips a header whose operators yield no value, such as the subject of a missing client certificate. The
+    /// client's own header of that name would then pass for the proxy's, so it is removed first. If an operation reads
+    /// that header, it is overwritten with the empty value instead.
+    fn discard_client_values(&mut self, request: &HeaderOperations) {
+        let values = || request.set.values().chain(request.add.values());
+        for (name, value) in &request.set {
+            let is_from_proxy =
+                |operator: &mesh_fields::Operator<'_>| !operator.name.starts_with("REQ");
+            if is_internal(name) || !mesh_fields::operators(value).iter().any(is_from_proxy) {
+                continue;
+            }
+            let lowercase = name.to_ascii_lowercase();
+            if values().all(|value| !value.to_ascii_lowercase().contains(&lowercase)) {
+                self.request_remove.push(name.clone());
+                continue;
+            }
+            for addition in &mut self.request_add {
+                let header = addition.header.as_ref();
+                addition.keep_empty_value |= header.is_some_and(|header| header.key == *name);
+            }
+        }
     }
 
     fn apply_to(self, route: &mut pb::Route) {

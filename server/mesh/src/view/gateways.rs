@@ -13,6 +13,7 @@ use trireme_reconcile::ObjectKey;
 use super::ingress::GATEWAY_TYPES;
 use super::{MeshError, Typed, View, read, store_object};
 use crate::invalidation::Invalidation;
+use crate::waypoint_label;
 
 /// An annotation on the Deployment, Service and ServiceAccount that are generated for a Gateway. It holds a digest of
 /// the object's desired state.
@@ -139,11 +140,14 @@ impl View {
         let before = self.namespaces.remove(name);
         let after = namespace.map(meta::labels);
         let conditions = before != after;
+        let waypoint = |labels: &Option<_>| waypoint_label::named_in(labels.as_ref()?, name);
+        let affects_listeners =
+            (conditions && !self.api.gateways.is_empty()) || waypoint(&before) != waypoint(&after);
         self.namespaces
             .extend(after.map(|labels| (name.to_owned(), labels)));
         Invalidation {
             conditions,
-            ..Invalidation::when(conditions && !self.api.gateways.is_empty(), GATEWAY_TYPES)
+            ..Invalidation::when(affects_listeners, GATEWAY_TYPES)
         }
     }
 }

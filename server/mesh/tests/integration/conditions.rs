@@ -139,11 +139,11 @@ spec: {host: reviews, trafficPolicy: {loadBalancer: {simple: RANDOM}}, subsets: 
 ---
 kind: Sidecar
 metadata: {name: a}
-spec: {}
+spec: {egress: [{hosts: ['*/*']}]}
 ---
 kind: Sidecar
 metadata: {name: b}
-spec: {}";
+spec: {egress: [{hosts: ['*/*']}]}";
     assert_findings(
         yaml,
         &[

@@ -1,7 +1,7 @@
 //! Checks that stock Envoy accepts the configuration generated for every golden file. The Envoy binary comes from the
 //! `ENVOY` environment variable or from `scripts/peers.sh`. The test is skipped if the binary is missing.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use prost::Message;
@@ -15,6 +15,10 @@ use trireme_proxy_xds::pb::envoy::extensions::filters::network::http_connection_
 use trireme_proxy_xds::{pack, unpack};
 
 use crate::support::{all_resources, mesh, workload};
+
+/// Lets resources refer to ADS. Envoy does not connect to it when it only validates.
+const ADS: &str = "{static_resources: {clusters: [{name: ads}]},
+    dynamic_resources: {ads_config: {api_type: GRPC, grpc_services: [{envoy_grpc: {cluster_name: ads}}]}}}";
 
 /// Builds a static Envoy bootstrap from the xDS resources that are generated for `client`. Route configurations are
 /// inlined in their listeners, and endpoints are inlined in their clusters.
@@ -41,12 +45,8 @@ fn bootstrap_of(mesh: &Mesh, client: &Workload) -> Bootstrap {
         }
     }
 
-    // Skip TLS listeners, whose certificates would be fetched over SDS. The gateway tests cover their secret names.
-    listeners.retain(|it| {
-        it.filter_chains
-            .iter()
-            .all(|chain| chain.transport_socket.is_none())
-    });
+    // Envoy would read the certificate files that a listener names. The generated tests supply such files.
+    listeners.retain(|it| !String::from_utf8_lossy(&it.encode_to_vec()).contains(".pem"));
     for listener in &mut listeners {
         let chains = listener
             .filter_chains
@@ -96,23 +96,44 @@ fn bootstrap_of(mesh: &Mesh, client: &Workload) -> Bootstrap {
     }
 }
 
+/// Returns the path of Envoy, or reports a skip.
+pub fn binary() -> Option<PathBuf> {
+    let installed = || trireme_testing::peers().join("envoy/bin/envoy");
+    let envoy = std::env::var_os("ENVOY").map_or_else(installed, PathBuf::from);
+    if !envoy.exists() {
+        trireme_testing::skip(format!(
+            "{} is missing; run scripts/peers.sh",
+            envoy.display()
+        ));
+        return None;
+    }
+    Some(envoy)
+}
+
+/// Returns Envoy's output if it rejects the configuration.
+pub fn rejection(envoy: &Path, bootstrap: &Bootstrap) -> Option<String> {
+    let file = tempfile::Builder::new()
+        .suffix(".pb")
+        .tempfile()
+        .expect("a temporary file");
+    std::fs::write(&file, bootstrap.encode_to_vec()).expect("written");
+    let output = Command::new(envoy)
+        .args(
+            "--mode validate --log-level error --service-node n --service-cluster c -c".split(' '),
+        )
+        .arg(file.path())
+        .args(["--config-yaml", ADS])
+        .output()
+        .expect("failed to run Envoy");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    (!output.status.success()).then_some(text)
+}
+
 #[test]
 fn envoy_accepts_golden_configuration() {
-    let installed = || {
-        trireme_testing::peers()
-            .join("envoy/bin/envoy")
-            .display()
-            .to_string()
-    };
-    let envoy = std::env::var("ENVOY").unwrap_or_else(|_| installed());
-    if !Path::new(&envoy).exists() {
-        return trireme_testing::skip(format!("{envoy} is missing; run scripts/peers.sh"));
-    }
-
+    let Some(envoy) = binary() else { return };
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let base = std::fs::read_to_string(folder.join("base.yaml")).expect("base.yaml");
-    let scratch = std::env::temp_dir().join(format!("trireme-mesh-envoy-{}", std::process::id()));
-    std::fs::create_dir_all(&scratch).expect("failed to create the scratch directory");
     let mut rejections = Vec::new();
     let mut validated = 0;
     for entry in std::fs::read_dir(&folder).expect("failed to read the golden directory") {
@@ -127,37 +148,13 @@ fn envoy_accepts_golden_configuration() {
             if client.role == Role::Grpc {
                 continue;
             }
-            let file = scratch.join("bootstrap.pb");
-            std::fs::write(&file, bootstrap_of(&mesh, &client).encode_to_vec()).expect("written");
-
-            let output = Command::new(&envoy)
-                .args([
-                    "--mode",
-                    "validate",
-                    "--log-level",
-                    "error",
-                    "--service-node",
-                    "n",
-                    "--service-cluster",
-                    "c",
-                    "-c",
-                ])
-                .arg(&file)
-                .output()
-                .expect("failed to run Envoy");
             validated += 1;
-            if !output.status.success() {
-                let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-                rejections.push(format!(
-                    "{} for {line}: {}{stderr}",
-                    path.display(),
-                    String::from_utf8_lossy(&output.stdout)
-                ));
+            if let Some(output) = rejection(&envoy, &bootstrap_of(&mesh, &client)) {
+                rejections.push(format!("{} for {line}: {output}", path.display()));
             }
         }
     }
 
-    std::fs::remove_dir_all(&scratch).expect("failed to remove the scratch directory");
     println!("Envoy validated {validated} configurations");
     assert!(validated > 20);
     assert!(rejections.is_empty(), "{}", rejections.join("\n"));

@@ -2,6 +2,8 @@
 
 mod authorization;
 mod exposure;
+mod field_states;
+mod generated;
 mod options;
 mod protocols;
 mod scripts;
@@ -33,7 +35,8 @@ enum AdmissionError {
     Invalid(Vec<FieldError>),
 }
 
-/// Returns the object as the API server would store it, or the admission error.
+/// Returns the object as the API server would store it, or the admission error. An object with the label `stored:
+/// earlier` stands for one that an earlier release accepted.
 fn admit(mut object: Value) -> Result<Value, AdmissionError> {
     let kind = support::kind_of(&object);
     if !kind.is_istio() && object["kind"] != "ConfigMap" {
@@ -43,7 +46,7 @@ fn admit(mut object: Value) -> Result<Value, AdmissionError> {
     schema::check(kind, &mut object, FieldValidation::Strict).map_err(AdmissionError::Schema)?;
     defaults::apply(kind, &mut object);
     let errors = validate::create(kind, &object);
-    match errors.is_empty() {
+    match errors.is_empty() || object["metadata"]["labels"]["stored"] == "earlier" {
         true => Ok(object),
         false => Err(AdmissionError::Invalid(errors)),
     }

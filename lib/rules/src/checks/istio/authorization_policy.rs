@@ -38,15 +38,15 @@ pub(super) fn check_target(spec: &impl Targeted, report: &mut Report) {
     }
     for (index, target) in targets.iter().enumerate() {
         let path = item_path("spec", "targetRefs", index);
-        if target.group != gateway_api::GROUP || target.kind != "Gateway" || target.name.is_empty()
-        {
-            let detail = "must refer to a Gateway in gateway.networking.k8s.io; use a selector for other workloads";
+        let is_supported = match (target.group.as_str(), target.kind.as_str()) {
+            (gateway_api::GROUP, "Gateway") | ("" | "core", "Service") => !target.name.is_empty(),
+            (gateway_api::GROUP, "GatewayClass") => target.name == gateway_api::WAYPOINT_CLASS,
+            _ => false,
+        };
+        if !is_supported {
+            let detail = "must refer to a Service, a Gateway in gateway.networking.k8s.io or GatewayClass istio-waypoint; \
+                 use a selector for other workloads";
             report.forbidden(path, detail);
-        } else if !target.namespace.is_empty() {
-            report.forbidden(
-                path + ".namespace",
-                "must not be set: the Gateway must be in the same namespace",
-            );
         }
     }
 }

@@ -57,7 +57,7 @@ fn server(server: &Server, path: &str, report: &mut Report) {
         return;
     };
     let before = report.errors.len();
-    port(server_port, &server.bind, &format!("{path}.port"), report);
+    port(server_port, &format!("{path}.port"), report);
     if report.errors.len() > before {
         return;
     }
@@ -93,7 +93,7 @@ fn server(server: &Server, path: &str, report: &mut Report) {
     }
 }
 
-fn port(port: &Port, bind: &str, path: &str, report: &mut Report) {
+fn port(port: &Port, path: &str, report: &mut Report) {
     if Protocol::parse(&port.protocol).is_none() {
         let detail = format!(
             "invalid protocol {:?}, supported protocols are HTTP, HTTP2, GRPC, GRPC-WEB, MONGO, REDIS, MYSQL, TCP",
@@ -101,25 +101,18 @@ fn port(port: &Port, bind: &str, path: &str, report: &mut Report) {
         );
         report.invalid(format!("{path}.protocol"), port.protocol.as_str(), detail);
     }
-    if port.number > 0 || !bind.starts_with("unix://") {
-        let result = host::port(port.number.into());
-        report.check(&format!("{path}.number"), port.number, result);
-    }
-    if port.target_port > 0 {
-        let detail = "targetPort has no impact on Gateways";
-        report.forbidden(format!("{path}.targetPort"), detail);
-    }
+    report.check(
+        &format!("{path}.number"),
+        port.number,
+        host::port(port.number.into()),
+    );
 }
 
 fn bind(server: &Server, path: &str, report: &mut Report) {
     let bind = server.bind.as_str();
     let field = format!("{path}.bind");
-    if let Some(file) = bind.strip_prefix("unix://") {
-        report.check(&field, bind, host::unix_path(file));
-        if server.port.as_ref().is_some_and(|port| port.number != 0) {
-            let detail = "port number must be 0 for unix domain socket";
-            report.forbidden(format!("{path}.port.number"), detail);
-        }
+    if bind.starts_with("unix://") {
+        report.invalid(field, bind, host::NO_UNIX_SOCKETS);
     } else if !bind.is_empty() {
         report.check(&field, bind, host::address(bind));
     }

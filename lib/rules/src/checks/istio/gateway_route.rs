@@ -64,6 +64,12 @@ fn route(spec: &RouteSpec, report: &mut Report) {
     for (index, parent) in spec.parent_refs.iter().enumerate() {
         let path = item_path("spec", "parentRefs", index);
         reference(parent, &path, report);
+        if parent.kind == "ServiceEntry" {
+            report.warn(
+                &path,
+                "a ServiceEntry parent is ignored; route its traffic with a VirtualService",
+            );
+        }
         if parent.kind == "Service" && !parent.is_service() {
             report.warn(
                 &path,

@@ -7,6 +7,7 @@ use trireme_model::istio::{HeaderOperations, Headers};
 
 use super::Report;
 use super::host::Check;
+use crate::mesh_fields::{self, Operator};
 
 const PSEUDO: [&str; 5] = [":method", ":scheme", ":authority", ":path", ":status"];
 
@@ -49,7 +50,14 @@ fn check_request_header_name(name: &str) -> Check {
             "invalid header {name:?}: header cannot have \":\" prefix"
         ));
     }
-    Ok(())
+    check_token(name.trim_start_matches(':'))
+}
+
+fn check_token(name: &str) -> Check {
+    match is_name(name) {
+        true => Ok(()),
+        false => Err(format!("header name {name} is not a valid header name")),
+    }
 }
 
 fn check_modifiable_name(name: &str) -> Check {
@@ -64,7 +72,7 @@ fn check_modifiable_name(name: &str) -> Check {
             "invalid header {name:?}: header cannot have \":\" prefix"
         ));
     }
-    Ok(())
+    check_token(name)
 }
 
 /// Validates the header operations of a route or destination.
@@ -102,7 +110,10 @@ pub fn value(text: &str) -> Check {
     {
         return Err(format!("header value configuration {text} is invalid"));
     }
-    variables(text).map_err(|detail| format!("header value configuration: {detail}"))
+    variables(text).map_err(|detail| format!("header value configuration: {detail}"))?;
+    mesh_fields::operators(text)
+        .iter()
+        .try_for_each(Operator::check)
 }
 
 fn variables(text: &str) -> Check {

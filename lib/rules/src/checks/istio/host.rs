@@ -137,17 +137,7 @@ pub fn subnet(text: &str) -> Check {
     }
 }
 
-/// Checks the path of a `unix://` socket address. It must be an absolute file path, or an abstract socket name that
-/// starts with `@`.
-pub fn unix_path(path: &str) -> Check {
-    if path.is_empty() {
-        return Err("unix address must not be empty".to_owned());
-    }
-    if !path.starts_with('@') && (!path.starts_with('/') || path.ends_with('/')) {
-        return Err(format!("{path} is not an absolute path to a file"));
-    }
-    Ok(())
-}
+pub const NO_UNIX_SOCKETS: &str = "Unix domain sockets are not supported";
 
 pub fn port(number: i64) -> Check {
     if (1..=65535).contains(&number) {

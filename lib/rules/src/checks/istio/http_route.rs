@@ -289,10 +289,7 @@ fn fault_delay(delay: &FaultDelay, path: &str, report: &mut Report) {
     if delay.percentage.is_none() {
         report.warn(path, "percentage is not set, so no request is delayed");
     }
-    if delay.exponential_delay.is_some() {
-        let detail = "exponentialDelay not supported yet";
-        report.forbidden(format!("{path}.exponentialDelay"), detail);
-    } else if delay.fixed_delay.is_none() {
+    if delay.fixed_delay.is_none() {
         report.warn(path, "delay configured, but fixedDelay not set");
     }
 }
@@ -310,9 +307,6 @@ fn fault_abort(abort: &FaultAbort, path: &str, report: &mut Report) {
             );
             report.invalid(format!("{path}.grpcStatus"), status.as_str(), detail);
         }
-    } else if abort.http2_error.is_some() {
-        let detail = "HTTP/2 abort fault injection not supported yet";
-        report.forbidden(format!("{path}.http2Error"), detail);
     } else if let Some(status) = abort.http_status {
         report.check(&format!("{path}.httpStatus"), status, http_status(status));
     } else {

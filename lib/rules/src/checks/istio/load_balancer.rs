@@ -11,6 +11,8 @@ use super::{Report, item_path};
 
 /// Exclusive upper bound for the table size of the Maglev consistent hash load balancer. The value comes from Envoy.
 const MAGLEV_TABLE_SIZE_LIMIT: u64 = 5_000_011;
+/// Envoy's maximum size of a hash ring.
+const MAX_RING_SIZE: u64 = 8_388_608;
 const TOPOLOGY_LABELS: [&str; 3] = [
     "topology.kubernetes.io/region",
     "topology.kubernetes.io/zone",
@@ -75,6 +77,26 @@ fn needs_outlier_detection(
 }
 
 fn consistent_hash(hash: &ConsistentHash, path: &str, report: &mut Report) {
+    for (field, name) in [
+        ("httpHeaderName", &hash.http_header_name),
+        ("httpQueryParameterName", &hash.http_query_parameter_name),
+    ] {
+        if name.as_deref() == Some("") {
+            report.required(format!("{path}.{field}"), "");
+        }
+    }
+    if let Some(ring) = hash
+        .ring_hash
+        .as_ref()
+        .filter(|ring| ring.minimum_ring_size > MAX_RING_SIZE)
+    {
+        let field = format!("{path}.ringHash.minimumRingSize");
+        report.invalid(
+            field,
+            ring.minimum_ring_size,
+            format!("must be at most {MAX_RING_SIZE}"),
+        );
+    }
     if let Some(cookie) = &hash.http_cookie {
         let mut names = BTreeSet::new();
         for (index, attribute) in cookie.attributes.iter().enumerate() {

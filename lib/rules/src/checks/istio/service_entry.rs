@@ -236,16 +236,8 @@ pub fn endpoint(
         }
         let detail = format!("address is unset with network {:?}", endpoint.network);
         report.warn(&field, detail);
-    } else if let Some(file) = address.strip_prefix("unix://") {
-        report.check(&field, address, host::unix_path(file));
-        if !endpoint.ports.is_empty() {
-            let detail = format!("unix endpoint {address} must not include ports");
-            report.forbidden(format!("{path}.ports"), detail);
-        }
-        if ports.is_some_and(|ports| ports.len() != 1) {
-            let detail = "exactly 1 service port required for unix endpoints";
-            report.forbidden(field, detail);
-        }
+    } else if address.starts_with("unix://") {
+        report.invalid(field, address, host::NO_UNIX_SOCKETS);
     } else if !host::is_address(address) {
         if !allows_names {
             let detail = format!("endpoint address {address:?} is not a valid IP address");

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use trireme_model::istio::{
-    CaptureMode, EgressListener, IngressListener, OutboundTrafficMode, OutboundTrafficPolicy,
-    ServerTlsMode, SidecarPort, SidecarSpec,
+    EgressListener, IngressListener, OutboundTrafficMode, OutboundTrafficPolicy, ServerTlsMode,
+    SidecarPort, SidecarSpec,
 };
 
 use super::host::{self, Protocol};
@@ -49,10 +49,6 @@ pub fn check(spec: &SidecarSpec, namespace: &str, report: &mut Report) {
 }
 
 fn port(port: &SidecarPort, path: &str, report: &mut Report) {
-    if port.target_port > 0 {
-        let detail = "targetPort has no impact on Sidecars";
-        report.forbidden(format!("{path}.targetPort"), detail);
-    }
     if !port.name.is_empty() {
         let name = port.name.as_str();
         report.check(&format!("{path}.name"), name, host::port_name(name));
@@ -75,7 +71,9 @@ fn number(port: &SidecarPort, numbers: &mut BTreeSet<u32>, path: &str, report: &
 }
 
 fn bind(bind: &str, path: &str, report: &mut Report) {
-    if !bind.is_empty() {
+    if bind.starts_with("unix://") {
+        report.invalid(format!("{path}.bind"), bind, host::NO_UNIX_SOCKETS);
+    } else if !bind.is_empty() {
         report.check(&format!("{path}.bind"), bind, host::address(bind));
     }
 }
@@ -161,15 +159,15 @@ fn ingress(
 
 fn default_endpoint(endpoint: &str, path: &str, report: &mut Report) {
     let field = format!("{path}.defaultEndpoint");
-    if let Some(file) = endpoint.strip_prefix("unix://") {
-        return report.check(&field, endpoint, host::unix_path(file));
+    if endpoint.starts_with("unix://") {
+        return report.invalid(field, endpoint, host::NO_UNIX_SOCKETS);
     }
     let Some((declared, port)) = endpoint.rsplit_once(':') else {
         let detail = format!("address {endpoint}: missing port in address");
         return report.invalid(field, endpoint, detail);
     };
     if !matches!(declared, "" | "127.0.0.1" | "0.0.0.0" | "[::1]" | "[::]") {
-        let detail = "sidecar: defaultEndpoint must be of form 127.0.0.1:<port>,0.0.0.0:<port>,[::1]:port,[::]:port,unix://filepath or unset";
+        let detail = "sidecar: defaultEndpoint must be of form 127.0.0.1:<port>,0.0.0.0:<port>,[::1]:port,[::]:port or unset";
         report.invalid(&field, endpoint, detail);
     }
     match port.parse::<i64>() {
@@ -183,7 +181,6 @@ fn default_endpoint(endpoint: &str, path: &str, report: &mut Report) {
 
 fn egress_listeners(listeners: &[EgressListener], namespace: &str, report: &mut Report) {
     let mut numbers = BTreeSet::new();
-    let mut sockets = BTreeSet::new();
     for (index, listener) in listeners.iter().enumerate() {
         let path = item_path("spec", "egress", index);
         match &listener.port {
@@ -195,40 +192,11 @@ fn egress_listeners(listeners: &[EgressListener], namespace: &str, report: &mut 
             Some(declared) => {
                 let field = format!("{path}.port");
                 port(declared, &field, report);
-                if declared.number == 0 {
-                    unix_listener(listener, &mut sockets, &path, report);
-                } else {
-                    number(declared, &mut numbers, &field, report);
-                    bind(&listener.bind, &path, report);
-                }
+                number(declared, &mut numbers, &field, report);
             }
         }
+        bind(&listener.bind, &path, report);
         hosts(listener, namespace, &path, report);
-    }
-}
-
-fn unix_listener<'a>(
-    listener: &'a EgressListener,
-    sockets: &mut BTreeSet<&'a str>,
-    path: &str,
-    report: &mut Report,
-) {
-    let bind = listener.bind.as_str();
-    let field = format!("{path}.bind");
-    match bind.strip_prefix("unix://") {
-        Some(file) => report.check(&field, bind, host::unix_path(file)),
-        None => {
-            let detail = "sidecar: ports with 0 value must have a unix domain socket bind address";
-            report.invalid(&field, bind, detail);
-        }
-    }
-    if listener.capture_mode == CaptureMode::Iptables {
-        let detail = "sidecar: captureMode must be DEFAULT/NONE for unix domain socket listeners";
-        report.invalid(format!("{path}.captureMode"), "IPTABLES", detail);
-    }
-    if !sockets.insert(bind) {
-        let detail = "sidecar: unix domain socket values for listeners must be unique";
-        report.invalid(field, bind, detail);
     }
 }
 

@@ -1,12 +1,18 @@
 //! Telemetry validation: tracing, metric overrides and access log filters.
 
-use trireme_model::istio::{TagOperation, TagOverride, TelemetrySpec, Tracing, expression};
+use trireme_model::istio::{
+    TagOperation, TagOverride, Targeted, TelemetrySpec, Tracing, expression,
+};
 
 use super::authorization_policy::check_target;
 use super::{Report, header, item_path};
 
 pub fn check(spec: &TelemetrySpec, report: &mut Report) {
     check_target(spec, report);
+    if spec.targets().iter().any(|target| target.kind != "Gateway") {
+        let detail = "a Telemetry can target only Gateways; use a selector for other workloads";
+        report.forbidden("spec.targetRefs", detail);
+    }
     for (index, tracing) in spec.tracing.iter().enumerate() {
         check_tracing(tracing, &item_path("spec", "tracing", index), report);
     }

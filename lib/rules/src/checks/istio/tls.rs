@@ -1,7 +1,9 @@
 //! Validation of Istio's client and server TLS settings.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use trireme_model::istio::{
-    ClientTlsMode, ClientTlsSettings, ServerTlsMode, ServerTlsSettings, TlsProtocol,
+    CIPHER_SUITES, ClientTlsMode, ClientTlsSettings, ServerTlsMode, ServerTlsSettings, TlsProtocol,
 };
 
 use super::Report;
@@ -61,17 +63,8 @@ pub fn client(settings: Option<&ClientTlsSettings>, path: &str, report: &mut Rep
 
 pub fn server(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
     let has = |text: &str| !text.is_empty();
-    if matches!(
-        tls.min_protocol_version,
-        TlsProtocol::V1_0 | TlsProtocol::V1_1
-    ) && tls.cipher_suites.is_empty()
-    {
-        report.warn(
-            &format!("{path}.minProtocolVersion"),
-            "TLS version below TLSV1_2 require setting compatible ciphers as by default they no longer include compatible ciphers.",
-        );
-    }
-
+    parameters(tls, path, report);
+    client_constraints(tls, path, report);
     if tls.mode == ServerTlsMode::IstioMutual {
         for (field, is_set, noun) in [
             (
@@ -106,7 +99,7 @@ pub fn server(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
     }
 
     let sources = [
-        has(&tls.server_certificate) && has(&tls.private_key),
+        has(&tls.server_certificate) && (has(&tls.private_key) || !tls.tls_certificates.is_empty()),
         has(&tls.credential_name),
         !tls.credential_names.is_empty(),
         !tls.tls_certificates.is_empty(),
@@ -142,6 +135,87 @@ pub fn server(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
             format!("{path}.caCrl"),
             "CRL is not supported with SIMPLE TLS",
         );
+    }
+}
+
+/// Validates the protocol versions and cipher suites. Offering fewer than requested is safe as long as some remain.
+fn parameters(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
+    if (tls.min_protocol_version, tls.max_protocol_version)
+        == (TlsProtocol::V1_3, TlsProtocol::V1_2)
+    {
+        let detail = "must not be lower than minProtocolVersion";
+        report.forbidden(format!("{path}.maxProtocolVersion"), detail);
+    }
+
+    let path = format!("{path}.cipherSuites");
+    let suites = tls.cipher_suites.iter().map(String::as_str);
+    let (supported, others): (Vec<&str>, Vec<&str>) =
+        suites.partition(|suite| ServerTlsSettings::supports_cipher_suite(suite));
+    if others.is_empty() {
+        return;
+    }
+    if supported.is_empty() {
+        report.forbidden(
+            path,
+            format!("must include one of {}", CIPHER_SUITES.join(", ")),
+        );
+    } else {
+        report.warn(
+            &path,
+            format!("not supported and not offered: {}", others.join(", ")),
+        );
+    }
+}
+
+/// Validates the settings that restrict client certificates. One that would be ignored is rejected.
+fn client_constraints(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
+    for hash in &tls.verify_certificate_hash {
+        let digits = hash.replace(':', "");
+        if ![64, 95].contains(&hash.len())
+            || digits.len() != 64
+            || !digits.bytes().all(|byte| byte.is_ascii_hexdigit())
+        {
+            report.invalid(
+                format!("{path}.verifyCertificateHash"),
+                hash.as_str(),
+                "must be a SHA-256 digest in hexadecimal",
+            );
+        }
+    }
+    for hash in &tls.verify_certificate_spki {
+        if !BASE64.decode(hash).is_ok_and(|digest| digest.len() == 32) {
+            report.invalid(
+                format!("{path}.verifyCertificateSpki"),
+                hash.as_str(),
+                "must be a SHA-256 digest in Base64",
+            );
+        }
+    }
+
+    // Only these modes ask the client for a certificate and check it against these fields.
+    let has_constraints = !tls.verify_certificate_hash.is_empty()
+        || !tls.verify_certificate_spki.is_empty()
+        || !tls.subject_alt_names.is_empty();
+    if has_constraints
+        && !matches!(
+            tls.mode,
+            ServerTlsMode::Mutual | ServerTlsMode::OptionalMutual
+        )
+    {
+        let detail = "subjectAltNames, verifyCertificateHash and verifyCertificateSpki require mode MUTUAL or OPTIONAL_MUTUAL";
+        report.forbidden(format!("{path}.mode"), detail);
+    }
+    let has_secret = !tls.credential_name.is_empty() || !tls.credential_names.is_empty();
+    if has_secret && !tls.ca_crl.is_empty() {
+        let detail =
+            "has no effect with a Secret; put the revocation list in the Secret's key ca.crl";
+        report.forbidden(format!("{path}.caCrl"), detail);
+    }
+    if !tls.ca_cert_credential_name.is_empty()
+        && (!has_secret || tls.ca_cert_credential_name.contains('/'))
+    {
+        let detail = "must be the name of a Secret, and requires credentialName or credentialNames";
+        report.forbidden(format!("{path}.caCertCredentialName"), detail);
     }
 }
 

@@ -85,6 +85,17 @@ fn outlier_detection(outlier: Option<&OutlierDetection>, path: &str, report: &mu
             detail,
         );
     }
+    for code in outlier
+        .outlier_detection_http_error_codes
+        .iter()
+        .filter(|code| !(100..=599).contains(*code))
+    {
+        report.invalid(
+            format!("{path}.outlierDetectionHttpErrorCodes"),
+            *code,
+            "must be from 100 to 599",
+        );
+    }
     for (field, percent) in [
         ("maxEjectionPercent", outlier.max_ejection_percent),
         ("minHealthPercent", outlier.min_health_percent),

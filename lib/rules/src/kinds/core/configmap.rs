@@ -8,6 +8,7 @@ use trireme_model::status::{Errors, FieldError};
 
 use crate::checks::content::{CONTENT_MAX_BYTES, check_key, decoded_bytes, entries, immutable};
 use crate::kinds::rules::{Grants, Rules, age};
+use crate::mesh_fields;
 use crate::printing::{Column, cells};
 
 pub(in crate::kinds) struct ConfigMap;
@@ -37,6 +38,9 @@ impl Rules for ConfigMap {
         if let Some(Err(error)) = MeshConfig::text_of(object).map(MeshConfig::check) {
             errors.push(FieldError::invalid("data[mesh]", "", error.to_string()));
         }
+        if let Some(options) = MeshConfig::text_of(object) {
+            errors.extend(mesh_fields::check_mesh_config(options).0);
+        }
         if scheduler::is_configuration(object) {
             errors.extend(Schedulers::from_config_map(object).1.errors);
         }
@@ -44,10 +48,7 @@ impl Rules for ConfigMap {
 
     fn warnings(&self, object: &Value) -> Vec<String> {
         if let Some(options) = MeshConfig::text_of(object) {
-            let unsupported = MeshConfig::unsupported_fields(options).into_iter();
-            return unsupported
-                .map(|path| format!("data[mesh]: {path} has no effect in this mesh"))
-                .collect();
+            return mesh_fields::check_mesh_config(options).1;
         }
         match scheduler::is_configuration(object) {
             true => Schedulers::from_config_map(object).1.warnings,

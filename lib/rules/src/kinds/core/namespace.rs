@@ -57,6 +57,10 @@ impl Rules for Namespace {
         name::label(name)
     }
 
+    fn warnings(&self, object: &Value) -> Vec<String> {
+        crate::mesh_fields::check_metadata("Namespace", object).1
+    }
+
     fn field_formats(&self) -> FieldFormats {
         const FORMATS: FieldFormats = &[(
             "spec.finalizers[]",

@@ -11,6 +11,7 @@ use crate::checks::check_immutable;
 use crate::checks::content::{CONTENT_MAX_BYTES, check_key, decoded_bytes, entries, immutable};
 use crate::defaulting::default_text;
 use crate::kinds::rules::{Grants, Rules, age};
+use crate::mesh_fields;
 use crate::printing::{Column, cells};
 
 pub(in crate::kinds) struct Secret;
@@ -41,6 +42,11 @@ impl Rules for Secret {
             errors.push(FieldError::too_long("data", CONTENT_MAX_BYTES));
         }
         check_type(object, data, errors);
+        errors.extend(crate::checks::mesh_ca::check(object).err());
+    }
+
+    fn warnings(&self, object: &Value) -> Vec<String> {
+        mesh_fields::secret_warnings(&object["data"])
     }
 
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {

@@ -138,6 +138,7 @@ impl Rules for Service {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
+        errors.extend(crate::mesh_fields::check_metadata("Service", object).0);
         validate::service(&object["spec"], errors);
     }
 
@@ -146,7 +147,8 @@ impl Rules for Service {
     }
 
     fn warnings(&self, object: &Value) -> Vec<String> {
-        [warnings::warnings(object), metallb::warnings(object)].concat()
+        let mesh = crate::mesh_fields::check_metadata("Service", object).1;
+        [warnings::warnings(object), metallb::warnings(object), mesh].concat()
     }
 
     fn columns(&self) -> Vec<Column<'_>> {

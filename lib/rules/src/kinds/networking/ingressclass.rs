@@ -1,7 +1,7 @@
 //! IngressClass: identifies the controller that serves the Ingresses of the class.
 
 use serde_json::Value;
-use trireme_model::ingress::CONTROLLER;
+use trireme_model::ingress::{self, CONTROLLER};
 use trireme_model::json::text;
 use trireme_model::meta;
 use trireme_model::status::{Errors, FieldError};
@@ -88,7 +88,7 @@ impl Rules for IngressClass {
 
     fn warnings(&self, object: &Value) -> Vec<String> {
         let spec = &object["spec"];
-        let is_built_in = text(spec, "controller") == CONTROLLER;
+        let is_built_in = ingress::is_built_in(text(spec, "controller"));
         match is_built_in && !spec["parameters"].is_null() {
             true => vec![format!(
                 "spec.parameters: {CONTROLLER} does not support parameters"

@@ -7,7 +7,8 @@
 //!
 //! ```text
 //! mesh/namespaces.json              the labelled namespaces, for starting without an API server
-//! mesh/pods/<uid>.<number>/         a pod's proxy configuration; `intercepted` exists while its rules are active
+//! mesh/pods/<uid>.<number>/         a pod's proxy configuration; `intercepted` exists while its rules are active,
+//!                                   and `terminating` tells the proxy to drain the inbound connections
 //! mesh/proxy.{sock,pid,log}
 //! ```
 //!
@@ -49,6 +50,8 @@ const ENROLLMENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Name of a marker file in a pod's node proxy configuration directory. The file exists while the pod's traffic
 /// interception rules are active.
 const INTERCEPTED: &str = "intercepted";
+/// Name of the marker file that has the effect of a sidecar's preStop hook.
+const TERMINATING: &str = "terminating";
 
 /// How far a pod has progressed in joining or leaving the ambient mesh.
 #[derive(Clone, Debug, PartialEq)]
@@ -180,7 +183,7 @@ impl Ambient {
             enrollments: watch::Sender::new(enrollments),
             configs: watch::Sender::new(configs),
             proxy_status: watch::Sender::default(),
-            tokens: Tokens::new(context.client.clone()),
+            tokens: context.tokens(),
             context,
             pods,
             services,
@@ -239,6 +242,19 @@ impl Ambient {
         self.directory.join("pods").join(name)
     }
 
+    /// Makes the node proxy ask the pod's HTTP clients to reconnect.
+    fn drain(&self, uid: &str) {
+        let enrollments = self.enrollments.borrow();
+        let Some(enrollment) = enrollments.get(uid) else {
+            return;
+        };
+        let marker = self.enrollment_dir(&enrollment.name).join(TERMINATING);
+        // The call fails if the marker exists, or if the proxy does not serve the pod yet.
+        if std::fs::File::create_new(marker).is_ok() {
+            self.configs.send_modify(|_| ());
+        }
+    }
+
     /// Removes the pod from the node proxy. The pod's interception rules are not touched: they have already been
     /// removed, or they disappear with the pod's network namespace.
     pub fn release(&self, uid: &str) {
@@ -287,6 +303,10 @@ pub(crate) fn sync_membership(ambient: &Arc<Ambient>, worker: WorkerState<'_>) {
         ambient.release(worker.uid);
         return;
     };
+
+    if worker.runtime.termination.is_some() {
+        ambient.drain(worker.uid);
+    }
 
     let desired = match (
         ambient.should_enroll(worker.pod),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use trireme_model::ambient::{
     self, AMBIENT, Candidate, ENROLLED_AT_CREATION, LABEL, NONE, PROXY_CONTAINER,
 };
-use trireme_model::kinds::{CRON_JOB, DESTINATION_RULE, Kind, NAMESPACE, POD, SERVICE};
+use trireme_model::kinds::{CRON_JOB, DESTINATION_RULE, Kind, NAMESPACE, POD};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta, mirror_pod};
 
@@ -27,12 +27,6 @@ const SIDECAR_ANNOTATIONS: [&str; 5] = [
 ];
 /// The one sidecar annotation that is still meaningful in ambient mode, because it can disable sidecar injection.
 const INJECT: &str = "sidecar.istio.io/inject";
-const WAYPOINT_LABELS: [&str; 4] = [
-    "istio.io/use-waypoint",
-    "istio.io/use-waypoint-namespace",
-    "istio.io/ingress-use-waypoint",
-    "istio.io/waypoint-for",
-];
 /// DestinationRule TLS fields that contain a file path.
 const FILE_FIELDS: [&str; 4] = ["caCertificates", "caCrl", "clientCertificate", "privateKey"];
 /// The two values by which a DestinationRule's TLS settings can refer to the system CA bundle. In ambient mode, that
@@ -55,7 +49,7 @@ impl BuiltinPlugin for Ambient {
     fn handles(&self, review: &Review<'_>) -> bool {
         let kind = review.kind();
         review.writes_main_resource()
-            && ([NAMESPACE, SERVICE, DESTINATION_RULE]
+            && ([NAMESPACE, DESTINATION_RULE]
                 .iter()
                 .any(|handled| **handled == *kind)
                 || pod_or_template(kind, review.object()).is_some())
@@ -89,7 +83,7 @@ impl BuiltinPlugin for Ambient {
             destination_rule_warnings(store, object).unwrap_or_default()
         } else if old.is_some_and(|old| old["metadata"]["labels"] == object["metadata"]["labels"]) {
             Vec::new()
-        } else if *kind == *NAMESPACE {
+        } else {
             let mut warnings = namespace_warnings(object);
             if is_ambient(&meta::labels(object))
                 && old.is_some_and(|old| !is_ambient(&meta::labels(old)))
@@ -97,8 +91,6 @@ impl BuiltinPlugin for Ambient {
                 warnings.extend(existing_pod_warnings(store, review.name()).unwrap_or_default());
             }
             warnings
-        } else {
-            waypoint_warnings("", object).collect()
         };
         if is_enrolled && review.creates() && *review.kind() == *POD {
             meta::set_annotation(review.object_mut(), ENROLLED_AT_CREATION, "true");
@@ -180,18 +172,6 @@ fn invalid_label_warning(path: &str, object: &Value) -> Option<String> {
     ))
 }
 
-fn waypoint_warnings(path: &str, object: &Value) -> impl Iterator<Item = String> {
-    let present = WAYPOINT_LABELS
-        .into_iter()
-        .filter(|key| meta::label(object, key).is_some());
-    present.map(move |label| {
-        format!(
-            "{path}metadata.labels[{label}]: has no effect; waypoint proxies are not used because the node proxy \
-             applies routes and HTTP policies itself"
-        )
-    })
-}
-
 /// Returns warnings for pod settings that have no effect in ambient mode.
 fn pod_warnings(
     path: &str,
@@ -200,7 +180,6 @@ fn pod_warnings(
     in_ambient: bool,
 ) -> Vec<String> {
     let mut warnings = Vec::from_iter(invalid_label_warning(path, pod));
-    warnings.extend(waypoint_warnings(path, pod));
     if !candidate.is_requested(in_ambient) {
         return warnings;
     }
@@ -258,7 +237,6 @@ fn pod_warnings(
 
 fn namespace_warnings(namespace: &Value) -> Vec<String> {
     let mut warnings = Vec::from_iter(invalid_label_warning("", namespace));
-    warnings.extend(waypoint_warnings("", namespace));
     let name = meta::name(namespace);
     let labels = meta::labels(namespace);
     let label = format!("metadata.labels[{LABEL}]");

@@ -3,10 +3,10 @@
 //! committed in the same transaction as the change to the IngressClass, so no server sees the change without the
 //! record.
 
-use trireme_model::ingress::CONTROLLER;
 use trireme_model::ingress::classes::{
     Assignment, Class, Classes, FORMER_CLASSES_ANNOTATION, former_classes,
 };
+use trireme_model::ingress::is_built_in;
 use trireme_model::istio::host_ownership::{SETTINGS_NAMESPACE, ingress_class};
 use trireme_model::kinds::{DEFAULT_INGRESS_CLASS_ANNOTATION, INGRESS_CLASS, NAMESPACE};
 use trireme_model::status::Status;
@@ -54,7 +54,7 @@ impl BuiltinPlugin for FormerIngressClasses {
         let before = before.unwrap_or_default();
         let mut former = before.clone();
         match review.old().map(class_of) {
-            Some(old) if old.controller != CONTROLLER => {
+            Some(old) if !is_built_in(&old.controller) => {
                 let entry = former.entry(review.name().to_owned()).or_default();
                 entry.controller = old.controller;
                 if old.is_default {
@@ -63,7 +63,7 @@ impl BuiltinPlugin for FormerIngressClasses {
             }
             // The IngressClass is being created with Trireme's built-in gateway as its controller. Remove any record of
             // an earlier third-party class with this name, so that the gateway may serve the class's Ingresses.
-            None if class_of(review.object()).controller == CONTROLLER => {
+            None if is_built_in(&class_of(review.object()).controller) => {
                 former.remove(review.name());
             }
             _ => {}

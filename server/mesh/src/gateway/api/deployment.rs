@@ -18,6 +18,7 @@ const MANAGED_KINDS: [&Kind; 3] = [kinds::SERVICE_ACCOUNT, kinds::DEPLOYMENT, ki
 const MAX_NAME_LEN: usize = 63;
 /// Istio's Gateway annotation that sets the type of the generated Service.
 const SERVICE_TYPE: &str = "networking.istio.io/service-type";
+const PROXY_SETTINGS: &str = "proxy.istio.io/config";
 /// The annotation that records, on each generated object, which labels and annotations were copied from the Gateway.
 /// When a label or annotation is later removed from the Gateway, this record lets the controller remove it from the
 /// generated object too.
@@ -120,8 +121,12 @@ fn desired_object(gateway: &ManagedGateway<'_>, kind: &Kind, ports: &BTreeSet<u3
     let name = &gateway.service.name;
     let mut labels = object.spec.infrastructure.labels.clone();
     labels.extend(selector(object));
-    let propagated =
-        json!({"labels": labels, "annotations": object.spec.infrastructure.annotations});
+    let own_annotations = object.metadata.annotations.iter().flatten();
+    let mut annotations: BTreeMap<_, _> = own_annotations
+        .filter(|(name, _)| *name == PROXY_SETTINGS)
+        .collect();
+    annotations.extend(&object.spec.infrastructure.annotations);
+    let propagated = json!({"labels": labels, "annotations": annotations});
     let mut part =
         json!({"apiVersion": kind.api_version(), "kind": kind.kind(), "metadata": propagated});
     part["metadata"]["name"] = json!(name);
@@ -147,6 +152,8 @@ fn desired_object(gateway: &ManagedGateway<'_>, kind: &Kind, ports: &BTreeSet<u3
     } else if kind == kinds::DEPLOYMENT {
         let mut metadata = propagated;
         metadata["annotations"]["inject.istio.io/templates"] = "gateway".into();
+        // Istio's documentation selects the pods by this label.
+        metadata["labels"]["istio.io/gateway-name"] = metadata["labels"][NAME_LABEL].clone();
         let pod = json!({"serviceAccountName": name, "containers": [{"name": "istio-proxy", "image": "auto"}]});
         part["spec"] = json!({"selector": {"matchLabels": selector(object)}, "template": {"metadata": metadata, "spec": pod}});
     }

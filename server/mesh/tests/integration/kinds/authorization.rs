@@ -47,12 +47,7 @@ const OTHER: Client = Client {
 /// Returns true if the RBAC filters in `chains` allow a request from `client`. `request` is `METHOD PATH` for an HTTP
 /// request, or empty for a TCP connection.
 fn is_allowed(chains: &[FilterChain], client: &Client, request: &str) -> bool {
-    let certificate = PeerCertificate {
-        forwarded: http::HeaderValue::from_static(""),
-        uris: vec![client.identity.into()],
-        dns_names: Vec::new(),
-        subject: "".into(),
-    };
+    let certificate = PeerCertificate::with_identity(client.identity);
     let head = request.split_once(' ').map(|(method, path)| {
         let mut head = RequestHead::get("reviews", path).expect("valid request");
         head.method = method.parse().expect("valid method");

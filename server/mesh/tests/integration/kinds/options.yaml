@@ -1,6 +1,9 @@
 # Sets every mesh option to a non-default value, followed by objects that make the effect of each option observable.
 rootNamespace: default
 trustDomain: example.test
+trustDomainAliases: [old.test]
+meshMTLS: {minProtocolVersion: TLSV1_3}
+tlsDefaults: {minProtocolVersion: TLSV1_3}
 enableAutoMtls: false
 outboundTrafficPolicy: {mode: ALLOW_ANY, egressProxy: {host: bare.default.svc.cluster.local, port: {number: 80}}}
 connectTimeout: 3s
@@ -17,7 +20,7 @@ defaultVirtualServiceExportTo: [.]
 defaultDestinationRuleExportTo: [.]
 pathNormalization: {normalization: MERGE_SLASHES}
 defaultConfig:
-  gatewayTopology: {numTrustedProxies: 1, forwardClientCertDetails: FORWARD_ONLY}
+  gatewayTopology: {numTrustedProxies: 1, forwardClientCertDetails: FORWARD_ONLY, proxyProtocol: {}}
   proxyMetadata: {ISTIO_META_HTTP10: '1', SECRET_TTL: 1h}
   tracing: {sampling: 5}
 defaultProviders: {tracing: [spans], accessLogging: [envoy, lines, fields]}
@@ -42,7 +45,7 @@ extensionProviders:
 ---
 kind: Gateway
 metadata: {name: gate}
-spec: {selector: {istio: ingressgateway}, servers: [{port: {number: 80, name: http, protocol: HTTP}, hosts: ['*']}]}
+spec: {selector: {istio: ingressgateway}, servers: [{port: {number: 80, name: http, protocol: HTTP}, hosts: ['*']}, {port: {number: 443, name: https, protocol: HTTPS}, hosts: ['*'], tls: {mode: SIMPLE, credentialName: c}}]}
 ---
 kind: AuthorizationPolicy
 metadata: {name: grpc}

@@ -27,7 +27,7 @@ pub fn workload(mesh: &Mesh, name: &str) -> Workload {
     mesh.workload_of_pod(key.expect(name)).expect(name)
 }
 
-fn explain_request(mesh: &Mesh, request_line: &str) -> String {
+pub fn explain_request(mesh: &Mesh, request_line: &str) -> String {
     let expected: Vec<&str> = request_line.split(' ').collect();
     let url: http::Uri = expected[2].parse().unwrap();
     let host = url.host().unwrap().to_owned();
@@ -106,7 +106,13 @@ pub fn run_case(text: &str) -> Vec<String> {
 #[test]
 fn scripts_pass() {
     let mut failures = Vec::new();
-    for name in ["tokens", "legacy-istio-apis", "rejected-config", "routes"] {
+    for name in [
+        "tokens",
+        "legacy-istio-apis",
+        "rejected-config",
+        "routes",
+        "targets",
+    ] {
         let mut text = file(&format!("{name}.script")).replace("$STARS", &"a*".repeat(600));
         for (name, value) in file("tokens.txt")
             .lines()

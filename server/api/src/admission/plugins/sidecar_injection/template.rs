@@ -143,6 +143,14 @@ pub(crate) fn container(proxy: &Proxy<'_>) -> Value {
     if proxy.role == Role::Sidecar {
         // A native sidecar starts before the application, stops after it, and does not block Job completion.
         container["restartPolicy"] = "Always".into();
+        // Keep-alive clients must move to another pod before the application stops listening.
+        let drain = [
+            "pilot-agent",
+            "request",
+            "POST",
+            "drain_listeners?inboundonly&graceful",
+        ];
+        container["lifecycle"] = json!({ "preStop": { "exec": { "command": drain } } });
     }
     container
 }
