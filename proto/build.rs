@@ -6,10 +6,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "trireme/v1/resources.proto",
         "trireme/v1/cluster.proto",
+        "trireme/v1/credentials.proto",
         "trireme/v1/heartbeats.proto",
         "trireme/v1/members.proto",
         "trireme/v1/mesh.proto",
         "trireme/v2/objects.proto",
+        "trireme/raft/keys.proto",
         "trireme/raft/membership.proto",
         "trireme/raft/raft.proto",
     ];

@@ -1,7 +1,7 @@
 //! `trireme certificates`: lists certificates with their renewal and expiry dates.
 
-mod ca_rotation;
 pub mod etcd_client;
+mod rotation;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -28,8 +28,8 @@ pub struct Options {
 
 #[derive(Subcommand, Debug)]
 enum Action {
-    /// Rotate the cluster CA; run this on a server
-    Rotate(ca_rotation::Options),
+    /// Rotate the cluster CA or the other keys of the cluster; run this on a server
+    Rotate(rotation::Options),
     /// Issue a client certificate for the etcd API. It gives no access to the Kubernetes API.
     Etcd(etcd_client::Options),
 }
@@ -38,8 +38,8 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 
 pub async fn run(options: Options) -> Result<()> {
     match options.action {
-        Some(Action::Rotate(rotation)) => return ca_rotation::run(rotation, &options.data).await,
-        Some(Action::Etcd(client)) => return etcd_client::run(client, &options.data),
+        Some(Action::Rotate(rotation)) => return rotation::run(rotation, &options.data).await,
+        Some(Action::Etcd(client)) => return etcd_client::run(client, &options.data).await,
         None => {}
     }
     let directories = match State::load(&options.data)? {

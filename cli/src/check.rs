@@ -3,6 +3,7 @@
 mod cluster;
 mod host;
 mod pod_network;
+mod security;
 
 use anyhow::{Result, ensure};
 use clap::Args;
@@ -16,6 +17,9 @@ pub struct Options {
     /// Check a running cluster instead of this machine. This briefly runs a pod on each node
     #[arg(long = "cluster")]
     checks_cluster: bool,
+    /// Check a running cluster against the themes of the CIS Kubernetes Benchmark. This changes nothing
+    #[arg(long, conflicts_with = "checks_cluster")]
+    security: bool,
     #[command(flatten)]
     host: host::HostFlags,
     #[command(flatten)]
@@ -62,7 +66,9 @@ pub async fn run(options: Options, interrupted: CancellationToken) -> Result<()>
     let mut report = Report::default();
     let flags = &options.cluster;
     let selects_cluster = flags.kubeconfig.is_some() || flags.context.is_some();
-    if options.checks_cluster || selects_cluster {
+    if options.security {
+        security::check(&flags.connect()?, &mut report).await?;
+    } else if options.checks_cluster || selects_cluster {
         cluster::check(&flags.connect()?, &mut report, &interrupted).await?;
     } else {
         host::check(&options.host, flags.data.as_deref(), &mut report).await;

@@ -58,7 +58,7 @@ pub async fn run(options: &Options) -> Result<()> {
     }
     println!(
         "This server is now the only member of its cluster: start it as before. To rejoin another server, run \
-         `trireme store set-aside` on it, and start it with --join; `trireme token --data {data}` prints the token."
+         `trireme store set-aside` on it, and start it with --join; `trireme token create --for server` prints a token."
     );
     Ok(())
 }

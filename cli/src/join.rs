@@ -60,7 +60,7 @@ pub fn read_token(
             .into(),
         (None, None) => {
             bail!(
-                "joining requires --token or --token-file; `trireme token` on a server prints the token"
+                "joining requires --token or --token-file; `trireme token create` on a server prints one"
             )
         }
     };
@@ -77,12 +77,12 @@ pub fn warn_about_foreign_token(text: Option<Secret>, file: Option<PathBuf>, dat
         tracing::warn!(
             data = %data.display(),
             "ignoring the join token, because this machine belongs to a cluster with another CA. To join the token's \
-             cluster, leave the current one first. If the CA was rotated, remove the token"
+             cluster, leave the current one first. A node that has missed a CA rotation uses the token to return"
         );
     }
 }
 
-fn is_foreign(token: &JoinToken, ca_bundle: &str) -> bool {
+pub fn is_foreign(token: &JoinToken, ca_bundle: &str) -> bool {
     let hash = token.ca_sha256().map(|byte| format!("{byte:02x}")).concat();
     certificates(ca_bundle).is_ok_and(|cas| cas.iter().all(|ca| fingerprint(ca) != hash))
 }

@@ -37,7 +37,7 @@ const STATE_DIRECTORIES: [&str; 13] = [
     "volume-records",
 ];
 /// Files that contain the agent's state.
-const STATE_FILES: [&str; 11] = [
+const STATE_FILES: [&str; 13] = [
     "apparmor.profile",
     node_record::CGROUP_ROOT_FILE,
     "cpu_manager_state",
@@ -48,6 +48,8 @@ const STATE_FILES: [&str; 11] = [
     "pod-cidr.json",
     "tls/node.pem",
     "tls/node-key.pem",
+    "tls/node-next-key.pem",
+    crate::node::join::PASSWORD_FILE,
     "wireguard.key",
 ];
 const VOLUMES: &str = "volumes";
@@ -141,7 +143,7 @@ pub async fn run(options: Options) -> Result<()> {
         remove_state(&data)?;
         println!(
             "node {name} has left this machine: its containers, network, rules and credentials were removed; run \
-             `kubectl delete node {name}` to remove it from the cluster"
+             `kubectl delete node {name}` to remove it from the cluster, also if it is to join again"
         );
     }
 
@@ -201,8 +203,10 @@ fn remove_state(data: &Path) -> Result<()> {
     if !data.join("built/images.json").exists() {
         crate::image::remove_store(&data.join("built"))?;
     }
-    // Keep the CA file if a server shares this data directory, because the server uses the same file.
-    let ca = (!data.join("server.json").exists()).then_some("tls/ca.pem");
+    // A server that shares this data directory uses the same files.
+    let has_server = data.join("server.json").exists();
+    let shared = ["tls/ca.pem", trireme_daemon::revocation_list::FILE];
+    let ca = shared.into_iter().filter(|_| !has_server);
     for file in STATE_FILES.into_iter().chain(ca).chain([IDENTITY]) {
         remove_file(&data.join(format!("{file}{}", trireme_atomic_file::TEMP_SUFFIX)))?;
         remove_file(&data.join(file))?;

@@ -27,6 +27,7 @@ mod clock_correction;
 mod completions;
 mod config_file;
 mod connect;
+mod credentials;
 mod dashboard;
 mod disaster_recovery;
 mod down;
@@ -113,8 +114,10 @@ enum Command {
     Token(token::Options),
     /// List or remove servers (Raft members)
     Member(member::Options),
-    /// List a machine's certificates and their expiry dates, or rotate the cluster CA
+    /// List a machine's certificates and their expiry dates, or rotate the cluster's keys
     Certificates(certificates::Options),
+    /// Issue kubeconfigs for people, and list and revoke credentials
+    Credentials(credentials::Options),
     /// Manage encryption at rest for Secrets
     Secrets(secrets::Options),
     /// Save, verify and restore backups of the cluster state
@@ -374,6 +377,7 @@ async fn dispatch(command: Command, shutdown: CancellationToken) -> Result<()> {
         Command::Token(options) => token::run(options).await,
         Command::Member(options) => member::run(options).await,
         Command::Certificates(options) => certificates::run(options).await,
+        Command::Credentials(options) => credentials::run(options).await,
         Command::Secrets(options) => secrets::run(options).await,
         Command::Backup(options) => backup::run(options).await,
         Command::Apply(options) => apply::run(options).await,

@@ -1,6 +1,8 @@
 //! `trireme node`: joins the cluster on first start, then runs the node agent.
 
+mod address_change;
 mod extensions;
+pub mod join;
 mod local_server;
 pub mod removal;
 mod renewal;
@@ -16,32 +18,29 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_agent::{AgentConfig, Reserved, sysctl};
-use trireme_client::{JoinToken, KnownServers, persist_servers, tcp_dialer};
+use trireme_client::{KnownServers, persist_servers};
 use trireme_daemon::Directory;
-use trireme_identity::{Credential, certificate_request};
 use trireme_image::{CredentialProviders, Registries};
-use trireme_proto::v1::{JoinRequest, join_request};
 use trireme_secret::Secret;
 
 use crate::hello;
-use crate::host::{self, ClusterCidrs, check_address, host_name};
+use crate::host::{self, check_address, host_name};
 use crate::join::{read_token, server_address, warn_about_foreign_token};
 use crate::local_cluster::state::lock;
-use crate::node_record::{self, NodeRecord, SavedServers};
+use crate::node_record::{self, NodeRecord};
 use crate::notify;
 use crate::shim;
-use renewal::Renewal;
+use join::Applicant;
+use renewal::{Renewal, TokenSource};
 
 const DEFAULT_DATA: &str = "/var/lib/trireme/node";
-const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
 pub struct Options {
     /// Servers of the cluster, or a load balancer, as HOST:PORT[,HOST:PORT...]. The node discovers the other servers
     #[arg(long, value_delimiter = ',', value_parser = server_address)]
     join: Vec<String>,
-    /// Join token, as printed by `trireme token` on a server
+    /// Join token, as printed by `trireme token create` on a server
     #[arg(long, env = "TRIREME_TOKEN", hide_env_values = true)]
     token: Option<Secret>,
     /// File that contains the join token
@@ -187,9 +186,13 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
         );
     };
 
+    let has_no_join_flag = options.join.is_empty();
     let joined = match NodeRecord::load(&directory)? {
         Some(mut record) => {
-            check_same_node(&record, &options, address)?;
+            check_same_node(&record, &options)?;
+            if let Some(address) = address.filter(|address| *address != record.address) {
+                address_change::apply(&directory, &mut record, address).await?;
+            }
             if address.is_some() && record.second != secondary {
                 record.second = secondary;
                 record.save(&directory)?;
@@ -214,12 +217,24 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
     };
     let known_servers = watch::Sender::new(joined.servers.known());
     let _saving = keep_servers_saved(&directory, &joined, known_servers.subscribe());
-    let renewal = Renewal::open(&directory, &configured, known_servers.subscribe())?;
-    renewal.renew_if_expired(&shutdown).await?;
+    let applicant = Applicant {
+        directory: directory.clone(),
+        name: joined.name.clone(),
+        address: joined.address,
+    };
+    let tokens = TokenSource {
+        text: options.token.clone(),
+        file: options.token_file.clone(),
+        uses_local_server: has_no_join_flag && local_server::address(joined.address).is_some(),
+    };
+    let mut renewal = Renewal::open(applicant, tokens, &configured, known_servers.subscribe())?;
+    let renewed = shutdown
+        .run_until_cancelled(renewal.renew_if_expired())
+        .await;
+    renewed.context("the node was stopped before its expired certificate was renewed")?;
 
     let identity = renewal.identity();
     let trust = renewal.trust();
-    tokio::spawn(renewal.run(shutdown.clone()));
     let mut config = AgentConfig::new(
         &joined.name,
         &options.data,
@@ -299,9 +314,45 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
     }
 
     config.ready = notify::ready();
-    trireme_agent::run(config, shutdown)
+    run_agent(config, renewal, shutdown).await
+}
+
+/// Runs the agent. If its Node is deleted and it cannot join again, stops the containers, because their pods are gone and
+/// may be running elsewhere.
+async fn run_agent(
+    config: AgentConfig,
+    mut renewal: Renewal,
+    shutdown: CancellationToken,
+) -> Result<()> {
+    let containers = trireme_container::Cgroup::new(config.cgroup_root.clone());
+    let client = config.client.subscribe();
+    let token_key_id = config.token_key_id.clone();
+    let stop = shutdown.child_token();
+    let stop_agent = stop.clone();
+    let mut renewing = AbortOnDropHandle::new(tokio::spawn(async move {
+        renewal.run(client, token_key_id).await;
+        stop_agent.cancel();
+        renewal
+    }));
+
+    let ended = trireme_agent::run(config, stop.clone()).await;
+    ended.context("the node agent failed")?;
+    if shutdown.is_cancelled() || !stop.is_cancelled() {
+        return Ok(());
+    }
+
+    tracing::error!(
+        "this node's Node was deleted; stopping its containers until it can join again"
+    );
+    containers.kill();
+    let mut renewal = (&mut renewing).await?;
+    match shutdown
+        .run_until_cancelled(renewal.wait_until_rejoined())
         .await
-        .context("the node agent failed")
+    {
+        Some(()) => bail!("the node has joined the cluster again, and its agent must restart"),
+        None => Ok(()),
+    }
 }
 
 /// Returns true if the node has left the cluster, and the flags offer no new way to join.
@@ -329,7 +380,7 @@ async fn stay_removed(directory: &Directory, shutdown: &CancellationToken) {
 }
 
 /// Fails if the flags describe another node than the one that has joined with this data directory.
-fn check_same_node(record: &NodeRecord, options: &Options, address: Option<IpAddr>) -> Result<()> {
+fn check_same_node(record: &NodeRecord, options: &Options) -> Result<()> {
     if let Some(name) = &options.name
         && *name != record.name
     {
@@ -337,15 +388,6 @@ fn check_same_node(record: &NodeRecord, options: &Options, address: Option<IpAdd
             "{} belongs to node {:?} (use another --data)",
             options.data.display(),
             record.name
-        );
-    }
-    if address.is_some_and(|address| address != record.address) {
-        bail!(
-            "{} belongs to node {:?} at {}, and its certificate is only valid for that address: to change \
-             the address, join again with another --data",
-            options.data.display(),
-            record.name,
-            record.address
         );
     }
     Ok(())
@@ -375,7 +417,7 @@ async fn first_start(
         options.token = Some(local_server::create_token().await?.into());
         options.join = vec![server];
     }
-    let token = read_token(options.token.take(), options.token_file.take(), false)?
+    let token = read_token(options.token.clone(), options.token_file.clone(), false)?
         .context("a join token is required: set --token or --token-file")?;
 
     if let Err(error) = crate::image::share_with_node(&name, &options.data).await {
@@ -384,11 +426,14 @@ async fn first_start(
             "failed to import locally built images"
         );
     }
-    let servers = &options.join;
-    join(
-        directory, &name, address, secondary, servers, &token, shutdown,
-    )
-    .await
+    let applicant = Applicant {
+        directory: directory.clone(),
+        name,
+        address,
+    };
+    applicant
+        .join(secondary, &options.join, &token, shutdown)
+        .await
 }
 
 fn shares_machine_with_server(node: &NodeRecord) -> bool {
@@ -431,86 +476,6 @@ fn addresses(input: &[IpAddr]) -> Result<(Option<IpAddr>, Option<IpAddr>)> {
             bail!("--address takes one address, optionally followed by one of the other IP family")
         }
     }
-}
-
-async fn join(
-    directory: &Directory,
-    name: &str,
-    address: IpAddr,
-    secondary: Option<IpAddr>,
-    servers: &[String],
-    token: &JoinToken,
-    shutdown: &CancellationToken,
-) -> Result<NodeRecord> {
-    tracing::info!(servers = servers.join(","), "joining the cluster");
-    let (key_pem, request_pem) = certificate_request()?;
-    let mut backoff = INITIAL_BACKOFF;
-    let reply = loop {
-        let request = JoinRequest {
-            token: token.to_string(),
-            role: join_request::Role::Node.into(),
-            name: name.to_owned(),
-            addresses: vec![address.to_string()],
-            certificate_request_pem: request_pem.clone(),
-            peer_certificate_request_pem: String::new(),
-        };
-        let attempt = trireme_client::join(servers.to_vec(), token, request, tcp_dialer());
-        let Some(result) = shutdown.run_until_cancelled(attempt).await else {
-            bail!("the node was stopped before joining the cluster");
-        };
-        match result {
-            Ok(reply) => break reply,
-            Err(error) => {
-                let error = trireme_daemon::JoinError::from(error);
-                if !error.is_transient() {
-                    return Err(error.into());
-                }
-                tracing::warn!(%error, "failed to join the cluster; retrying");
-            }
-        }
-        tokio::select! {
-            () = tokio::time::sleep(backoff) => {}
-            () = shutdown.cancelled() => bail!("the node was stopped before joining the cluster"),
-        }
-        backoff = (backoff * 2).min(MAX_BACKOFF);
-    };
-
-    let cidrs = ClusterCidrs {
-        pods: &reply.cluster_cidr,
-        services: &reply.service_cidr,
-    };
-    cidrs.check_excludes_address(address)?;
-
-    let members = reply.servers.into_iter().map(|server| server.api_address);
-    let mut saved = KnownServers::configured(servers);
-    saved.add_members(&members.collect::<Vec<_>>());
-    let mut all = SavedServers {
-        servers: servers.to_vec(),
-        members: Vec::new(),
-    };
-    all.update(&saved);
-    directory.write("tls/ca.pem", &reply.ca_pem)?;
-    directory.write_credential(
-        "node",
-        &Credential {
-            certificate_pem: reply.certificate_pem,
-            key_pem,
-        },
-    )?;
-
-    let joined = NodeRecord {
-        name: name.to_owned(),
-        address,
-        servers: all,
-        service_cidr: reply.service_cidr,
-        cluster_cidr: reply.cluster_cidr,
-        cluster_domain: reply.cluster_domain,
-        cluster_dns: reply.cluster_dns,
-        second: secondary,
-    };
-    removal::record_join(directory, token)?;
-    joined.save(directory)?;
-    Ok(joined)
 }
 
 #[cfg(test)]

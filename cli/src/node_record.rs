@@ -1,5 +1,5 @@
 //! `node.json`, in which a node stores the result of joining the cluster. The join token is therefore only needed on
-//! the first start.
+//! the first start, and after the Node has been deleted.
 
 mod servers;
 
@@ -27,8 +27,7 @@ pub struct NodeRecord {
     pub cluster_cidr: String,
     pub cluster_domain: String,
     pub cluster_dns: String,
-    /// The node's address in the secondary IP family of a dual-stack cluster. Unlike the primary address, it can change
-    /// after the node has joined.
+    /// The node's address in the secondary IP family of a dual-stack cluster.
     #[serde(default, rename = "ipv6")]
     pub second: Option<IpAddr>,
 }

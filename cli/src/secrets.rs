@@ -73,8 +73,8 @@ fn key(data: &Path) -> Result<()> {
             data.display()
         );
     }
-    let root = root::of(&Directory::open(data)?)?;
-    println!("{}", root::text(&root));
+    let roots = root::of(&Directory::open(data)?)?;
+    println!("{}", root::lines(&roots));
     Ok(())
 }
 

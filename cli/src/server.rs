@@ -55,7 +55,7 @@ pub struct Options {
     /// the loss of a zone
     #[arg(long, value_parser = zone_name)]
     zone: Option<String>,
-    /// Join token, as printed by `trireme token` on a server
+    /// Join token, as printed by `trireme token create` on a server
     #[arg(long, env = "TRIREME_TOKEN", hide_env_values = true)]
     token: Option<Secret>,
     /// File that contains the join token

@@ -1,18 +1,23 @@
 //! `trireme token`: prints, creates, lists and revokes join tokens.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
-use trireme_client::{Client, DeleteOptions, ListOptions, certificate_sha256};
+use trireme_client::{Client, JoinToken, ListOptions, certificate_sha256};
+use trireme_daemon::Directory;
 use trireme_daemon::token::{self, NAMESPACE, SECRET_TYPE, TokenRestrictions, TokenScope};
 use trireme_model::{kinds, meta};
 
 use crate::connect::{ClusterFlags, SERVER_DIRECTORY};
 use crate::local_cluster::state::State;
 use crate::output::Format;
+
+/// The token is printed without a running cluster too, so the command does not wait long for one.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -22,7 +27,7 @@ pub struct Options {
     command: Option<Command>,
 }
 
-/// Without a subcommand, prints the server's own token, which admits both servers and nodes and never expires.
+/// Without a subcommand, prints the token with which this server created or joined the cluster, if it is still valid.
 #[derive(Subcommand, Debug)]
 enum Command {
     /// Create a join token and print it
@@ -66,7 +71,7 @@ pub async fn run(options: Options) -> Result<()> {
                  --context; use `trireme token create` for another cluster"
             );
         }
-        return print(cluster.data.unwrap_or_else(|| SERVER_DIRECTORY.into()));
+        return print(cluster.data.unwrap_or_else(|| SERVER_DIRECTORY.into())).await;
     };
 
     let connection = cluster.connect_preferring_server()?;
@@ -77,7 +82,7 @@ pub async fn run(options: Options) -> Result<()> {
                 // Delete expired tokens.
                 let expiry = TokenRestrictions::of(&old).expires_at;
                 if expiry.is_some_and(|expiry| expiry <= Timestamp::now()) {
-                    revoke(&client, meta::name(&old)).await?;
+                    token::revoke(&client, meta::name(&old)).await?;
                 }
             }
             let scope = match role {
@@ -100,43 +105,71 @@ pub async fn run(options: Options) -> Result<()> {
             {
                 bail!("token {name:?} not found; `trireme token list` shows the tokens");
             }
-            revoke(&client, &name).await?;
+            token::revoke(&client, &name).await?;
             println!("token {name} revoked");
         }
     }
     Ok(())
 }
 
-fn print(data: PathBuf) -> Result<()> {
+async fn print(data: PathBuf) -> Result<()> {
     let first = State::load(&data)?
         .and_then(|state| state.servers().next().map(|server| server.data.clone()));
-    let path = first.unwrap_or(data).join("token");
+    let server = first.unwrap_or_else(|| data.clone());
+    let path = server.join("token");
     let token = std::fs::read_to_string(&path).with_context(|| {
         format!(
             "failed to read {} (run this command on a server, as root)",
             path.display()
         )
     })?;
+
+    // The first server publishes its token shortly after it has started.
+    let identity = Directory::at(&server).identity_or_copy().ok().flatten();
+    let is_starting = identity.is_some_and(|identity| identity.bootstrap)
+        && !server.join("token-published").exists();
+    if !is_starting {
+        let checking = tokio::time::timeout(CHECK_TIMEOUT, is_valid(data, &token));
+        match checking
+            .await
+            .context("timed out")
+            .and_then(|result| result)
+        {
+            Ok(true) => {}
+            Ok(false) => bail!(
+                "this server's join token has expired or was revoked; create one with `trireme token create`"
+            ),
+            Err(error) => {
+                eprintln!("warning: failed to check that the token is still valid: {error:#}")
+            }
+        }
+    }
     println!("{}", token.trim());
     Ok(())
 }
 
-async fn tokens(client: &Client) -> Result<Vec<Value>> {
+async fn is_valid(data: PathBuf, text: &str) -> Result<bool> {
+    let own: JoinToken = text.parse()?;
+    let flags = ClusterFlags {
+        data: Some(data),
+        ..ClusterFlags::default()
+    };
+    let is_current = |secret: &Value| {
+        let expiry = TokenRestrictions::of(secret).expires_at;
+        token::is_stored_in(&own, secret) && expiry.is_none_or(|expiry| expiry > Timestamp::now())
+    };
+    Ok(tokens(&flags.client()?).await?.iter().any(is_current))
+}
+
+pub async fn tokens(client: &Client) -> Result<Vec<Value>> {
     let options = ListOptions {
         namespace: Some(NAMESPACE.to_owned()),
+        field_selector: format!("type={SECRET_TYPE}"),
         ..ListOptions::default()
     };
     let mut secrets = client.list(kinds::SECRET, &options).await?.items;
-    secrets.retain(|secret| secret["type"] == SECRET_TYPE);
+    secrets.retain(|secret| secret["metadata"]["deletionTimestamp"].is_null());
     Ok(secrets)
-}
-
-async fn revoke(client: &Client, name: &str) -> Result<()> {
-    let options = DeleteOptions::default();
-    client
-        .delete(kinds::SECRET, NAMESPACE, name, &options)
-        .await?;
-    Ok(())
 }
 
 fn row(token: &Value) -> Vec<String> {

@@ -1,16 +1,21 @@
 //! `trireme certificates etcd`: issues a client certificate for the etcd API.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use trireme_daemon::ETCD_USER_PREFIX;
-use trireme_identity::{CertificateAuthority, Subject};
+use trireme_daemon::{Directory, ETCD_USER_PREFIX, revocation_list};
+use trireme_identity::{CertificateAuthority, Subject, TrustStore};
 
+use crate::connect::ClusterFlags;
+use crate::credentials::explain;
 use crate::local_cluster::state::State;
 
 /// The default lifetime of a certificate.
 pub const DEFAULT_DAYS: u32 = 365;
+/// The command works without a running cluster, so it does not wait long for one.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -25,7 +30,7 @@ pub struct Options {
 }
 
 /// Issues the certificate with the CA in `data`, and prints the paths of the files that it writes.
-pub fn run(options: Options, data: &Path) -> Result<()> {
+pub async fn run(options: Options, data: &Path) -> Result<()> {
     let Options {
         user,
         directory,
@@ -42,7 +47,23 @@ pub fn run(options: Options, data: &Path) -> Result<()> {
 
     write_pem(&directory, "ca", &ca)?;
     write_pem(&directory, &user, &certificate)?;
-    write_pem(&directory, &format!("{user}-key"), &key)
+    write_pem(&directory, &format!("{user}-key"), &key)?;
+
+    if let Err(error) = record(data, certificate).await {
+        eprintln!("warning: `trireme credentials list` will not show the certificate: {error:#}");
+    }
+    Ok(())
+}
+
+async fn record(data: &Path, certificate_pem: String) -> Result<()> {
+    let flags = ClusterFlags {
+        data: Some(data.to_owned()),
+        ..ClusterFlags::default()
+    };
+    let client = flags.client()?;
+    let recording = client.record_certificate(certificate_pem);
+    let recorded = tokio::time::timeout(RECORD_TIMEOUT, recording).await;
+    recorded.context("no server responds")?.map_err(explain)
 }
 
 /// Issues a certificate with the CA in `data`. Returns the CA bundle, the certificate and its key, as PEM.
@@ -73,22 +94,19 @@ fn validate_user(user: &str) -> Result<()> {
 /// Loads the cluster CA from the data directory of a server, or from the first server of a `trireme up` cluster.
 fn load_ca(data: &Path) -> Result<CertificateAuthority> {
     let first_server = State::load(data)?.and_then(|state| state.machines.into_iter().next());
-    let tls_directory = match first_server {
-        Some(server) => server.data.join("tls"),
-        None => data.join("tls"),
-    };
+    let server = first_server.map_or(data.to_owned(), |server| server.data);
+    let directory = Directory::at(&server);
+    let credential = directory.credential("ca")?.with_context(|| {
+        format!(
+            "failed to read ca.pem and ca-key.pem in {}; set --data to the data directory of a server",
+            directory.path("tls").display()
+        )
+    })?;
 
-    let read = |name| {
-        std::fs::read_to_string(tls_directory.join(name)).with_context(|| {
-            format!(
-                "failed to read {name} in {}; set --data to the data directory of a server",
-                tls_directory.display()
-            )
-        })
-    };
-    let certificate = read("ca.pem")?;
-    let key = read("ca-key.pem")?;
-    Ok(CertificateAuthority::from_pem(&certificate, &key)?)
+    let trust = TrustStore::of(&credential.certificate_pem)?;
+    revocation_list::load_file(&directory, revocation_list::FILE, &trust);
+    let ca = CertificateAuthority::from_pem(&credential.certificate_pem, &credential.key_pem)?;
+    Ok(ca.with_epochs_of(trust))
 }
 
 fn write_pem(directory: &Path, name: &str, pem: &str) -> Result<()> {

@@ -18,10 +18,13 @@ pub(super) fn address(node_address: IpAddr) -> Option<String> {
     (api_address.ip() == node_address).then_some(identity.api_address)
 }
 
-/// Returns the service account key, which identifies the server's cluster: it survives CA rotations and forced
-/// recoveries, but not a restore from a backup.
-pub(super) fn cluster_key() -> Option<Vec<u8>> {
-    std::fs::read(Path::new(SERVER_DIRECTORY).join("tls/service-account-key.pem")).ok()
+/// Returns the ID of the server's cluster: it survives key rotations and forced recoveries, but not a restore from a
+/// backup. Release 0.3.0 has recorded the service account key instead, which is the second item.
+pub(super) fn cluster_keys() -> Option<[Vec<u8>; 2]> {
+    let file = Path::new(SERVER_DIRECTORY).join("tls/service-account-key.pem");
+    let text = std::fs::read_to_string(file).ok()?;
+    let id = trireme_daemon::service_account_keys::cluster_id(&text);
+    Some([id.into_bytes(), text.into_bytes()])
 }
 
 /// Returns the token with which the server joined. The node reads the same token from a shared configuration file.

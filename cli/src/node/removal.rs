@@ -27,7 +27,8 @@ pub fn record(data: &Path) -> Result<()> {
         return Ok(());
     }
     let server_token = local_server::join_token().map(|token| token.secret().to_vec());
-    let secrets = [local_server::cluster_key(), server_token];
+    let cluster_id = local_server::cluster_keys().map(|[id, _]| id);
+    let secrets = [cluster_id, server_token];
     write_marker(&directory, secrets.into_iter().flatten())
 }
 
@@ -43,12 +44,12 @@ pub(super) fn forbids_join(directory: &Directory, token: Option<&JoinToken>) -> 
     let Some(marker) = directory.read(MARKER_FILE)? else {
         return Ok(false);
     };
-    let secret = match token {
-        Some(token) => Some(token.secret().to_vec()),
-        None => local_server::cluster_key(),
+    let secrets = match token {
+        Some(token) => Some(vec![token.secret().to_vec()]),
+        None => local_server::cluster_keys().map(Vec::from),
     };
-    let offered = secret.map(|secret| fingerprint(&secret));
-    Ok(offered.is_none_or(|offered| marker.lines().any(|line| line == offered)))
+    let is_listed = |secret: &Vec<u8>| marker.lines().any(|line| line == fingerprint(secret));
+    Ok(secrets.is_none_or(|secrets| secrets.iter().any(is_listed)))
 }
 
 /// Records that the node has joined with `token`, and removes the marker.

@@ -84,6 +84,15 @@ pub struct Deletion {
     pub deleted: bool,
 }
 
+impl std::fmt::Debug for Client {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter
+            .debug_tuple("Client")
+            .field(&self.servers())
+            .finish()
+    }
+}
+
 impl Client {
     /// Returns the configured addresses. For the current addresses, which include discovered members, use
     /// [`Client::known_servers`].

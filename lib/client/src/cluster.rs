@@ -1,9 +1,11 @@
 //! Cluster administration calls: joining, certificate renewal, membership, status, backups and encryption keys.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use tonic::metadata::MetadataMap;
 use trireme_identity::RenewalProof;
 use trireme_proto::raft::membership_client::MembershipClient;
 use trireme_proto::raft::{MembershipView, RejoinReply};
@@ -31,6 +33,48 @@ fn cluster(channel: Channel) -> ClusterClient<Channel> {
     ClusterClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
+/// What a node states about itself when it joins or renews its certificate. It travels as gRPC metadata.
+#[derive(Clone, Default)]
+pub struct NodeClaim {
+    /// A random secret of the machine, in ASCII. The cluster binds the node's name to it.
+    pub password: Option<String>,
+    /// The node's current address.
+    pub address: Option<IpAddr>,
+    /// True if the node must join only a cluster that already knows its password.
+    pub is_returning: bool,
+}
+
+impl NodeClaim {
+    const PASSWORD: &str = "trireme-node-password";
+    const RETURNING: &str = "trireme-node-returning";
+    const ADDRESS: &str = "trireme-node-address";
+
+    /// Reads the claim of a request. Releases up to 0.3.0 send none.
+    pub fn of(metadata: &MetadataMap) -> NodeClaim {
+        let text = |key| metadata.get(key).and_then(|value| value.to_str().ok());
+        NodeClaim {
+            password: text(Self::PASSWORD).map(str::to_owned),
+            address: text(Self::ADDRESS).and_then(|address| address.parse().ok()),
+            is_returning: text(Self::RETURNING).is_some(),
+        }
+    }
+
+    fn attach<T>(&self, mut request: tonic::Request<T>) -> tonic::Request<T> {
+        let address = self.address.map(|address| address.to_string());
+        let returning = self.is_returning.then(|| "true".to_owned());
+        for (key, text) in [
+            (Self::PASSWORD, &self.password),
+            (Self::ADDRESS, &address),
+            (Self::RETURNING, &returning),
+        ] {
+            if let Some(value) = text.as_ref().and_then(|text| text.parse().ok()) {
+                request.metadata_mut().insert(key, value);
+            }
+        }
+        request
+    }
+}
+
 /// Joins a cluster by exchanging a CSR for a certificate. Only servers whose CA matches the hash in `token` are
 /// trusted. The caller does not need to set `request.token`, which is overwritten with `token`.
 ///
@@ -40,6 +84,17 @@ pub fn join<'a>(
     servers: Vec<String>,
     token: &'a JoinToken,
     request: v1::JoinRequest,
+    dialer: Dialer,
+) -> BoxFuture<'a, Result<v1::JoinReply, Error>> {
+    join_node(servers, token, request, NodeClaim::default(), dialer)
+}
+
+/// Like [`join`], for a node that has a password.
+pub fn join_node<'a>(
+    servers: Vec<String>,
+    token: &'a JoinToken,
+    request: v1::JoinRequest,
+    claim: NodeClaim,
     dialer: Dialer,
 ) -> BoxFuture<'a, Result<v1::JoinReply, Error>> {
     Box::pin(async move {
@@ -55,7 +110,7 @@ pub fn join<'a>(
         // Retry the join request if its response is lost. At worst, the server issues a second certificate, which is
         // harmless.
         let joining = servers.call(&operation, Repeat::Safe, |channel, timeout| {
-            let request = with_timeout(message.clone(), timeout);
+            let request = claim.attach(with_timeout(message.clone(), timeout));
             async move { cluster(channel).join(request).await }
         });
         tokio::select! {
@@ -78,6 +133,17 @@ pub fn renew<'a>(
     proof: &'a RenewalProof,
     dialer: Dialer,
 ) -> BoxFuture<'a, Result<String, Error>> {
+    renew_node(servers, tls, proof, NodeClaim::default(), dialer)
+}
+
+/// Like [`renew`], and also enrolls the node's password and updates the address in its certificate.
+pub fn renew_node<'a>(
+    servers: Vec<String>,
+    tls: rustls::ClientConfig,
+    proof: &'a RenewalProof,
+    claim: NodeClaim,
+    dialer: Dialer,
+) -> BoxFuture<'a, Result<String, Error>> {
     Box::pin(async move {
         let servers = Servers::new(servers, tls.into(), dialer, CALL_DEADLINE)?;
         let message = v1::RenewRequest {
@@ -88,7 +154,7 @@ pub fn renew<'a>(
         // Retry the renewal request if its response is lost. At worst, the server issues a second certificate, which is
         // harmless.
         let renewing = servers.call("renew", Repeat::Safe, |channel, timeout| {
-            let request = with_timeout(message.clone(), timeout);
+            let request = claim.attach(with_timeout(message.clone(), timeout));
             async move { cluster(channel).renew(request).await }
         });
         Ok(renewing.await?.certificate_pem)

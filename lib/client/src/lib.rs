@@ -23,6 +23,7 @@ mod clock;
 mod cluster;
 mod config;
 mod connect;
+mod credentials;
 mod error;
 mod event;
 mod heartbeat;
@@ -49,7 +50,7 @@ pub use client::{
 pub use clock::now;
 #[allow(deprecated)]
 pub use cluster::authority;
-pub use cluster::{Backup, ca_bundle, join, renew};
+pub use cluster::{Backup, NodeClaim, ca_bundle, join, join_node, renew, renew_node};
 pub use config::ClientConfig;
 pub use connect::{Dialer, Stream, tcp_dialer};
 pub use error::Error;

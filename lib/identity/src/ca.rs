@@ -5,15 +5,19 @@
 //! Raft port.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
-    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
+    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    PublicKeyData, SanType, SerialNumber,
 };
-use rustls_pki_types::pem::{self, PemObject};
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
-use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::ParsedExtension;
+
+use crate::parse::{AuthorityError, with_first_certificate};
+use crate::trust::TrustStore;
+use crate::{der, key_format, revocation};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Default lifetime of issued certificates.
@@ -23,31 +27,26 @@ const ROOT_LIFETIME: Duration = DAY.saturating_mul(3650);
 /// Certificates are backdated by this much, to tolerate machines whose clock is behind.
 pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
-#[derive(Debug, thiserror::Error)]
-pub enum AuthorityError {
-    #[error("certificate operation failed: {0}")]
-    Certificate(#[from] rcgen::Error),
-    #[error("{what} is not valid PEM: {cause}")]
-    Pem { what: &'static str, cause: String },
-    #[error(
-        "cannot issue a certificate for {address:?}: it is neither an IP address nor a DNS name"
-    )]
-    Address { address: String },
-    #[error("cannot issue a certificate for the unsupported key usage {0:?}")]
-    Usage(String),
-    #[error("invalid certificate: {0}")]
-    Tls(#[from] rustls::Error),
-}
-
 /// A certificate authority: a root certificate and its key. After a CA rotation, its certificate bundle also contains
 /// the previous root certificates. It then also contains cross-signed certificates, in which each previous root signs
 /// its successor.
+#[derive(Clone)]
 pub struct CertificateAuthority {
-    pub(crate) issuer: Issuer<'static, KeyPair>,
+    issuer: Arc<Issuer<'static, KeyPair>>,
+    /// The DER of the CA's subject. The `rcgen` crate drops repeated attributes, such as the `DC` of Active Directory.
+    subject: Vec<u8>,
+    epoch: Epoch,
     certificate_pem: String,
     key_pem: String,
     /// Lifetime of the certificates that this CA issues.
     pub(crate) lifetime: Duration,
+}
+
+/// The source of the [epoch](crate::Revocations) of the certificates that a CA issues.
+#[derive(Clone)]
+enum Epoch {
+    Fixed(u64),
+    Current(Arc<TrustStore>),
 }
 
 /// A certificate chain (leaf first) and its private key, both PEM.
@@ -81,13 +80,29 @@ impl CertificateAuthority {
     /// that the new CA issues includes that cross-signed certificate, so clients that trust only the old CA also accept
     /// it. Certificates that the old CA issued stay valid.
     pub fn rotate(&self, common_name: &str) -> Result<Self, AuthorityError> {
-        let key = KeyPair::generate()?;
-        let parameters = root(common_name);
-        let self_signed = parameters.self_signed(&key)?.pem();
-        let cross_signed = parameters.signed_by(&key, &self.issuer)?.pem();
-        let all = [&self_signed, &cross_signed, &self.certificate_pem].map(|pem| pem.trim_end());
-        let next = Self::from_pem(&(all.join("\n") + "\n"), &key.serialize_pem())?;
-        Ok(next.with_lifetime(self.lifetime))
+        let next = Self::generate(common_name)?;
+        let cross_signed = self.cross_sign(&next)?;
+        let all = [&next.certificate_pem, &cross_signed, &self.certificate_pem];
+        let bundle = all.map(|pem| pem.trim_end()).join("\n") + "\n";
+        Ok(Self::from_pem(&bundle, &next.key_pem)?.with_lifetime(self.lifetime))
+    }
+
+    /// Returns a certificate for the name and key of `other`, with which clients that trust only this CA accept the
+    /// certificates of `other`.
+    pub fn cross_sign(&self, other: &Self) -> Result<String, AuthorityError> {
+        let mut parameters = root("");
+        parameters.use_authority_key_identifier_extension = true;
+        let key_id = with_first_certificate(&other.certificate_pem, |certificate| {
+            let mut extensions = certificate.iter_extensions();
+            extensions.find_map(|extension| match extension.parsed_extension() {
+                ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
+                _ => None,
+            })
+        })?;
+        if let Some(id) = key_id {
+            parameters.key_identifier_method = KeyIdMethod::PreSpecified(id);
+        }
+        self.certify(&parameters, other.issuer.key(), Some(&other.subject))
     }
 
     /// Returns this CA with the previous CAs removed from its bundle. Certificates that the previous CAs issued are
@@ -102,9 +117,14 @@ impl CertificateAuthority {
     }
 
     pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Self, AuthorityError> {
-        let key = KeyPair::from_pem(key_pem)?;
+        let key = key_format::key_pair(key_pem)?;
+        let subject = with_first_certificate(certificate_pem, |certificate| {
+            certificate.subject().as_raw().to_vec()
+        })?;
         Ok(Self {
-            issuer: Issuer::from_ca_cert_pem(certificate_pem, key)?,
+            issuer: Arc::new(Issuer::from_ca_cert_pem(certificate_pem, key)?),
+            subject,
+            epoch: Epoch::Fixed(0),
             certificate_pem: certificate_pem.to_owned(),
             key_pem: key_pem.to_owned(),
             lifetime: CERTIFICATE_LIFETIME,
@@ -115,6 +135,20 @@ impl CertificateAuthority {
     #[must_use]
     pub fn with_lifetime(self, lifetime: Duration) -> Self {
         CertificateAuthority { lifetime, ..self }
+    }
+
+    /// Sets the [epoch](crate::Revocations) of the certificates that this CA issues.
+    #[must_use]
+    pub fn with_epoch(self, epoch: u64) -> Self {
+        let epoch = Epoch::Fixed(epoch);
+        CertificateAuthority { epoch, ..self }
+    }
+
+    /// Gives each certificate the epoch that `trust` requires for its name when it is issued.
+    #[must_use]
+    pub fn with_epochs_of(self, trust: Arc<TrustStore>) -> Self {
+        let epoch = Epoch::Current(trust);
+        CertificateAuthority { epoch, ..self }
     }
 
     pub fn certificate_pem(&self) -> &str {
@@ -138,10 +172,11 @@ impl CertificateAuthority {
     ) -> Result<Credential, AuthorityError> {
         let key = KeyPair::generate()?;
         let mut parameters = leaf(subject, self.lifetime)?;
+        parameters.serial_number = Some(self.serial_number(&subject.common_name)?);
         set_validity_at(&mut parameters, self.lifetime, now);
-        let certificate = parameters.signed_by(&key, &self.issuer)?;
+        let certificate = self.certify(&parameters, &key, None)?;
         Ok(Credential {
-            certificate_pem: self.chain(&certificate.pem()),
+            certificate_pem: self.chain(&certificate),
             key_pem: key.serialize_pem(),
         })
     }
@@ -150,9 +185,9 @@ impl CertificateAuthority {
     /// as its only SAN. It is valid for both client and server authentication.
     pub fn issue_spiffe(&self, uri: &str) -> Result<Credential, AuthorityError> {
         let key = KeyPair::generate()?;
-        let certificate = self.spiffe_params(uri)?.signed_by(&key, &self.issuer)?;
+        let certificate = self.certify(&self.spiffe_params(uri)?, &key, None)?;
         Ok(Credential {
-            certificate_pem: self.chain(&certificate.pem()),
+            certificate_pem: self.chain(&certificate),
             key_pem: key.serialize_pem(),
         })
     }
@@ -160,10 +195,8 @@ impl CertificateAuthority {
     /// Issues a SPIFFE workload certificate for the public key of a CSR. The rest of the CSR is ignored.
     pub fn sign_spiffe(&self, request_pem: &str, uri: &str) -> Result<String, AuthorityError> {
         let request = CertificateSigningRequestParams::from_pem(request_pem)?;
-        let certificate = self
-            .spiffe_params(uri)?
-            .signed_by(&request.public_key, &self.issuer)?;
-        Ok(self.chain(&certificate.pem()))
+        let certificate = self.certify(&self.spiffe_params(uri)?, &request.public_key, None)?;
+        Ok(self.chain(&certificate))
     }
 
     fn spiffe_params(&self, uri: &str) -> Result<CertificateParams, AuthorityError> {
@@ -181,9 +214,36 @@ impl CertificateAuthority {
     /// from the CSR.
     pub fn sign(&self, request_pem: &str, subject: &Subject) -> Result<String, AuthorityError> {
         let request = CertificateSigningRequestParams::from_pem(request_pem)?;
-        let certificate =
-            leaf(subject, self.lifetime)?.signed_by(&request.public_key, &self.issuer)?;
-        Ok(self.chain(&certificate.pem()))
+        let mut parameters = leaf(subject, self.lifetime)?;
+        parameters.serial_number = Some(self.serial_number(&subject.common_name)?);
+        let certificate = self.certify(&parameters, &request.public_key, None)?;
+        Ok(self.chain(&certificate))
+    }
+
+    pub(crate) fn serial_number(&self, name: &str) -> Result<SerialNumber, AuthorityError> {
+        let epoch = match &self.epoch {
+            Epoch::Fixed(epoch) => *epoch,
+            Epoch::Current(trust) => trust.revocations().epoch(name),
+        };
+        Ok(revocation::serial_number(epoch)?.into())
+    }
+
+    /// Signs a certificate and returns it as PEM. `subject` is DER, and replaces the subject in `parameters`.
+    pub(crate) fn certify(
+        &self,
+        parameters: &CertificateParams,
+        key: &impl PublicKeyData,
+        subject: Option<&[u8]>,
+    ) -> Result<String, AuthorityError> {
+        /// The indexes of the fields in `TBSCertificate`.
+        const ISSUER: usize = 3;
+        const SUBJECT: usize = 5;
+
+        let certificate = parameters.signed_by(key, &self.issuer)?;
+        let mut fields = vec![(ISSUER, &self.subject[..])];
+        fields.extend(subject.map(|subject| (SUBJECT, subject)));
+        let signed = der::with_fields(certificate.der(), &fields, self.issuer.key())?;
+        Ok(der::pem("CERTIFICATE", &signed))
     }
 
     pub(crate) fn chain(&self, leaf_pem: &str) -> String {
@@ -203,60 +263,6 @@ pub fn certificate_request() -> Result<(String, String), AuthorityError> {
 /// Generates a private key for signing service account tokens (ES256).
 pub fn signing_key_pem() -> Result<String, AuthorityError> {
     Ok(KeyPair::generate()?.serialize_pem())
-}
-
-pub fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, AuthorityError> {
-    CertificateDer::pem_slice_iter(pem.as_bytes())
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|cause| AuthorityError::Pem {
-            what: "the certificate",
-            cause: describe_pem_error(&cause),
-        })
-}
-
-/// Describes a PEM error without the bytes that its own message lists, which may be part of a private key.
-fn describe_pem_error(error: &pem::Error) -> String {
-    match error {
-        pem::Error::MissingSectionEnd { .. } => {
-            "it is truncated: an END line is missing".to_owned()
-        }
-        pem::Error::IllegalSectionStart { .. } => "a BEGIN line is malformed".to_owned(),
-        other => other.to_string(),
-    }
-}
-
-/// Parses the first certificate in `pem` and passes it to `read`.
-pub(crate) fn with_first_certificate<T>(
-    pem: &str,
-    read: impl FnOnce(&X509Certificate<'_>) -> T,
-) -> Result<T, AuthorityError> {
-    let unreadable = |cause: String| AuthorityError::Pem {
-        what: "the certificate",
-        cause,
-    };
-    let all = certificates(pem)?;
-    let first = all
-        .first()
-        .ok_or_else(|| unreadable("no certificate found".to_owned()))?;
-    let parsed = x509_parser::parse_x509_certificate(first);
-    let (_, parsed) = parsed.map_err(|error| unreadable(error.to_string()))?;
-    Ok(read(&parsed))
-}
-
-/// Returns the common name of a certificate: the user or server that it identifies.
-pub fn subject_common_name(pem: &str) -> Result<String, AuthorityError> {
-    with_first_certificate(pem, |certificate| {
-        let mut names = certificate.subject().iter_common_name();
-        let name = names.next().and_then(|name| name.as_str().ok());
-        name.unwrap_or_default().to_owned()
-    })
-}
-
-pub fn private_key(pem: &str) -> Result<PrivateKeyDer<'static>, AuthorityError> {
-    PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|cause| AuthorityError::Pem {
-        what: "the private key",
-        cause: describe_pem_error(&cause),
-    })
 }
 
 fn name(common_name: &str, organization: Option<&str>) -> DistinguishedName {
@@ -322,6 +328,7 @@ fn set_validity_at(parameters: &mut CertificateParams, lifetime: Duration, now: 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::parse::certificates;
 
     #[test]
     fn signing_ignores_the_csr_subject() -> Result<(), AuthorityError> {

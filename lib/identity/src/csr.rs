@@ -3,13 +3,10 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use rcgen::{
-    CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType,
-    SigningKey, SubjectPublicKeyInfo,
+    CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
+    SanType, SubjectPublicKeyInfo,
 };
-use ring::rand::{SecureRandom, SystemRandom};
 use rustls_pki_types::CertificateSigningRequestDer;
 use rustls_pki_types::pem::PemObject;
 use x509_parser::certification_request::X509CertificationRequest;
@@ -17,7 +14,9 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::AttributeTypeAndValue;
 
-use crate::ca::{AuthorityError, CertificateAuthority, set_validity};
+use crate::ca::{CertificateAuthority, set_validity};
+use crate::der;
+use crate::parse::AuthorityError;
 
 /// How long before its signing a certificate becomes valid. Clients expect the value of Kubernetes' signers.
 const BACKDATE: Duration = Duration::from_secs(300);
@@ -147,7 +146,7 @@ impl CertificateAuthority {
         parameters.use_authority_key_identifier_extension = true;
         parameters.is_ca = IsCa::ExplicitNoCa;
         parameters.subject_alt_names = request.names()?;
-        parameters.serial_number = Some(serial_number()?.into());
+        parameters.serial_number = Some(self.serial_number(&request.common_name)?);
         for usage in usages {
             let extended = match usage.as_str() {
                 "client auth" => ExtendedKeyUsagePurpose::ClientAuth,
@@ -167,116 +166,50 @@ impl CertificateAuthority {
         let lifetime = lifetime.map_or(self.lifetime, |requested| requested.min(self.lifetime));
         set_validity(&mut parameters, lifetime);
         parameters.not_before = parameters.not_after - lifetime - BACKDATE;
-        let certificate = parameters.signed_by(&request.key, &self.issuer)?;
-        let signed = with_subject(certificate.der(), &request.subject, self.issuer.key())?;
-        Ok(pem(&signed))
+        self.certify(&parameters, &request.key, Some(&request.subject))
     }
 }
 
-/// Returns a random serial number. It is not derived from the public key, because it must be unique even if several
-/// certificates are issued for the same key.
-fn serial_number() -> Result<Vec<u8>, AuthorityError> {
-    let mut number = [0; 16];
-    let filled = SystemRandom::new().fill(&mut number);
-    filled.map_err(|_| rcgen::Error::RingUnspecified)?;
-    // Clear the top bit and set the next one, because a DER-encoded serial number must be positive and must not start
-    // with a zero byte.
-    number[0] = (number[0] & 0x7f) | 0x40;
-    Ok(number.to_vec())
-}
+/// Generates a private key and a CSR for a user with any number of groups, and returns them in that order as PEM.
+pub fn user_request(user: &str, groups: &[String]) -> Result<(String, String), AuthorityError> {
+    const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
+    const ORGANIZATION: &[u8] = &[0x55, 0x04, 0x0a];
+    /// Index of the subject in `CertificationRequestInfo`.
+    const SUBJECT: usize = 1;
 
-/// Replaces the subject of a DER certificate and signs the certificate again. The `rcgen` crate writes at most one
-/// organization, so this is how a certificate gets a subject with several.
-fn with_subject(
-    certificate: &[u8],
-    subject: &[u8],
-    key: &impl SigningKey,
-) -> Result<Vec<u8>, AuthorityError> {
-    /// Index of the subject in `TBSCertificate`, after version, serial number, algorithm, issuer and validity.
-    const SUBJECT: usize = 5;
-    let broken = rcgen::Error::CouldNotParseCertificate;
-    let parts = elements(certificate).ok_or_else(|| broken.clone())?;
-    let [tbs, algorithm, _] = parts.as_slice() else {
-        return Err(broken.into());
+    let attribute = |oid: &[u8], value: &str| {
+        let oid = der::element(der::OBJECT_IDENTIFIER, &[oid]);
+        let value = der::element(der::UTF8_STRING, &[value.as_bytes()]);
+        der::element(der::SET, &[&der::element(der::SEQUENCE, &[&oid, &value])])
     };
-    let mut tbs = elements(tbs).ok_or_else(|| broken.clone())?;
-    *tbs.get_mut(SUBJECT).ok_or(broken)? = subject;
-    let tbs = element(SEQUENCE, &tbs);
-    // A DER bit string starts with the number of unused bits in its last byte, which is 0 here.
-    let signature = element(BIT_STRING, &[&[0], &key.sign(&tbs)?]);
-    Ok(element(SEQUENCE, &[&tbs, algorithm, &signature]))
-}
+    let organizations = groups
+        .iter()
+        .flat_map(|group| attribute(ORGANIZATION, group));
+    let organizations: Vec<u8> = organizations.collect();
+    let subject = der::element(
+        der::SEQUENCE,
+        &[&organizations, &attribute(COMMON_NAME, user)],
+    );
 
-/// ASN.1 DER tags of the SEQUENCE and BIT STRING types.
-const SEQUENCE: u8 = 0x30;
-const BIT_STRING: u8 = 0x03;
-
-fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
-    let content = parts.concat();
-    let mut der = vec![tag];
-    match u8::try_from(content.len()) {
-        Ok(short) if short < 0x80 => der.push(short),
-        _ => {
-            let length = content.len().to_be_bytes();
-            let zeros = length.iter().take_while(|byte| **byte == 0).count();
-            der.push(0x80 | (length.len() - zeros) as u8);
-            der.extend_from_slice(&length[zeros..]);
-        }
-    }
-    der.extend(content);
-    der
-}
-
-/// Returns the header length and content length of the first DER element.
-fn sizes(der: &[u8]) -> Option<(usize, usize)> {
-    let first = usize::from(*der.get(1)?);
-    if first < 0x80 {
-        return Some((2, first));
-    }
-    let header = 2 + (first & 0x7f);
-    let length = der.get(2..header)?;
-    let length = length.iter().try_fold(0_usize, |length, byte| {
-        length.checked_mul(256)?.checked_add(usize::from(*byte))
-    });
-    Some((header, length?))
-}
-
-/// Splits a DER sequence into its elements, including their headers.
-fn elements(sequence: &[u8]) -> Option<Vec<&[u8]>> {
-    let (header, length) = sizes(sequence)?;
-    let mut rest = sequence.get(header..header.checked_add(length)?)?;
-    let mut found = Vec::new();
-    while !rest.is_empty() {
-        let (header, length) = sizes(rest)?;
-        let (one, others) = rest.split_at_checked(header.checked_add(length)?)?;
-        found.push(one);
-        rest = others;
-    }
-    Some(found)
-}
-
-fn pem(der: &[u8]) -> String {
-    const LINE: usize = 64;
-    let text = STANDARD.encode(der);
-    let mut pem = "-----BEGIN CERTIFICATE-----\n".to_owned();
-    for (index, character) in text.chars().enumerate() {
-        if index > 0 && index % LINE == 0 {
-            pem.push('\n');
-        }
-        pem.push(character);
-    }
-    pem + "\n-----END CERTIFICATE-----\n"
+    let key = KeyPair::generate()?;
+    let request = CertificateParams::default().serialize_request(&key)?;
+    let request = der::with_fields(request.der(), &[(SUBJECT, &subject)], &key)?;
+    Ok((
+        key.serialize_pem(),
+        der::pem("CERTIFICATE REQUEST", &request),
+    ))
 }
 
 #[cfg(test)]
 mod tests {
+    use crate::der::{BIT_STRING, SEQUENCE, element, elements};
     use std::time::SystemTime;
 
     use rcgen::{DnType, KeyPair};
     use rustls_pki_types::UnixTime;
 
     use super::*;
-    use crate::ca::certificates;
+    use crate::parse::certificates;
     use crate::trust::TrustStore;
     use crate::untrusted_clients::OptionalClientAuth;
     use crate::validity::Validity;

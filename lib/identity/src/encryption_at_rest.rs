@@ -13,7 +13,7 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac::{self, HMAC_SHA256};
 use ring::rand::{SecureRandom, SystemRandom};
 
-use crate::ca::{AuthorityError, private_key};
+use crate::parse::{AuthorityError, private_key};
 
 /// Prefix of every encrypted value. It starts with a NUL byte, so it cannot be confused with the start of JSON or any
 /// other text.

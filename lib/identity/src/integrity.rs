@@ -1,14 +1,16 @@
-//! Integrity checks for stored certificates and keys, which may be truncated, corrupt or from another cluster. No check
-//! depends on the current time.
+//! Integrity checks for stored certificates and keys, which may be truncated, corrupt or from another cluster. Only the
+//! check of a new CA depends on the current time.
 
-use rcgen::KeyPair;
-use ring::digest::{SHA256, digest};
+use std::time::SystemTime;
+
+use rustls_pki_types::CertificateDer;
 use x509_parser::error::X509Error;
 
-use crate::ca::{
-    AuthorityError, CertificateAuthority, Credential, certificates, with_first_certificate,
-};
+use crate::ca::{CertificateAuthority, Credential};
+use crate::key_format::key_pair;
+use crate::parse::{AuthorityError, certificates, with_first_certificate};
 use crate::trust::TrustStore;
+use crate::validity::Validity;
 
 /// The reason that a stored certificate or key cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -21,11 +23,27 @@ pub enum IntegrityError {
     Signature,
     #[error("the certificate chain does not end with the current CA")]
     OtherCa,
+    #[error(
+        "the first certificate is not that of a CA: it needs the basic constraint CA:TRUE, and the key usage \
+         keyCertSign if it has key usages"
+    )]
+    NotCa,
+    #[error("the CA's certificate has expired or is not valid yet")]
+    Misdated,
+    #[error(
+        "the CA or its chain has name constraints, but the cluster needs certificates for names such as \
+         kubernetes.default.svc and localhost; use a CA without them"
+    )]
+    NameConstraints,
+    #[error(
+        "the file of the CA's certificate also contains a private key, which every client would receive"
+    )]
+    KeyInBundle,
 }
 
 /// Checks that `pem` contains a private key that can sign.
 pub fn check_private_key(pem: &str) -> Result<(), IntegrityError> {
-    KeyPair::from_pem(pem).map_err(AuthorityError::from)?;
+    key_pair(pem)?;
     Ok(())
 }
 
@@ -42,13 +60,6 @@ pub fn check_ca_bundle(pem: &str) -> Result<(), IntegrityError> {
     Ok(())
 }
 
-/// Returns the hexadecimal SHA-256 hash of a secret, which identifies the secret without revealing it.
-pub fn fingerprint(secret: &[u8]) -> String {
-    let hash = digest(&SHA256, secret);
-    let digits = hash.as_ref().iter().map(|byte| format!("{byte:02x}"));
-    digits.collect()
-}
-
 /// Returns the public key of the first certificate in `pem`.
 pub fn certificate_public_key(pem: &str) -> Result<Vec<u8>, IntegrityError> {
     Ok(with_first_certificate(pem, |certificate| {
@@ -58,7 +69,7 @@ pub fn certificate_public_key(pem: &str) -> Result<Vec<u8>, IntegrityError> {
 
 /// Returns the public key that belongs to the private key in `pem`.
 pub fn public_key(pem: &str) -> Result<Vec<u8>, IntegrityError> {
-    let key = KeyPair::from_pem(pem).map_err(AuthorityError::from)?;
+    let key = key_pair(pem)?;
     Ok(key.public_key_raw().to_vec())
 }
 
@@ -73,6 +84,34 @@ impl Credential {
 }
 
 impl CertificateAuthority {
+    /// Loads a CA that an operator has provided, after checking that clients will accept its certificates.
+    pub fn provided(credential: &Credential) -> Result<Self, IntegrityError> {
+        let pem = &credential.certificate_pem;
+        if pem.contains("PRIVATE KEY") {
+            return Err(IntegrityError::KeyInBundle);
+        }
+        check_ca_bundle(pem)?;
+        let can_sign = with_first_certificate(pem, |certificate| {
+            let usage = certificate.key_usage().ok().flatten();
+            certificate.is_ca() && usage.is_none_or(|usage| usage.value.key_cert_sign())
+        })?;
+        if !can_sign {
+            return Err(IntegrityError::NotCa);
+        }
+        let is_constrained = |der: &CertificateDer<'_>| {
+            let parsed = x509_parser::parse_x509_certificate(der);
+            parsed.is_ok_and(|(_, ca)| !matches!(ca.name_constraints(), Ok(None)))
+        };
+        if certificates(pem)?.iter().any(is_constrained) {
+            return Err(IntegrityError::NameConstraints);
+        }
+        credential.check_key()?;
+        if !Validity::of(pem)?.contains(SystemTime::now()) {
+            return Err(IntegrityError::Misdated);
+        }
+        Ok(Self::from_pem(pem, &credential.key_pem)?)
+    }
+
     /// Checks that this CA issued `credential`, and that its chain and its key are intact.
     pub fn check_issued(&self, credential: &Credential) -> Result<(), IntegrityError> {
         credential.check_key()?;
@@ -83,11 +122,14 @@ impl CertificateAuthority {
             return Err(IntegrityError::OtherCa);
         }
 
-        let verified = with_first_certificate(self.certificate_pem(), |root| {
-            with_first_certificate(&credential.certificate_pem, |leaf| {
-                leaf.verify_signature(Some(root.public_key()))
-            })
-        })??;
-        verified.map_err(|_| IntegrityError::Signature)
+        check_signed_by(&credential.certificate_pem, self.certificate_pem())
     }
+}
+
+/// Checks that the first certificate in `pem` was signed by the first CA in `bundle_pem`.
+pub fn check_signed_by(pem: &str, bundle_pem: &str) -> Result<(), IntegrityError> {
+    let verified = with_first_certificate(bundle_pem, |root| {
+        with_first_certificate(pem, |leaf| leaf.verify_signature(Some(root.public_key())))
+    })??;
+    verified.map_err(|_| IntegrityError::Signature)
 }

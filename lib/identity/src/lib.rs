@@ -2,7 +2,8 @@
 //!
 //! - A [`ReloadableCertificate`] can be replaced while TLS configurations are using it. [`Validity`] determines when a
 //!   certificate is due for renewal.
-//! - The trusted CAs in a [`TrustStore`] can also be replaced while they are in use.
+//! - The trusted CAs in a [`TrustStore`] can also be replaced while they are in use, and [`Revocations`] can be added.
+//! - A [`GuardedStream`] ends a connection when its client's certificate is no longer valid. Every port uses it.
 //! - A machine renews its certificate with a [`RenewalProof`] that is signed with its current key. This works even
 //!   after the certificate has expired.
 //! - Clients other than the cluster's machines request certificates with a [`Csr`].
@@ -14,36 +15,50 @@
 
 #![forbid(unsafe_code)]
 
+mod bundle;
 mod ca;
 mod csr;
+mod der;
 mod encryption_at_rest;
+mod guard;
 mod integrity;
+mod key_format;
+mod node_verifier;
+mod parse;
 mod reloadable;
 mod renewal_proof;
+mod revocation;
 mod sec1;
 mod trust;
 mod untrusted_clients;
 mod validity;
 
+pub use bundle::{merge_bundles, split_bundle};
 pub use ca::{
-    AuthorityError, CERTIFICATE_LIFETIME, CertificateAuthority, Credential, Subject,
-    certificate_request, certificates, private_key, signing_key_pem, subject_common_name,
+    CERTIFICATE_LIFETIME, CertificateAuthority, Credential, Subject, certificate_request,
+    signing_key_pem,
 };
-pub use csr::{Csr, CsrError};
+pub use csr::{Csr, CsrError, user_request};
 pub use encryption_at_rest::{
     EncryptionError, EncryptionKey, KeyMaterial, derived_material, encryption_key_number,
     new_material,
 };
+pub use guard::{
+    CHECK_INTERVAL, Guard, GuardedStream, MAX_ACCESS_DELAY, VerifiedChain, server_config,
+};
 pub use integrity::{
-    IntegrityError, certificate_public_key, check_ca_bundle, check_private_key, fingerprint,
+    IntegrityError, certificate_public_key, check_ca_bundle, check_private_key, check_signed_by,
     public_key,
 };
+pub use node_verifier::NodeVerifier;
+pub use parse::{AuthorityError, certificates, fingerprint, private_key, subject_common_name};
 #[allow(deprecated)]
 pub use reloadable::Live;
 pub use reloadable::ReloadableCertificate;
 #[allow(deprecated)]
 pub use renewal_proof::Proof;
 pub use renewal_proof::{ProofError, RenewalProof};
+pub use revocation::{CertificateId, Revocations};
 pub use sec1::to_sec1;
 #[allow(deprecated)]
 pub use trust::Trust;

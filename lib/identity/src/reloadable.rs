@@ -9,7 +9,10 @@ use rustls::crypto::ring::default_provider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use crate::ca::{AuthorityError, Credential, certificates, private_key};
+use crate::ca::Credential;
+use crate::parse::{AuthorityError, certificates, private_key};
+use crate::revocation::CertificateId;
+use crate::trust::TrustStore;
 use crate::validity::Validity;
 
 /// The certificate that a process presents on its inbound and outbound connections. Replacing it does not affect open
@@ -50,6 +53,13 @@ impl ReloadableCertificate {
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .1
+    }
+
+    /// Returns true if the certificate is on the revocation list of `trust`.
+    pub fn is_revoked(&self, trust: &TrustStore) -> bool {
+        let key = self.key();
+        let id = key.cert.first().and_then(|leaf| CertificateId::of(leaf));
+        id.is_some_and(|id| trust.revocations().contains(&id))
     }
 
     fn key(&self) -> Arc<CertifiedKey> {

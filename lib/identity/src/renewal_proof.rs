@@ -10,9 +10,8 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::x509::AttributeTypeAndValue;
 
-use crate::ca::{
-    AuthorityError, Credential, Subject, certificate_request, certificates, with_first_certificate,
-};
+use crate::ca::{Credential, Subject, certificate_request};
+use crate::parse::{AuthorityError, certificates, with_first_certificate};
 use crate::untrusted_clients::OptionalClientAuth;
 use crate::validity::Validity;
 

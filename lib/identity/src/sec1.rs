@@ -2,10 +2,10 @@
 //!
 //! The fabric8 client, which Spark, Flink and Jenkins use, takes every key in the format of PKCS #8 for an RSA key.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use rustls_pki_types::pem::PemObject as _;
+
+use crate::der;
 
 /// The DER of a P-256 key in PKCS #8, up to the private key.
 const PKCS8_PREFIX: &[u8] = &[
@@ -21,22 +21,13 @@ const CURVE: &[u8] = &[
     0xa0, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07,
 ];
 const PRIVATE_KEY_BYTES: usize = 32;
-/// The bytes that one line of PEM encodes.
-const LINE_BYTES: usize = 48;
 
 /// Converts a P-256 key that this crate has generated to an `EC PRIVATE KEY`. Other keys are returned unchanged.
 pub fn to_sec1(key_pem: &str) -> String {
-    let Some(der) = sec1_der(key_pem) else {
-        return key_pem.to_owned();
-    };
-    let lines: Vec<String> = der
-        .chunks(LINE_BYTES)
-        .map(|line| STANDARD.encode(line))
-        .collect();
-    format!(
-        "-----BEGIN EC PRIVATE KEY-----\n{}\n-----END EC PRIVATE KEY-----\n",
-        lines.join("\n")
-    )
+    match sec1_der(key_pem) {
+        Some(key) => der::pem("EC PRIVATE KEY", &key),
+        None => key_pem.to_owned(),
+    }
 }
 
 fn sec1_der(key_pem: &str) -> Option<Vec<u8>> {

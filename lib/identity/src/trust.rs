@@ -1,4 +1,4 @@
-//! Trust store: the CA bundle that a process trusts, which can be replaced at run time.
+//! Trust store: the CA bundle that a process trusts and the certificates that it rejects. Both change at run time.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -7,15 +7,22 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::ring::default_provider;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme,
+};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use crate::ca::{AuthorityError, certificates};
+use crate::bundle::without_ancestors;
+use crate::parse::{AuthorityError, certificates};
+use crate::revocation::{CertificateId, Revocations};
 
-/// Verifies server and client certificates. Replacing the CA bundle does not affect open connections.
+/// Verifies server and client certificates. A [`GuardedStream`](crate::GuardedStream) applies later changes to an open
+/// connection.
 #[derive(Debug)]
 pub struct TrustStore {
     current: RwLock<Verifiers>,
+    revocations: RwLock<Arc<Revocations>>,
 }
 
 #[derive(Clone, Debug)]
@@ -27,20 +34,18 @@ struct Verifiers {
 
 impl Verifiers {
     fn of(ca_bundle_pem: &str) -> Result<Verifiers, AuthorityError> {
-        let mut roots = RootCertStore::empty();
-        for certificate in certificates(ca_bundle_pem)? {
-            roots.add(certificate)?;
-        }
-        let roots = Arc::new(roots);
+        let bundle = certificates(ca_bundle_pem)?;
+        let client_roots = root_store(without_ancestors(&bundle))?;
+        let server_roots = root_store(bundle)?;
         let provider = Arc::new(default_provider());
         let to_error =
             |error: rustls::server::VerifierBuilderError| Error::General(error.to_string());
         Ok(Verifiers {
             ca_bundle_pem: ca_bundle_pem.into(),
-            servers: WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
+            servers: WebPkiServerVerifier::builder_with_provider(server_roots, provider.clone())
                 .build()
                 .map_err(to_error)?,
-            clients: WebPkiClientVerifier::builder_with_provider(roots, provider)
+            clients: WebPkiClientVerifier::builder_with_provider(client_roots, provider)
                 .allow_unauthenticated()
                 .build()
                 .map_err(to_error)?,
@@ -48,11 +53,22 @@ impl Verifiers {
     }
 }
 
+fn root_store(certificates: Vec<CertificateDer<'static>>) -> Result<Arc<RootCertStore>, Error> {
+    let mut roots = RootCertStore::empty();
+    for certificate in certificates {
+        roots.add(certificate)?;
+    }
+    Ok(Arc::new(roots))
+}
+
 impl TrustStore {
     /// Creates a trust store from a PEM CA bundle.
     pub fn of(ca_bundle_pem: &str) -> Result<Arc<TrustStore>, AuthorityError> {
         let verifiers = RwLock::new(Verifiers::of(ca_bundle_pem)?);
-        Ok(Arc::new(TrustStore { current: verifiers }))
+        Ok(Arc::new(TrustStore {
+            current: verifiers,
+            revocations: RwLock::default(),
+        }))
     }
 
     /// Replaces the CA bundle. The new bundle is used from the next TLS handshake on.
@@ -65,6 +81,24 @@ impl TrustStore {
     /// Returns the current CA bundle.
     pub fn ca_bundle_pem(&self) -> Arc<str> {
         self.current().ca_bundle_pem
+    }
+
+    /// Adds revocations, and returns true if any was new. None is ever removed, so an outdated source does no harm.
+    pub fn revoke(&self, additional: &Revocations) -> bool {
+        let current = self.revocations.write();
+        let mut current = current.unwrap_or_else(PoisonError::into_inner);
+        Arc::make_mut(&mut current).merge(additional)
+    }
+
+    pub fn revocations(&self) -> Arc<Revocations> {
+        let current = self.revocations.read();
+        current.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Checks that a client's `chain` was issued by a trusted CA, is valid at time `at`, and has not been revoked.
+    pub fn verify_chain(&self, chain: &[CertificateDer<'_>], at: UnixTime) -> Result<(), Error> {
+        let (first, others) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+        self.verify_client_cert(first, others, at).map(drop)
     }
 
     fn current(&self) -> Verifiers {
@@ -133,7 +167,15 @@ impl ClientCertVerifier for TrustStore {
         others: &[CertificateDer<'_>],
         at: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.current().clients.verify_client_cert(first, others, at)
+        let verified = self
+            .current()
+            .clients
+            .verify_client_cert(first, others, at)?;
+        let id = CertificateId::of(first).ok_or(CertificateError::BadEncoding)?;
+        match self.revocations().contains(&id) {
+            true => Err(CertificateError::Revoked.into()),
+            false => Ok(verified),
+        }
     }
 
     fn verify_tls12_signature(

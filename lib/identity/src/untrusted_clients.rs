@@ -26,10 +26,11 @@ impl OptionalClientAuth {
 
     /// Checks that `chain` was issued by a trusted CA and is valid at time `at`.
     pub fn verify_chain(&self, chain: &[CertificateDer<'_>], at: UnixTime) -> Result<(), Error> {
-        let Some((first, others)) = chain.split_first() else {
-            return Err(Error::NoCertificatesPresented);
-        };
-        self.trust.verify_client_cert(first, others, at).map(|_| ())
+        self.trust.verify_chain(chain, at)
+    }
+
+    pub fn trust(&self) -> &Arc<TrustStore> {
+        &self.trust
     }
 
     #[deprecated(since = "0.2.0", note = "renamed to `new`")]

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::ca::{AuthorityError, CLOCK_SKEW, with_first_certificate};
+use crate::ca::CLOCK_SKEW;
+use crate::parse::{AuthorityError, with_first_certificate};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {

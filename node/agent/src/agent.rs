@@ -3,7 +3,6 @@
 use crate::config::AgentConfig;
 use crate::context::object_cache::ObjectCache;
 use crate::context::pod_index::PodIndexWriter;
-use crate::context::token::Tokens;
 use crate::context::{NodeContext, events};
 use crate::devices::dra::{Claims, DraManager};
 use crate::devices::{self, DeviceManager, Devices};
@@ -89,6 +88,7 @@ pub(crate) async fn run(
         .map_err(|error| AgentError::Tls(error.to_string()))?;
     let client = ClientConfig::new(config.servers.clone(), tls, "kubelet");
     let client = Client::with_known_servers(client, config.known_servers.clone())?;
+    config.client.send_replace(Some(client.clone()));
     let serving_tls = kubelet_api::tls(&config)?;
     let listener = tokio::net::TcpListener::bind(config.listen)
         .await
@@ -149,7 +149,7 @@ pub(crate) async fn run(
     let volumes = Arc::new(VolumeManager {
         context: context.clone(),
         pods: pods.clone(),
-        drivers: Drivers::new(context.client.clone()),
+        drivers: Drivers::new(context.tokens()),
         dra: dra.clone(),
     });
     let network = Arc::new(NodeNetwork::new(
@@ -172,7 +172,7 @@ pub(crate) async fn run(
         dra: dra.clone(),
         volumes: volumes.clone(),
         references,
-        tokens: Tokens::new(context.client.clone()),
+        tokens: context.tokens(),
         users: UserNamespaces::new(&context.config, &records),
         mounts: Default::default(),
         starts: Semaphore::new(cpus * STARTS_PER_CPU),
@@ -306,7 +306,7 @@ pub(crate) async fn run(
         pod_manager.clone(),
         reference_changes,
     ))));
-    let token_checks = volume_refresh::renew_misdated_tokens(pod_manager.clone());
+    let token_checks = volume_refresh::renew_stale_tokens(pod_manager.clone());
     tasks.spawn(until_shutdown(Box::pin(token_checks)));
     let context = &pod_manager.context;
     tasks.spawn(dispatcher::run(

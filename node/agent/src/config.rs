@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
+use trireme_client::Client;
 use trireme_client::KnownServers;
 use trireme_identity::{ReloadableCertificate, TrustStore};
 use trireme_model::cidr::IpRange;
@@ -41,6 +42,10 @@ pub struct AgentConfig {
     pub known_servers: watch::Sender<KnownServers>,
     /// The cluster's CA bundle, used to verify API servers and the clients of the kubelet API (port 10250).
     pub trust: Arc<TrustStore>,
+    /// Receives the agent's client, so that the caller can renew the credentials over the same connection.
+    pub client: watch::Sender<Option<Client>>,
+    /// The ID of the key that signs service account tokens, or empty if it is not known. Other tokens are renewed.
+    pub token_key_id: watch::Sender<String>,
     /// Notified once the agent has started.
     pub ready: Arc<Notify>,
     /// The node's client and serving certificate: `CN=system:node:<name>, O=system:nodes`.
@@ -161,6 +166,8 @@ impl AgentConfig {
             servers: Vec::new(),
             known_servers: watch::Sender::default(),
             trust,
+            client: watch::Sender::default(),
+            token_key_id: watch::Sender::default(),
             ready: Arc::default(),
             identity,
             listen: match internal_ip {

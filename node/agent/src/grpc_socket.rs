@@ -152,7 +152,7 @@ async fn serve_connection(handler: Handler, stream: UnixStream) {
     };
     let stream: trireme_http_codec::Stream = Box::new(stream);
     let transport = Transport::new(stream, Default::default());
-    let respond = |head, body| respond(handler.clone(), head, body);
+    let respond = |head, body, _| respond(handler.clone(), head, body);
     if let Err(error) = h2::server::serve(transport, config, respond).await {
         tracing::debug!(%error, "a local gRPC connection failed");
     }

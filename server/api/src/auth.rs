@@ -6,3 +6,4 @@ pub(crate) mod authorize;
 mod impersonate;
 pub(crate) mod oidc;
 pub(crate) mod token;
+pub(crate) mod token_session;

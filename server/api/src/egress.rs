@@ -21,14 +21,22 @@ pub(crate) struct Egress {
     store: Store,
     /// The mTLS configuration for connections to node agents.
     node_tls: Arc<rustls::ClientConfig>,
+    /// True if the common name in the certificate of a node agent must be that of its node.
+    checks_node_names: bool,
     node_dialer: Dialer,
 }
 
 impl Egress {
-    pub fn new(store: Store, node_tls: Arc<rustls::ClientConfig>, node_dialer: Dialer) -> Egress {
+    pub fn new(
+        store: Store,
+        node_tls: Arc<rustls::ClientConfig>,
+        node_dialer: Dialer,
+        checks_node_names: bool,
+    ) -> Egress {
         Egress {
             store,
             node_tls,
+            checks_node_names,
             node_dialer,
         }
     }

@@ -47,12 +47,11 @@ mod server;
 mod storage;
 
 pub use admission::{DecisionScope, ExternalPlugin, ExternalPlugins, Operation, Review};
-pub use auth::authenticate::MeshToken;
 pub use auth::authorize::{InvalidAuthorizationConfig, validate_authorization_config};
 pub use config::ConfigError;
 pub use config::Limits;
 pub use endpoints::grpc::{GrpcServices, LocalClient, LocalVerb, LocalWrite};
-pub use filters::audit::{Audit, AuditLog};
+pub use filters::audit::{Audit, AuditLog, annotate_audit_event};
 pub use request::identity::{ETCD_USER_PREFIX, Identity, MASTERS, NODES};
 pub use request::offload::{BlockingPool, Executor};
 pub use request::respond::{Body, BodyError};
@@ -61,3 +60,4 @@ pub use server::config::ApiConfig;
 pub use server::permission::Permission;
 pub use server::secret_access::SecretAccess;
 pub use server::serve::{Listener, Port, serve};
+pub use storage::revocation;

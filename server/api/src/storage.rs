@@ -5,5 +5,6 @@ pub(crate) mod document;
 pub(crate) mod network_view;
 mod node_topology;
 pub(crate) mod quorum_monitor;
+pub mod revocation;
 pub(crate) mod store;
 pub(crate) mod watch_index;

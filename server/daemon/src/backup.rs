@@ -20,31 +20,52 @@ pub use file::{Backup, Header};
 pub use restore::{Restore, restore};
 pub use s3::{Addressing, Bucket, BucketOptions, S3Error, TransferOptions};
 pub use schedule::Schedule;
-pub(crate) use schedule::cluster_id;
 pub(crate) use stream::{BackupStream, send};
 
 use std::io::{self, Write};
+use std::sync::Arc;
 
 use jiff::Timestamp;
 use trireme_raft::Replica;
 
 use crate::directory::Identity;
-use crate::secrets::ENCRYPTION_CLUSTER_VERSION;
 use crate::secrets::root::Root;
+use crate::secrets::{ENCRYPTION_CLUSTER_VERSION, Keyring};
+
+/// Provides the root key for the header of a backup. A rotation can change it at any time.
+#[derive(Clone)]
+pub(crate) struct KeySource {
+    pub keyring: Arc<Keyring>,
+    /// True if the header must only name the key.
+    pub without_key: bool,
+}
+
+impl KeySource {
+    fn root_of(&self, view: &dyn trireme_state::View) -> io::Result<Root> {
+        let mut root = Root::of(&self.keyring.root_of(view).map_err(io::Error::other)?);
+        if self.without_key {
+            root.key.clear();
+        }
+        Ok(root)
+    }
+}
 
 /// Writes a backup of the replica's applied state. If the caller has performed a read barrier first, the backup
 /// includes all writes that were acknowledged before the barrier.
 pub(crate) fn write(
     replica: &Replica,
     identity: &Identity,
-    root: &Root,
+    keys: &KeySource,
     scheduled_by: &str,
     out: &mut dyn Write,
 ) -> io::Result<Header> {
     let mut written = Err(io::Error::other(
         "failed to read the local replica's state for the backup",
     ));
-    replica.with_state(&mut |view| written = write_view(view, identity, root, scheduled_by, out));
+    replica.with_state(&mut |view| {
+        let root = keys.root_of(view);
+        written = root.and_then(|root| write_view(view, identity, &root, scheduled_by, out));
+    });
     written
 }
 

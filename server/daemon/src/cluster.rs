@@ -1,39 +1,33 @@
 //! The `trireme.v1.Cluster` gRPC service: joining, Raft membership, certificate renewal, CA rotation, backups and
 //! server health.
 
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
+mod join;
 
-use jiff::Timestamp;
+use std::sync::Arc;
+
 use tonic::{Request, Response, Status};
 use trireme_api::Permission;
-use trireme_client::JoinToken;
-use trireme_identity::{
-    CertificateAuthority, Credential, OptionalClientAuth, RenewalProof, Subject,
-};
+use trireme_client::NodeClaim;
+use trireme_identity::{Credential, RenewalProof};
 use trireme_proto::v1::cluster_server::Cluster;
 use trireme_proto::v1::{
     AddServerReply, AddServerRequest, AuthorityReply, AuthorityRequest, BackupRequest, JoinReply,
     JoinRequest, RemoveServerReply, RemoveServerRequest, RenewReply, RenewRequest,
     RotateSecretsReply, RotateSecretsRequest, SecretsReply, SecretsRequest, SetAuthorityReply,
-    SetAuthorityRequest, StatusReply, StatusRequest, join_request,
+    SetAuthorityRequest, StatusReply, StatusRequest,
 };
-use trireme_raft::{Member, Replica};
+use trireme_raft::Replica;
 
-use crate::backup;
+use crate::access::members;
 use crate::credentials::Credentials;
-use crate::directory::{Directory, Identity as ServerIdentity, TOKEN_PUBLISHED};
+use crate::directory::{Directory, Identity as ServerIdentity};
 use crate::membership::MembershipChanges;
 use crate::peers::Peers;
-use crate::secrets::{ENCRYPTION_CLUSTER_VERSION, Keyring, root};
-use crate::server_certificates::serving_addresses;
+use crate::rotation::Rotator;
+use crate::secrets::Keyring;
 use crate::status::{LocalStatus, StatusCollector};
-use crate::token::{self as tokens, TokenRejection, TokenScope};
-use crate::{dual_stack_cidr, renewal};
-
-/// A witness cannot renew its certificate, so the certificate lasts as long as a peer CA does.
-const WITNESS_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
+use crate::token::{self, TokenIndex};
+use crate::{backup, renewal};
 
 /// The implementation of the `trireme.v1.Cluster` gRPC service. It holds the cluster settings and keys that are given
 /// to joining machines.
@@ -43,9 +37,9 @@ pub struct ClusterService {
     pub replica: Arc<Replica>,
     pub changes: Arc<MembershipChanges>,
     pub credentials: Arc<Credentials>,
-    pub client_auth: Arc<OptionalClientAuth>,
+    pub rotator: Arc<Rotator>,
+    pub tokens: Arc<TokenIndex>,
     pub keyring: Arc<Keyring>,
-    pub service_account_key_pem: String,
     pub peers: Peers,
     pub local_status: LocalStatus,
 }
@@ -53,122 +47,8 @@ pub struct ClusterService {
 #[tonic::async_trait]
 impl Cluster for ClusterService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        let request = request.into_inner();
-        let token: JoinToken = request
-            .token
-            .parse()
-            .map_err(|error| Status::unauthenticated(format!("{error}")))?;
-        self.replica
-            .read_barrier()
-            .await
-            .map_err(|error| Status::unavailable(error.to_string()))?;
-
-        let restrictions =
-            tokens::find_restrictions(&self.replica, &token, self.identity.restored_revision)
-                .map_err(|error| Status::internal(error.to_string()))?;
-        if restrictions.is_none() && self.awaits_publication(&token) {
-            return Err(Status::unavailable(
-                "the cluster is still starting and has not published its join token yet; try again",
-            ));
-        }
-
-        let for_server = request.role() == join_request::Role::Server;
-        let scope = restrictions.as_ref().map(|restrictions| restrictions.scope);
-        restrictions
-            .ok_or(TokenRejection::Unknown)
-            .and_then(|restrictions| restrictions.allow(for_server, Timestamp::now()))
-            .map_err(|rejection| Status::unauthenticated(rejection.to_string()))?;
-        check_name(&request.name)?;
-        if let Some(address) = request
-            .addresses
-            .iter()
-            .find_map(|address| address.parse().ok())
-        {
-            dual_stack_cidr::check_address(&self.identity.cluster_cidr, address, for_server)
-                .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        }
-
-        let ca = self.credentials.ca();
-        let peer_ca = &self.credentials.peer_ca;
-        let sign = |ca: &CertificateAuthority, pem: &str, subject: &Subject| {
-            ca.sign(pem, subject).map_err(|error| {
-                Status::invalid_argument(format!("invalid certificate request: {error}"))
-            })
-        };
-        let mut reply = JoinReply {
-            ca_pem: ca.certificate_pem().to_owned(),
-            servers: self.changes.servers(),
-            service_cidr: self.identity.service_cidr.clone(),
-            cluster_cidr: self.identity.cluster_cidr.clone(),
-            ipv6: self.identity.ipv6.clone(),
-            cluster_domain: self.identity.cluster_domain.clone(),
-            cluster_dns: self.identity.cluster_dns.clone(),
-            ..JoinReply::default()
-        };
-        match request.role() {
-            join_request::Role::Node => {
-                self.check_node_name_available(&request)?;
-                let subject = Subject {
-                    common_name: format!("system:node:{}", request.name),
-                    organization: Some("system:nodes".to_owned()),
-                    addresses: addresses(&request),
-                };
-                reply.certificate_pem = sign(&ca, &request.certificate_request_pem, &subject)?;
-            }
-            join_request::Role::Server if scope == Some(TokenScope::Witnesses) => {
-                self.check_witness_can_join(&request)?;
-                let peer = Subject {
-                    common_name: request.name.clone(),
-                    organization: None,
-                    addresses: addresses(&request),
-                };
-                let ca =
-                    CertificateAuthority::from_pem(peer_ca.certificate_pem(), peer_ca.key_pem());
-                let ca = ca.map_err(|error| Status::internal(error.to_string()))?;
-                let ca = ca.with_lifetime(WITNESS_CERTIFICATE_LIFETIME);
-                reply.peer_certificate_pem =
-                    sign(&ca, &request.peer_certificate_request_pem, &peer)?;
-                reply.peer_ca_pem = peer_ca.certificate_pem().to_owned();
-                reply.server_id = trireme_raft::repair::new_server_id();
-            }
-            join_request::Role::Server => {
-                let subject = Subject {
-                    common_name: format!("system:server:{}", request.name),
-                    organization: Some("system:masters".to_owned()),
-                    addresses: serving_addresses(&self.identity, &addresses(&request)),
-                };
-                reply.certificate_pem = sign(&ca, &request.certificate_request_pem, &subject)?;
-                let peer = Subject {
-                    common_name: request.name.clone(),
-                    organization: None,
-                    addresses: addresses(&request),
-                };
-                reply.peer_certificate_pem =
-                    sign(peer_ca, &request.peer_certificate_request_pem, &peer)?;
-                reply.peer_ca_pem = peer_ca.certificate_pem().to_owned();
-                reply.ca_key_pem = ca.key_pem().to_owned();
-                reply.peer_ca_key_pem = peer_ca.key_pem().to_owned();
-                reply.service_account_key_pem = self.service_account_key_pem.clone();
-                let secrets_key = self.directory.read(root::FILE);
-                let secrets_key =
-                    secrets_key.map_err(|error| Status::internal(error.to_string()))?;
-                reply.secrets_key = secrets_key.unwrap_or_default();
-                // A server whose data was wiped must rejoin under a new ID, because it has lost the record of its Raft
-                // votes.
-                reply.server_id = trireme_raft::repair::new_server_id();
-            }
-            join_request::Role::Unspecified => {
-                return Err(Status::invalid_argument(
-                    "invalid join request: the role must be SERVER or NODE",
-                ));
-            }
-        }
-
-        tracing::info!(
-            name = request.name,
-            role = request.role().as_str_name(),
-            "joined"
-        );
+        let claim = NodeClaim::of(request.metadata());
+        let reply = self.admit(request.into_inner(), claim).await?;
         Ok(Response::new(reply))
     }
 
@@ -189,24 +69,22 @@ impl Cluster for ClusterService {
         request: Request<RemoveServerRequest>,
     ) -> Result<Response<RemoveServerReply>, Status> {
         Permission::RemoveServer.require(&request).await?;
+        // The leader revokes the peer certificate of a recorded member once it is gone.
+        members::reconcile(&self.replica, &self.rotator.cluster).await?;
         let servers = self.changes.remove(request.into_inner().id).await?;
         Ok(Response::new(RemoveServerReply { servers }))
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewReply>, Status> {
+        let claim = NodeClaim::of(request.metadata());
         let request = request.into_inner();
         let proof = RenewalProof {
             certificate_pem: request.certificate_pem,
             request_pem: request.certificate_request_pem,
             signature: request.signature.into(),
         };
-        let certificate_pem = renewal::renew(
-            &self.replica,
-            &self.credentials.ca(),
-            &self.client_auth,
-            &proof,
-        )
-        .await?;
+        let certificate_pem =
+            renewal::renew(&self.replica, &self.credentials, &proof, claim).await?;
         Ok(Response::new(RenewReply { certificate_pem }))
     }
 
@@ -228,8 +106,13 @@ impl Cluster for ClusterService {
             certificate_pem: ca_pem,
             key_pem: ca_key_pem,
         };
-        let done = self.credentials.rotate_ca(&next);
-        done.map_err(|error| Status::internal(format!("{error:#}")))?;
+        let internal = |error| Status::internal(format!("{error:#}"));
+        self.rotator.forget_cluster_ca().await?;
+        if next.key_pem != self.credentials.ca().key_pem() {
+            let revoking = token::revoke_by_scope(&self.rotator.client, &self.replica, |_| true);
+            revoking.await.map_err(internal)?;
+        }
+        self.credentials.rotate_ca(&next).map_err(internal)?;
         Ok(Response::new(SetAuthorityReply {}))
     }
 
@@ -243,8 +126,11 @@ impl Cluster for ClusterService {
         let without_key = request.into_inner().without_key;
         let barrier = self.replica.read_barrier().await;
         barrier.map_err(|error| Status::unavailable(error.to_string()))?;
-        let root = self.keyring.root(without_key);
-        let parts = backup::send(self.replica.clone(), self.identity.clone(), root);
+        let keys = backup::KeySource {
+            keyring: self.keyring.clone(),
+            without_key,
+        };
+        let parts = backup::send(self.replica.clone(), self.identity.clone(), keys);
         Ok(Response::new(parts))
     }
 
@@ -282,77 +168,8 @@ impl Cluster for ClusterService {
     }
 }
 
-impl ClusterService {
-    /// Returns true if `token` is the join token in this server's data directory and the leader has not published that
-    /// token to the cluster yet.
-    fn awaits_publication(&self, token: &JoinToken) -> bool {
-        let local = self.directory.read("token").ok().flatten();
-        let published = self.directory.read(TOKEN_PUBLISHED).ok().flatten();
-        published.is_none() && local.and_then(|local| local.parse().ok()).as_ref() == Some(token)
-    }
-
-    /// Rejects a witness that could read Secrets in its store, or that would take the place of another member.
-    fn check_witness_can_join(&self, request: &JoinRequest) -> Result<(), Status> {
-        let is_encrypted = self.replica.cluster_version() >= ENCRYPTION_CLUSTER_VERSION
-            && self.keyring.encryption_status()?.outdated == 0;
-        if !is_encrypted {
-            return Err(Status::unavailable(
-                "a witness can join only when all Secrets are encrypted; see `trireme secrets status`",
-            ));
-        }
-
-        let name = &request.name;
-        let members = self.replica.status().members;
-        let is_same_witness = |member: &Member| {
-            let address = member.peer_address.parse::<SocketAddr>();
-            member.is_witness()
-                && address
-                    .is_ok_and(|address| request.addresses.contains(&address.ip().to_string()))
-        };
-        match members
-            .values()
-            .find(|member| member.name == *name && !is_same_witness(member))
-        {
-            Some(member) => Err(Status::already_exists(format!(
-                "a server named {name} exists at {}; choose another name, or remove it first with `trireme member \
-                 remove {name}`",
-                member.peer_address
-            ))),
-            None => Ok(()),
-        }
-    }
-
-    /// Rejects a join if a Ready node has the same name as the joining machine but a different address. In all other
-    /// cases the joining machine takes over any existing Node object of that name, so that a reinstalled machine can
-    /// rejoin.
-    fn check_node_name_available(&self, request: &JoinRequest) -> Result<(), Status> {
-        let node = renewal::node(&self.replica, &request.name)?.unwrap_or_default();
-        let entry = |list: &str, kind: &str, field: &str| {
-            let all = node["status"][list].as_array()?;
-            let found = all.iter().find(|entry| entry["type"] == kind)?;
-            found[field].as_str().map(str::to_owned)
-        };
-        let is_ready = entry("conditions", "Ready", "status").as_deref() == Some("True");
-        match entry("addresses", "InternalIP", "address") {
-            Some(address) if is_ready && !request.addresses.contains(&address) => {
-                let name = &request.name;
-                Err(Status::already_exists(format!(
-                    "a node named {name} is running at {address}; choose another --name, or stop that node first"
-                )))
-            }
-            _ => Ok(()),
-        }
-    }
-}
-
-fn addresses(request: &JoinRequest) -> Vec<String> {
-    let mut addresses = request.addresses.clone();
-    addresses.push(request.name.clone());
-    addresses
-}
-
 /// Checks that `name` is a DNS-1123 subdomain, because it is used in certificate subjects and object names.
-fn check_name(name: &str) -> Result<(), Status> {
+pub fn check_name(name: &str) -> Result<(), Status> {
     let valid = !name.is_empty()
         && name.len() <= 63
         && name.bytes().all(|byte| {

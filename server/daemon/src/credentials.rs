@@ -18,14 +18,16 @@ use anyhow::Result;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trireme_identity::{
-    CertificateAuthority, Credential, ReloadableCertificate, Subject, TrustStore, Validity,
+    CertificateAuthority, CertificateId, Credential, ReloadableCertificate, Subject, TrustStore,
+    Validity,
 };
 
+use crate::access::revocation_list;
 use crate::directory::{Directory, Identity};
 use crate::endpoint::{NAMES_FILE, StableEndpoint};
-use crate::kubeconfig::with_endpoint;
+use crate::kubeconfig::{ADMIN_USER, with_endpoint};
 use crate::server_certificates::{peer_subject, server_subject};
-pub use files::{SERVICE_ACCOUNT_KEY, digest_of, key_digest, next_key_file, replace_ca, required};
+pub use files::{SERVICE_ACCOUNT_KEY, digest_of, key_digest, required};
 use files::{load_ca, load_leaf};
 
 /// Interval between comparisons of the certificates' dates with the clock, which read no file. It bounds the delay
@@ -38,12 +40,14 @@ const KUBECONFIG: &str = "kubeconfig";
 pub struct Credentials {
     pub directory: Directory,
     pub identity: Identity,
-    pub peer_ca: Arc<CertificateAuthority>,
+    peer_ca: RwLock<Arc<CertificateAuthority>>,
+    /// The CAs and the revocations of the Raft port.
+    pub peer_trust: Arc<TrustStore>,
     /// The CAs that this server trusts. It uses them to verify its API clients, and to verify other servers when it
     /// calls their APIs.
     pub trust: Arc<TrustStore>,
     ca: RwLock<Arc<CertificateAuthority>>,
-    /// Number of CA rotations since startup.
+    /// Number of changes to the cluster CA and the service account key since startup.
     ca_rotations: watch::Sender<u64>,
     /// The certificate that this server presents to its API clients, and also as a client certificate when it calls the
     /// APIs of other servers.
@@ -52,9 +56,9 @@ pub struct Credentials {
     pub peer: Arc<ReloadableCertificate>,
     lifetime: Duration,
     endpoint: StableEndpoint,
-    /// The validity of the certificate in the kubeconfig, or `None` until the kubeconfig has been written. The lock is
+    /// The certificate in the kubeconfig, or `None` until the kubeconfig has been written. The lock is
     /// held while any credential is written, so that a renewal cannot interleave with a CA rotation.
-    admin: Mutex<Option<Validity>>,
+    admin: Mutex<Option<String>>,
 }
 
 impl Credentials {
@@ -67,8 +71,15 @@ impl Credentials {
         address_changed: bool,
         endpoint: &StableEndpoint,
     ) -> Result<Credentials> {
-        let ca = Arc::new(load_ca(directory, "ca")?.with_lifetime(lifetime));
-        let peer_ca = Arc::new(load_ca(directory, "peer-ca")?.with_lifetime(lifetime));
+        let ca = load_ca(directory, "ca")?.with_lifetime(lifetime);
+        let trust = TrustStore::of(ca.certificate_pem())?;
+        revocation_list::load_file(directory, revocation_list::FILE, &trust);
+        let ca = Arc::new(ca.with_epochs_of(trust.clone()));
+
+        let peer_ca = load_ca(directory, "peer-ca")?.with_lifetime(lifetime);
+        let peer_trust = TrustStore::of(peer_ca.certificate_pem())?;
+        revocation_list::load_file(directory, revocation_list::PEER_FILE, &peer_trust);
+        let peer_ca = Arc::new(peer_ca.with_epoch(identity.peer_epoch));
 
         let names = endpoint.names();
         let names_text = names.join("\n");
@@ -90,14 +101,15 @@ impl Credentials {
         }
 
         Ok(Credentials {
-            trust: TrustStore::of(ca.certificate_pem())?,
+            trust,
+            peer_trust,
             ca: RwLock::new(ca),
             ca_rotations: watch::Sender::new(0),
             server,
             peer,
             directory: directory.clone(),
             identity: identity.clone(),
-            peer_ca,
+            peer_ca: RwLock::new(peer_ca),
             lifetime,
             endpoint: endpoint.clone(),
             admin: Mutex::new(None),
@@ -110,7 +122,27 @@ impl Credentials {
         ca.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns a receiver that is notified of each CA rotation.
+    pub fn peer_ca(&self) -> Arc<CertificateAuthority> {
+        let ca = self.peer_ca.read();
+        ca.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the names and addresses in the serving certificate.
+    pub fn serving_names(&self) -> Vec<String> {
+        server_subject(&self.identity, &self.endpoint.names()).addresses
+    }
+
+    /// Returns the certificate in the kubeconfig, as PEM.
+    pub fn admin_certificate(&self) -> Option<String> {
+        self.lock_admin().clone()
+    }
+
+    /// Notifies the receivers of [`ca_rotations`](Self::ca_rotations).
+    pub fn announce_rotation(&self) {
+        self.ca_rotations.send_modify(|count| *count += 1);
+    }
+
+    /// Returns a receiver that is notified when the cluster CA or the service account key changes.
     pub fn ca_rotations(&self) -> watch::Receiver<u64> {
         self.ca_rotations.subscribe()
     }
@@ -118,9 +150,10 @@ impl Credentials {
     /// Switches to a new signing CA, and reissues this server's certificates with it.
     pub fn rotate_ca(&self, ca: &Credential) -> Result<()> {
         let next = CertificateAuthority::from_pem(&ca.certificate_pem, &ca.key_pem)?;
-        let next = Arc::new(next.with_lifetime(self.lifetime));
+        let next = next.with_lifetime(self.lifetime);
+        let next = Arc::new(next.with_epochs_of(self.trust.clone()));
         let mut admin = self.lock_admin();
-        replace_ca(&self.directory, "ca", ca)?;
+        self.directory.replace_credential("ca", ca)?;
         // Trust the new CA before issuing any certificate from it.
         self.trust.replace(next.certificate_pem())?;
         *self.ca.write().unwrap_or_else(PoisonError::into_inner) = next.clone();
@@ -129,9 +162,22 @@ impl Credentials {
         let server = Leaf::server(&next, &self.identity, &self.endpoint.names());
         self.server.replace(&server.issue(&self.directory, now)?)?;
         *admin = Some(self.refresh_kubeconfig(now)?);
-        self.ca_rotations.send_modify(|count| *count += 1);
-        tracing::info!("rotated the cluster CA");
+        self.announce_rotation();
         Ok(())
+    }
+
+    /// Switches to a new peer CA, and reissues this server's peer certificate with it.
+    pub fn replace_peer_ca(&self, ca: &Credential) -> Result<()> {
+        let next = CertificateAuthority::from_pem(&ca.certificate_pem, &ca.key_pem)?;
+        let next = next.with_lifetime(self.lifetime);
+        let next = Arc::new(next.with_epoch(self.identity.peer_epoch));
+        let _writing = self.lock_admin();
+        self.directory.replace_credential("peer-ca", ca)?;
+        self.peer_trust.replace(next.certificate_pem())?;
+        *self.peer_ca.write().unwrap_or_else(PoisonError::into_inner) = next.clone();
+
+        let issued = Leaf::peer(&next, &self.identity).issue(&self.directory, SystemTime::now())?;
+        Ok(self.peer.replace(&issued)?)
     }
 
     /// Renews certificates when they are due or the clock has been corrected, until shutdown.
@@ -158,15 +204,20 @@ impl Credentials {
     fn renew(&self, now: SystemTime) -> Result<()> {
         let mut admin = self.lock_admin();
         if self.peer.validity().needs_renewal(now) {
-            let leaf = Leaf::peer(&self.peer_ca, &self.identity);
+            let ca = self.peer_ca();
+            let leaf = Leaf::peer(&ca, &self.identity);
             self.peer.replace(&leaf.issue(&self.directory, now)?)?;
         }
-        if self.server.validity().needs_renewal(now) {
+        if self.server.validity().needs_renewal(now) || self.server.is_revoked(&self.trust) {
             let ca = self.ca();
             let leaf = Leaf::server(&ca, &self.identity, &self.endpoint.names());
             self.server.replace(&leaf.issue(&self.directory, now)?)?;
         }
-        if admin.is_some_and(|validity| validity.needs_renewal(now)) {
+        let is_due = |pem: &str| Validity::of(pem).is_ok_and(|period| period.needs_renewal(now));
+        if admin
+            .as_deref()
+            .is_some_and(|pem| is_due(pem) || self.is_revoked(pem))
+        {
             *admin = Some(self.refresh_kubeconfig(now)?);
         }
         Ok(())
@@ -180,11 +231,16 @@ impl Credentials {
         Ok(())
     }
 
-    /// Brings the kubeconfig up to date, and returns the validity of its client certificate.
-    fn refresh_kubeconfig(&self, now: SystemTime) -> Result<Validity> {
+    /// Brings the kubeconfig up to date, and returns its client certificate.
+    fn refresh_kubeconfig(&self, now: SystemTime) -> Result<String> {
         let ca = self.ca();
-        let admin = Leaf::admin(&ca).load_or_issue(&self.directory, self.lifetime, now)?;
+        let leaf = Leaf::admin(&ca);
+        let mut admin = leaf.load_or_issue(&self.directory, self.lifetime, now)?;
+        if self.is_revoked(&admin.certificate_pem) {
+            admin = leaf.issue(&self.directory, now)?;
+        }
         let text = with_endpoint(
+            ADMIN_USER,
             &self.identity.api_address,
             &self.endpoint,
             ca.certificate_pem(),
@@ -194,10 +250,14 @@ impl Credentials {
         if stored.as_ref() != Some(&text) {
             self.directory.write(KUBECONFIG, &text)?;
         }
-        Ok(Validity::of(&admin.certificate_pem)?)
+        Ok(admin.certificate_pem)
     }
 
-    fn lock_admin(&self) -> MutexGuard<'_, Option<Validity>> {
+    fn is_revoked(&self, pem: &str) -> bool {
+        CertificateId::of_pem(pem).is_some_and(|id| self.trust.revocations().contains(&id))
+    }
+
+    fn lock_admin(&self) -> MutexGuard<'_, Option<String>> {
         self.admin.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -232,7 +292,7 @@ impl<'a> Leaf<'a> {
             name: "admin",
             ca,
             subject: Subject {
-                common_name: "kubernetes-admin".to_owned(),
+                common_name: ADMIN_USER.to_owned(),
                 organization: Some("system:masters".to_owned()),
                 addresses: vec![],
             },

@@ -4,7 +4,7 @@
 //! DIR/server.json      this server's identity, and the last known addresses of the others
 //! DIR/server.json.copy replaces a lost or damaged server.json
 //! DIR/tls/             the CAs (certificate and key), this server's serving and peer certificates,
-//!                      and the Secret encryption key of the backup that the cluster was restored from
+//!                      the service account and root keys, and the revocation lists
 //! DIR/token            the join token, readable by root only
 //! DIR/members.json     the last known Raft members, which a server with a damaged store asks for an intact copy
 //! DIR/machine-id       identifies the machine and the directory in which the server last had a quorum
@@ -94,6 +94,10 @@ pub struct Identity {
     /// is empty until the server has started with a release after 0.2.0, and on a witness.
     #[serde(default)]
     pub key_digest: String,
+    /// The [epoch](trireme_identity::Revocations) of this server's peer certificates. It is above 0 if an earlier server
+    /// of the same name was removed.
+    #[serde(default)]
+    pub peer_epoch: u64,
 }
 
 impl Identity {
@@ -236,15 +240,44 @@ impl Directory {
         self.write(REPLACED_CLUSTERS, &clusters.join("\n"))
     }
 
+    /// Reads a certificate and its key, also after an interrupted [`replace_credential`](Self::replace_credential).
     pub fn credential(&self, name: &str) -> Result<Option<Credential>, DirectoryError> {
-        let certificate = self.read(&format!("tls/{name}.pem"))?;
-        let key = self.read(&format!("tls/{name}-key.pem"))?;
-        Ok(certificate
-            .zip(key)
-            .map(|(certificate_pem, key_pem)| Credential {
-                certificate_pem,
-                key_pem,
-            }))
+        let Some(certificate_pem) = self.read(&format!("tls/{name}.pem"))? else {
+            return Ok(None);
+        };
+        let with_key = |key_pem| Credential {
+            certificate_pem: certificate_pem.clone(),
+            key_pem,
+        };
+        let interrupted = self.read(&next_key_file(name)).ok().flatten().map(with_key);
+        match interrupted.filter(|interrupted| interrupted.check_key().is_ok()) {
+            Some(interrupted) => Ok(Some(interrupted)),
+            None => Ok(self.read(&format!("tls/{name}-key.pem"))?.map(with_key)),
+        }
+    }
+
+    /// Replaces a certificate and a key that cannot be issued again. A crash leaves either the old or the new pair.
+    pub fn replace_credential(
+        &self,
+        name: &str,
+        credential: &Credential,
+    ) -> Result<(), DirectoryError> {
+        self.finish_replacement(name)?;
+        self.write(&next_key_file(name), &credential.key_pem)?;
+        self.write(&format!("tls/{name}.pem"), &credential.certificate_pem)?;
+        self.finish_replacement(name)
+    }
+
+    /// Completes a replacement whose certificate has been written, and undoes any other.
+    pub fn finish_replacement(&self, name: &str) -> Result<(), DirectoryError> {
+        if !self.path(&next_key_file(name)).exists() {
+            return Ok(());
+        }
+        // A damaged pair is about to be replaced.
+        if let Ok(Some(current)) = self.credential(name) {
+            self.write(&format!("tls/{name}-key.pem"), &current.key_pem)?;
+        }
+        self.remove(&next_key_file(name))
     }
 
     pub fn write_credential(
@@ -297,6 +330,11 @@ impl Directory {
             cause,
         }
     }
+}
+
+/// Returns the file that holds a new key while [`Directory::replace_credential`] is in progress.
+pub fn next_key_file(name: &str) -> String {
+    format!("tls/{name}-next-key.pem")
 }
 
 pub fn device_and_inode(path: &Path) -> Option<(u64, u64)> {

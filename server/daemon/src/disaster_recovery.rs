@@ -8,8 +8,9 @@ use trireme_raft::damage::damage_of;
 use trireme_raft::force_new_cluster::{Survivor, force_new_cluster, inspect, restore_store};
 use trireme_raft::rocks::Owner;
 
+use crate::access::revocation_list;
 use crate::contents::{SALVAGE_DIRECTORY, size_of};
-use crate::credentials::{replace_ca, required};
+use crate::credentials::required;
 use crate::directory::{Directory, FENCED, Identity, NEW_CLUSTER_MARKER};
 use crate::export::ReadableStore;
 use crate::recovery_guard::{check_other_servers, save_former_servers};
@@ -113,7 +114,7 @@ pub fn recover(data: &Path, accept_data_loss: bool) -> Result<Recovered> {
     let ca = required(&directory, "ca")?;
     let ca = CertificateAuthority::from_pem(&ca.certificate_pem, &ca.key_pem)?;
     let old_cluster = cluster_of(&directory)?;
-    let root_key = root::text(&root::of(&directory)?);
+    let root_key = root::lines(&root::of(&directory)?);
 
     identity.member = true;
     identity.is_moving = false;
@@ -134,7 +135,9 @@ pub fn recover(data: &Path, accept_data_loss: bool) -> Result<Recovered> {
         certificate_pem: peer.certificate_pem().to_owned(),
         key_pem: peer.key_pem().to_owned(),
     };
-    replace_ca(&directory, "peer-ca", &credential)?;
+    directory.remove(revocation_list::PEER_FILE)?;
+    identity.peer_epoch = 0;
+    directory.replace_credential("peer-ca", &credential)?;
     issue_server_certificates(&directory, &identity, &ca, &peer)?;
     directory.write_identity(&identity)?;
     crate::repair::reset(&directory)?;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use futures_util::future::{OptionFuture, join};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
@@ -13,7 +13,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use trireme_api::{ETCD_USER_PREFIX, MASTERS};
 use trireme_etcd::{Config, Identity, Server};
-use trireme_identity::Subject;
+use trireme_identity::{CertificateId, GuardedStream, TrustStore, VerifiedChain};
 use trireme_raft::Replica;
 
 use crate::credentials::Credentials;
@@ -52,7 +52,7 @@ pub fn start(
     stop: CancellationToken,
 ) -> Result<Vec<std::thread::JoinHandle<()>>> {
     let server = Server::new(replica, server_config(options, credentials)?, stop.clone());
-    let acceptor = tls_acceptor(credentials);
+    let acceptor = Acceptor::new(credentials)?;
     let thread_count = thread_count();
 
     let mut threads = Vec::new();
@@ -85,7 +85,7 @@ pub fn start(
 fn server_config(options: &EtcdOptions, credentials: &Credentials) -> Result<Config> {
     let api_address: SocketAddr = credentials.identity.api_address.parse()?;
     let etcd_address = SocketAddr::new(api_address.ip(), options.port);
-    let cluster_id_hex = crate::replica::cluster(credentials.peer_ca.certificate_pem())?;
+    let cluster_id_hex = crate::replica::cluster(credentials.peer_ca().certificate_pem())?;
 
     Ok(Config {
         cluster_id: u64::from_str_radix(&cluster_id_hex, 16)?,
@@ -97,12 +97,22 @@ fn server_config(options: &EtcdOptions, credentials: &Credentials) -> Result<Con
     })
 }
 
-fn tls_acceptor(credentials: &Credentials) -> TlsAcceptor {
-    let mut tls = rustls::ServerConfig::builder()
-        .with_client_cert_verifier(credentials.trust.clone())
-        .with_cert_resolver(credentials.server.clone());
-    tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    TlsAcceptor::from(Arc::new(tls))
+#[derive(Clone)]
+struct Acceptor {
+    tls: TlsAcceptor,
+    trust: Arc<TrustStore>,
+}
+
+impl Acceptor {
+    fn new(credentials: &Credentials) -> Result<Acceptor> {
+        let trust = credentials.trust.clone();
+        let certificate = credentials.server.clone();
+        let tls = trireme_identity::server_config(trust.clone(), certificate, &["h2", "http/1.1"])?;
+        Ok(Acceptor {
+            tls: tls.into(),
+            trust,
+        })
+    }
 }
 
 fn thread_count() -> usize {
@@ -115,7 +125,7 @@ struct Worker {
     runtime: Runtime,
     listener: TcpListener,
     server: Arc<Server>,
-    acceptor: TlsAcceptor,
+    acceptor: Acceptor,
     max_connections: usize,
     /// True for the one thread that also runs [`Server::run`].
     runs_background_tasks: bool,
@@ -145,7 +155,7 @@ impl Worker {
 async fn accept(
     server: Arc<Server>,
     listener: TcpListener,
-    acceptor: TlsAcceptor,
+    acceptor: Acceptor,
     max_connections: usize,
 ) {
     let mut connections = JoinSet::new();
@@ -173,19 +183,19 @@ async fn accept(
 }
 
 /// Serves one connection. Fails only if the TLS handshake fails.
-async fn serve(server: Arc<Server>, stream: TcpStream, acceptor: TlsAcceptor) -> Result<()> {
+async fn serve(server: Arc<Server>, stream: TcpStream, acceptor: Acceptor) -> Result<()> {
     stream.set_nodelay(true)?;
-    let handshake = acceptor.accept(tokio::io::BufReader::new(stream));
+    let handshake = acceptor.tls.accept(tokio::io::BufReader::new(stream));
     let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??;
 
     let (_, session) = stream.get_ref();
-    let subject = session
-        .peer_certificates()
-        .and_then(|chain| Subject::of(chain.first()?))
-        .context("no client certificate")?;
-    let identity = etcd_identity(&subject);
+    let chain = session.peer_certificates().unwrap_or_default();
+    let certificate = VerifiedChain::new(&acceptor.trust, chain)?;
+    let identity = etcd_identity(&certificate.id);
+    let is_http2 = session.alpn_protocol() == Some(b"h2");
 
-    if session.alpn_protocol() == Some(b"h2") {
+    let stream = GuardedStream::new(stream, Some(certificate));
+    if is_http2 {
         server.serve_http2(Box::new(stream), identity).await;
     } else {
         server.serve_http1(Box::new(stream), identity).await;
@@ -195,16 +205,16 @@ async fn serve(server: Arc<Server>, stream: TcpStream, acceptor: TlsAcceptor) ->
 
 /// Returns the etcd user that a client certificate identifies. The same CA signs the certificates of nodes and of
 /// Kubernetes users, so only those that were issued for etcd, and those of administrators, identify a user.
-fn etcd_identity(subject: &Subject) -> Option<Identity> {
-    if let Some(user) = subject.common_name.strip_prefix(ETCD_USER_PREFIX) {
+fn etcd_identity(subject: &CertificateId) -> Option<Identity> {
+    if let Some(user) = subject.name.strip_prefix(ETCD_USER_PREFIX) {
         return Some(Identity {
             user: user.to_owned(),
             is_administrator: false,
         });
     }
-    let is_administrator = subject.organization.as_deref() == Some(MASTERS);
+    let is_administrator = subject.groups.iter().any(|group| group == MASTERS);
     is_administrator.then(|| Identity {
-        user: subject.common_name.clone(),
+        user: subject.name.clone(),
         is_administrator,
     })
 }

@@ -10,7 +10,7 @@ use trireme_raft::salvage::{Loss, Salvaged, salvage};
 use trireme_state::View;
 
 use crate::directory::{Directory, IDENTITY};
-use crate::secrets::check_root_key;
+use crate::secrets::find_root_key;
 use crate::secrets::root::{self, Root};
 use crate::set_aside::{self, SetAsideStore};
 
@@ -90,9 +90,8 @@ impl ReadableStore {
 
     /// Returns the root key of the store's server. Fails if it does not decrypt the store's Secrets.
     pub(crate) fn root_key(&self) -> Result<KeyMaterial> {
-        let key = root::of(&self.keys)?;
-        self.read(|view| check_root_key(view, &key))?;
-        Ok(key)
+        let roots = root::of(&self.keys)?;
+        self.read(|view| find_root_key(view, &roots))
     }
 
     /// Records that the backup has been saved, which ends the warning in `trireme status`.

@@ -3,11 +3,12 @@
 use trireme_client::{JoinToken, tcp_dialer};
 use trireme_proto::v1::{JoinReply, JoinRequest, Server, join_request};
 
+use crate::access::revocation_list;
 use crate::directory::{Directory, DirectoryError, Identity};
 use crate::member_record::from_proto;
 use crate::repair::save_members;
 use crate::server_certificates::own_addresses;
-use trireme_identity::{AuthorityError, Credential, certificate_request};
+use trireme_identity::{AuthorityError, CertificateId, Credential, certificate_request};
 
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
@@ -64,6 +65,10 @@ pub async fn join(
         tcp_dialer(),
     )
     .await?;
+
+    let peer_id = CertificateId::of_pem(&reply.peer_certificate_pem);
+    identity.peer_epoch = peer_id.map_or(0, |id| id.epoch);
+    directory.remove(revocation_list::PEER_FILE)?;
 
     match (identity.is_witness(), reply.ca_key_pem.is_empty()) {
         (true, true) => return save_witness(directory, identity, reply, peer_key_pem),

@@ -1,4 +1,4 @@
-//! Generates the administrator's kubeconfig.
+//! Generates kubeconfigs.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -10,14 +10,28 @@ use crate::StableEndpoint;
 
 /// Name of the context in generated kubeconfigs.
 pub const KUBECONFIG_CONTEXT: &str = "trireme";
+/// The user of the kubeconfig that every server writes.
+pub(crate) const ADMIN_USER: &str = "kubernetes-admin";
 
 /// Returns a kubeconfig in YAML for the server `https://<address>`.
 pub fn kubeconfig(address: &str, ca_pem: &str, credential: &Credential) -> String {
-    with_endpoint(address, &StableEndpoint::default(), ca_pem, credential)
+    user_kubeconfig(ADMIN_USER, address, ca_pem, credential)
+}
+
+/// Like [`kubeconfig`], for another user than the administrator.
+pub fn user_kubeconfig(user: &str, address: &str, ca_pem: &str, credential: &Credential) -> String {
+    with_endpoint(
+        user,
+        address,
+        &StableEndpoint::default(),
+        ca_pem,
+        credential,
+    )
 }
 
 /// Like [`kubeconfig`], with a further context for each stable name. The virtual IP's context is the current one.
 pub(crate) fn with_endpoint(
+    user: &str,
     address: &str,
     endpoint: &StableEndpoint,
     ca_pem: &str,
@@ -45,8 +59,7 @@ pub(crate) fn with_endpoint(
     for (name, address) in servers {
         let cluster = json!({"server": format!("https://{address}"), "certificate-authority-data": STANDARD.encode(ca_pem)});
         clusters.push(json!({"name": name, "cluster": cluster}));
-        contexts
-            .push(json!({"name": name, "context": {"cluster": name, "user": "kubernetes-admin"}}));
+        contexts.push(json!({"name": name, "context": {"cluster": name, "user": user}}));
     }
 
     let document = json!({
@@ -54,7 +67,7 @@ pub(crate) fn with_endpoint(
         "kind": "Config",
         "clusters": clusters,
         "users": [{
-            "name": "kubernetes-admin",
+            "name": user,
             "user": {
                 "client-certificate-data": STANDARD.encode(&credential.certificate_pem),
                 "client-key-data": STANDARD.encode(trireme_identity::to_sec1(&credential.key_pem)),

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use trireme_api::Api;
-use trireme_client::{Client, ClientConfig, Dialer, JoinToken};
+use trireme_client::{Client, ClientConfig, Dialer};
 use trireme_dashboard::SharedView;
 use trireme_identity::CertificateAuthority;
 use trireme_model::components::Component;
@@ -15,14 +15,13 @@ use trireme_server_xds::MeshSource;
 
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::control_loop::{ControlLoop, Standby};
-use crate::directory::{Directory, Identity, TOKEN_PUBLISHED, port_of};
+use crate::directory::{Directory, Identity, port_of};
 use crate::event::LocalSink;
 use crate::execute::{Executor, Pacer};
 use crate::heartbeats::HeartbeatService;
 use crate::node_options::NodeOptions;
 use crate::threads::resume_panic;
-use crate::token::TokenRestrictions;
-use crate::{conditions, token};
+use crate::{conditions, initial_token};
 
 /// The name by which [`LeaderInputs::omitted_controllers`] refers to the task that maintains APIServices.
 pub const API_SERVICE_CONTROLLER: &str = "apiservice-controller";
@@ -69,7 +68,7 @@ async fn supervise(
     shutdown: &CancellationToken,
 ) {
     let mut leadership = replica.leadership();
-    // Restart the leader's tasks after a CA rotation, so that the controllers publish the new CA certificate.
+    // Restart the leader's tasks after a key rotation, so that they publish the new CA and replace stale tokens.
     let mut ca_rotations = inputs.ca_rotations.clone();
     let mut leader_tasks: Option<((u64, u64), CancellationToken, JoinHandle<()>)> = None;
     let mut standby: Option<(DropGuard, JoinHandle<Option<Standby>>)> = None;
@@ -243,63 +242,6 @@ async fn run_leader_tasks(
         ),
         crate::mesh_ca::run(client.clone(), replica.clone(), stop.clone()),
         crate::api_endpoints::publish(replica.clone(), api.clone(), stop.clone()),
-        publish_initial_token(client, &replica, inputs.directory, &identity, stop),
+        initial_token::run(client, &replica, inputs.directory, &identity, stop),
     );
-}
-
-/// Publishes the initial join token as a Secret. This happens only once, so that deleting the Secret revokes the token.
-/// After a restore, it replaces the tokens of the backup.
-async fn publish_initial_token(
-    client: Client,
-    replica: &Replica,
-    directory: Option<Directory>,
-    identity: &Identity,
-    stop: CancellationToken,
-) {
-    let Some(directory) = directory else { return };
-    let token = match (directory.read(TOKEN_PUBLISHED), directory.read("token")) {
-        (Ok(None), Ok(Some(text))) => text.parse::<JoinToken>(),
-        _ => return,
-    };
-    let Ok(token) = token else {
-        tracing::error!(
-            "the token file in the data directory is corrupt; no machine can join with it"
-        );
-        return;
-    };
-
-    let name = token::first_name(&token, identity.restored);
-    let object = token::object(
-        &name,
-        &token,
-        &TokenRestrictions::default(),
-        "made when the cluster began",
-    );
-    let mut backoff = INITIAL_BACKOFF;
-    loop {
-        let created = client
-            .create(trireme_model::kinds::SECRET, token::NAMESPACE, &object)
-            .await;
-        match created {
-            Ok(_) => break,
-            Err(error) if error.is_already_exists() => break,
-            Err(error) => tracing::warn!(%error, "failed to publish the join token; retrying"),
-        }
-        if sleep_with_backoff(&mut backoff, &stop).await.is_err() {
-            return;
-        }
-    }
-
-    while let Err(error) =
-        token::expire_restored(&client, replica, identity.restored_revision).await
-    {
-        tracing::warn!(%error, "failed to expire the join tokens of the backup; retrying");
-        if sleep_with_backoff(&mut backoff, &stop).await.is_err() {
-            return;
-        }
-    }
-
-    if let Err(error) = directory.write(TOKEN_PUBLISHED, "") {
-        tracing::warn!(%error, "failed to record that the join token was published");
-    }
 }

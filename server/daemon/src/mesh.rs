@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Extensions, Status};
-use trireme_api::{Api, Identity, MeshToken};
+use trireme_api::{Api, Identity};
 use trireme_controllers::{Change, ObjectKey};
 use trireme_mesh::Mesh;
 use trireme_model::istio::host_ownership::{CLAIMING_KINDS, CREATE_REVISION_ANNOTATION};
@@ -334,14 +334,6 @@ pub fn admit(source: MeshSource) -> Admit {
         let identity = extensions.get::<Identity>().ok_or_else(|| {
             Status::unauthenticated("a service account token or client certificate is required")
         })?;
-        if extensions
-            .get::<MeshToken>()
-            .is_some_and(|token| !token.is_valid())
-        {
-            return Err(Status::unauthenticated(
-                "the token of this stream has expired, or its pod or service account was deleted",
-            ));
-        }
         check(identity, node, |key| {
             source
                 .with(|mesh| {

@@ -65,10 +65,7 @@ impl DaemonMetrics {
             ("server", credentials.server.validity()),
             ("peer", credentials.peer.validity()),
         ];
-        let cas = [
-            ("ca", credentials.ca()),
-            ("peer-ca", credentials.peer_ca.clone()),
-        ];
+        let cas = [("ca", credentials.ca()), ("peer-ca", credentials.peer_ca())];
         let cas = cas
             .into_iter()
             .filter_map(|(name, ca)| Some((name, Validity::of(ca.certificate_pem()).ok()?)));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tonic::{Code, Status};
 use trireme_client::{Client, ClientConfig, Dialer};
-use trireme_proto::raft::{MembershipView, RejoinReply};
+use trireme_proto::raft::{MembershipView, RejoinReply, StageRequest};
 use trireme_proto::v1::{
     AddServerReply, HeartbeatReply, MeshStatusReply, RemoveServerReply, Server, ServerStatus,
 };
@@ -16,6 +16,8 @@ use trireme_raft::Member;
 const MAX_PEERS: usize = 64;
 /// Timeout for an exchange of membership views. It covers a TLS handshake between distant sites.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Timeout for sending keys to a server. The error must reach the operator before the first attempt of the call times out.
+const STAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct Peers {
     tls: rustls::ClientConfig,
@@ -112,6 +114,14 @@ impl Peers {
             .await
             .map_err(forwarded_status)?;
         Ok(RemoveServerReply { servers })
+    }
+
+    pub async fn stage_keys(&self, address: &str, request: StageRequest) -> Result<(), Status> {
+        let client = self.client(address)?;
+        match tokio::time::timeout(STAGE_TIMEOUT, client.stage_keys(request)).await {
+            Ok(reply) => reply.map_err(forwarded_status),
+            Err(_) => Err(Status::deadline_exceeded("timed out")),
+        }
     }
 
     pub async fn relay_heartbeats(

@@ -33,7 +33,7 @@ pub async fn check_other_servers(
     identity: &Identity,
     cluster: &str,
 ) -> Result<()> {
-    let tls = client_tls(directory, "ca", &server_subject(identity, &[]))?;
+    let tls = client_tls(directory, "ca", &server_subject(identity, &[]), 0)?;
     let peers = Peers::new(tls);
     let mut addresses = other_api_addresses(directory, identity);
     addresses.insert(identity.api_address.clone());
@@ -59,7 +59,12 @@ fn quorum_exists(server: &str) -> anyhow::Error {
 /// Asks the members that the API does not reach: a witness, and servers with a CA that this one has missed.
 async fn check_raft_ports(directory: &Directory, identity: &Identity) -> Result<()> {
     // A recovery replaces the peer CA, so damage to it must not prevent one.
-    let Ok(tls) = client_tls(directory, "peer-ca", &peer_subject(identity)) else {
+    let Ok(tls) = client_tls(
+        directory,
+        "peer-ca",
+        &peer_subject(identity),
+        identity.peer_epoch,
+    ) else {
         return Ok(());
     };
     let dial = Arc::new(TlsDial::new(Arc::new(tls), None));
@@ -100,10 +105,11 @@ fn client_tls(
     directory: &Directory,
     name: &str,
     subject: &Subject,
+    epoch: u64,
 ) -> Result<rustls::ClientConfig> {
     let stored = required(directory, name)?;
     let ca = CertificateAuthority::from_pem(&stored.certificate_pem, &stored.key_pem)?;
-    let issued = ca.issue(subject)?;
+    let issued = ca.with_epoch(epoch).issue(subject)?;
     let credential = (&*issued.certificate_pem, &*issued.key_pem);
     Ok(trireme_client::client_config(
         &stored.certificate_pem,

@@ -9,10 +9,10 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use trireme_identity::{ReloadableCertificate, TrustStore, certificates};
+use trireme_identity::{ReloadableCertificate, TrustStore, server_config, subject_common_name};
 use trireme_raft::repair::{LeaderAddress, rejection_service};
 use trireme_raft::{
-    Dial, PeerService, Replica, ReplicaConfig, Storage, Timing, TlsDial, serve_listener,
+    Dial, PeerService, PeerTls, Replica, ReplicaConfig, Storage, Timing, TlsDial, serve_listener,
 };
 
 use crate::directory::{Directory, Identity};
@@ -23,6 +23,7 @@ use crate::store_replacement::{Finding, StoreMount, replace_store};
 
 /// Number of digest bytes in a cluster ID: enough to avoid collisions, and few enough for humans to compare.
 const CLUSTER_ID_BYTES: usize = 8;
+const SUCCESSOR_PREFIX: &str = "trireme-peer-ca-";
 
 /// The Raft thread, the Raft port and the connections to peers. Dropping this value stops the thread.
 pub struct PeerTransport {
@@ -37,7 +38,7 @@ pub struct PeerTransport {
     /// The leader that has contacted this server while its store was damaged.
     pub leader_address: LeaderAddress,
     listener: std::net::TcpListener,
-    tls: Arc<rustls::ServerConfig>,
+    tls: PeerTls,
     runtime: Handle,
     _stop_thread: tokio_util::sync::DropGuard,
 }
@@ -59,14 +60,14 @@ impl PeerServer {
 
 impl PeerTransport {
     pub fn start(
-        ca_pem: &str,
+        trust: Arc<TrustStore>,
         certificate: Arc<ReloadableCertificate>,
         timing: Timing,
         api_tls: Option<rustls::ClientConfig>,
         listener: std::net::TcpListener,
     ) -> Result<PeerTransport> {
-        let cluster = cluster(ca_pem)?;
-        let mut dial = trireme_client::live_config(TrustStore::of(ca_pem)?, certificate.clone())?;
+        let cluster = cluster(&trust.ca_bundle_pem())?;
+        let mut dial = trireme_client::live_config(trust.clone(), certificate.clone())?;
         dial.alpn_protocols.push(cluster_protocol(&cluster));
         let detector = OtherClusterDetector {
             certificate,
@@ -85,7 +86,10 @@ impl PeerTransport {
             other_cluster_detected: detector.detected.clone(),
             leader_address: LeaderAddress::default(),
             listener,
-            tls: Arc::new(peer_tls(Arc::new(detector), ca_pem)?),
+            tls: PeerTls {
+                config: server_config(trust.clone(), Arc::new(detector), &["h2"])?,
+                trust,
+            },
             runtime: runtime.handle().clone(),
             _stop_thread: stop.clone().drop_guard(),
         };
@@ -195,29 +199,21 @@ pub async fn stop_after_remount(
     remounted.into()
 }
 
-/// Returns the Raft cluster ID, which is a digest of the certificate of the peer CA (the CA for Raft connections
-/// between servers).
+/// Returns the common name for the next peer CA in a rotation, which passes on the ID of the Raft cluster.
+pub fn successor_name(cluster: &str, suffix: i64) -> String {
+    format!("{SUCCESSOR_PREFIX}{cluster}-{suffix}")
+}
+
+/// Returns the Raft cluster ID, which is a digest of the certificate of the cluster's first peer CA.
 pub fn cluster(ca_pem: &str) -> Result<String> {
+    let name = subject_common_name(ca_pem)?;
+    let inherited = name.strip_prefix(SUCCESSOR_PREFIX);
+    if let Some((cluster, _)) = inherited.and_then(|rest| rest.split_once('-')) {
+        return Ok(cluster.to_owned());
+    }
     let digest = trireme_client::certificate_sha256(ca_pem)?;
     Ok(digest[..CLUSTER_ID_BYTES]
         .iter()
         .map(|byte| format!("{byte:02x}"))
         .collect())
-}
-
-/// Returns the TLS configuration of the Raft port, which only accepts certificates from the peer CA.
-fn peer_tls(
-    certificate_resolver: Arc<OtherClusterDetector>,
-    ca_pem: &str,
-) -> Result<rustls::ServerConfig> {
-    let mut roots = rustls::RootCertStore::empty();
-    for certificate in certificates(ca_pem)? {
-        roots.add(certificate)?;
-    }
-    let verifier = rustls::server::WebPkiClientVerifier::builder(Arc::new(roots)).build()?;
-    let mut tls = rustls::ServerConfig::builder()
-        .with_client_cert_verifier(verifier)
-        .with_cert_resolver(certificate_resolver);
-    tls.alpn_protocols = vec![b"h2".to_vec()];
-    Ok(tls)
 }

@@ -24,7 +24,7 @@ pub mod root;
 pub(crate) mod tests;
 
 pub use keyring::Keyring;
-pub(crate) use keyring::check_root_key;
+pub(crate) use keyring::find_root_key;
 
 use trireme_state::ClusterVersion;
 

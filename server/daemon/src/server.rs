@@ -11,9 +11,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_api::{ApiConfig, GrpcServices, Limits};
 use trireme_dashboard::{Dashboard, SharedView};
-use trireme_identity::{OptionalClientAuth, ReloadableCertificate};
+use trireme_identity::{NodeVerifier, OptionalClientAuth, server_config};
+use trireme_proto::raft::keys_server::KeysServer;
 use trireme_proto::raft::membership_server::MembershipServer;
 use trireme_proto::v1::cluster_server::ClusterServer;
+use trireme_proto::v1::credentials_server::CredentialsServer;
 use trireme_proto::v1::heartbeats_server::HeartbeatsServer;
 use trireme_proto::v1::mesh_server::MeshServer;
 use trireme_raft::Replica;
@@ -21,16 +23,20 @@ use trireme_raft::fault_point::FaultPoint;
 use trireme_server_xds::{MeshSource, Registry};
 use trireme_state::RangeRequest;
 
+use crate::access::revocation_list::Follower;
 use crate::assembly::{Assembly, AssemblyInputs, assemble};
 use crate::audit::AuditBackend;
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
+use crate::backup::KeySource;
 use crate::cluster::ClusterService;
 use crate::credentials::Credentials;
+use crate::credentials_service::CredentialsService;
 use crate::directory::{Directory, Identity, port_of};
 use crate::dual_stack_cidr::{ClusterCidrs, enable_ipv6};
 use crate::etcd::EtcdOptions;
 use crate::existing_cluster::wait_until_duplicate;
 use crate::heartbeats::{HeartbeatEndpoint, HeartbeatService};
+use crate::keys_service::KeysService;
 use crate::leader_tasks::{LeaderInputs, supervise_leader_tasks};
 use crate::listener::{LISTEN_BACKLOG, bind, listen};
 use crate::membership::{MembershipChanges, MembershipMonitor, MembershipService, become_member};
@@ -40,19 +46,25 @@ use crate::options::ServerOptions;
 use crate::peers::Peers;
 use crate::repair::{self, RepairRecord, store_error};
 use crate::replica::{OpenReplica, PeerTransport, stop_after_remount};
+use crate::rotation::Rotator;
 use crate::secrets::{Keyring, root};
 use crate::startup::{fence, load_or_create_identity};
 use crate::status::LocalStatus;
-use crate::{authentication, authorization, clone_check, dual_stack_cidr, token};
+use crate::token::TokenIndex;
+use crate::{
+    access_tasks, authentication, authorization, clone_check, dual_stack_cidr,
+    service_account_keys, token,
+};
 
 /// NodePort range, the same as Kubernetes' default.
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
 /// The gRPC methods that allow anonymous callers. Each of these methods either is public or authenticates its requests
 /// itself.
-const ANONYMOUS_METHODS: [&str; 3] = [
+const ANONYMOUS_METHODS: [&str; 4] = [
     "/trireme.v1.Cluster/Join",
     "/trireme.v1.Cluster/Renew",
     "/trireme.v1.Cluster/Authority",
+    "/trireme.raft.Membership/Exchange",
 ];
 /// How long a stopping server waits for the leader transfer.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -102,7 +114,7 @@ pub async fn run(
     let peer_listener = listen(port_of(&identity.peer_address)?)?;
 
     let transport = PeerTransport::start(
-        credentials.peer_ca.certificate_pem(),
+        credentials.peer_trust.clone(),
         credentials.peer.clone(),
         options.timing.clone(),
         Some(client_tls.clone()),
@@ -118,17 +130,35 @@ pub async fn run(
         replica.clone(),
     ));
 
+    let revocations = Follower {
+        directory: directory.clone(),
+        replica: replica.clone(),
+        cluster: transport.cluster.clone(),
+        trust: Some(credentials.trust.clone()),
+        peer_trust: credentials.peer_trust.clone(),
+    };
+    let _revocations = AbortOnDropHandle::new(tokio::spawn(revocations.clone().run()));
+
     // Nodes and proxies already know the address of a server that is being repaired, and must not read its empty store.
     if RepairRecord::read(&directory)?.is_refilling(&identity) {
         finish_repair(&directory, &mut identity, &replica, &client_tls, &shutdown).await?;
     }
 
+    revocations.load()?;
     let api_listener = api_socket.listen(LISTEN_BACKLOG)?;
     let keyring = Keyring::attach(&replica, &root::of(&directory)?)?;
-    let service_account_key_pem = directory
-        .read("tls/service-account-key.pem")?
-        .context("tls/service-account-key.pem is missing from the data directory")?;
-    let cluster_id = crate::backup::cluster_id(&service_account_key_pem);
+    let service_account_key_pem = service_account_keys::read(&directory)?;
+    let cluster_id = service_account_keys::cluster_id(&service_account_key_pem);
+    let rotator = Rotator::new(
+        &replica,
+        &credentials,
+        &keyring,
+        &client_tls,
+        &transport.cluster,
+    )?;
+    let (trust_publisher, published_trust) = watch::channel(Arc::default());
+    let tokens = TokenIndex::new(replica.clone());
+    let _token_index = AbortOnDropHandle::new(tokio::spawn(tokens.clone().run()));
 
     let changes = Arc::new(MembershipChanges {
         identity: identity.clone(),
@@ -152,9 +182,9 @@ pub async fn run(
         identity: identity.clone(),
         replica: replica.clone(),
         credentials: credentials.clone(),
-        client_auth: client_auth.clone(),
+        rotator: rotator.clone(),
+        tokens,
         keyring: keyring.clone(),
-        service_account_key_pem: service_account_key_pem.clone(),
         peers: Peers::new(client_tls.clone()),
         local_status: LocalStatus::new(&directory, &identity, &options),
     };
@@ -191,6 +221,14 @@ pub async fn run(
         }))
         .with(dashboard.reports(crate::mesh::admit(mesh_source.clone())))
         .with(ClusterServer::new(cluster))
+        .with(CredentialsServer::new(CredentialsService {
+            rotator: rotator.clone(),
+        }))
+        .with(KeysServer::new(KeysService {
+            rotator: rotator.clone(),
+            published: published_trust,
+            shutdown: stop.clone(),
+        }))
         .with(MembershipServer::new(membership))
         .with(MeshServer::new(mesh_service));
     let inputs = AssemblyInputs {
@@ -200,7 +238,7 @@ pub async fn run(
             service_cidr: dual_stack_cidr::service_cidrs(&identity),
             node_port_range: NODE_PORTS,
             cluster_domain: identity.cluster_domain.clone(),
-            node_tls: Arc::new(node_tls(client_tls.clone())),
+            node_tls: Arc::new(node_tls(client_tls.clone(), &credentials)),
             node_dialer: trireme_client::tcp_dialer(),
             service_account_key_pem,
             server_addresses: vec![],
@@ -249,10 +287,10 @@ pub async fn run(
     api.serve_maintenance(options.maintenance);
     api.offload_to(Arc::new(trireme_api::BlockingPool));
 
-    let tls = serving_tls(credentials.server.clone(), client_auth);
+    let tls = server_config(client_auth, credentials.server.clone(), &["h2", "http/1.1"])?;
     let api_server = tokio::spawn(trireme_api::serve(
         api_listener,
-        Arc::new(tls),
+        tls,
         dashboard.port(api.clone()),
         stop.clone(),
     ));
@@ -290,12 +328,15 @@ pub async fn run(
     }));
 
     if let Some(schedule) = options.backups {
-        let root = keyring.root(schedule.without_key);
+        let keys = KeySource {
+            keyring: keyring.clone(),
+            without_key: schedule.without_key,
+        };
         let backups = schedule.run(
             replica.clone(),
             identity.clone(),
             cluster_id,
-            root,
+            keys,
             last_backup,
             stop.clone(),
         );
@@ -327,6 +368,7 @@ pub async fn run(
             false => Some(store_error(&directory, &identity, &replica, replica.failed().await, &shutdown).await),
         },
         failure = replica.failed() => Some(store_error(&directory, &identity, &replica, failure, &shutdown).await),
+        error = access_tasks::run(&rotator, &api, trust_publisher) => Some(error),
         error = monitor.wait_until_invalid(&shutdown) => Some(error),
         error = stop_after_remount(&directory, &identity, &transport, store) => Some(error),
         () = wait_until_duplicate(&directory, &replica, &transport.other_cluster_detected) => {
@@ -541,19 +583,10 @@ async fn transfer_leadership(replica: &Replica) {
     }
 }
 
-fn serving_tls(
-    local: Arc<ReloadableCertificate>,
-    client_auth: Arc<OptionalClientAuth>,
-) -> rustls::ServerConfig {
-    let mut tls = rustls::ServerConfig::builder()
-        .with_client_cert_verifier(client_auth)
-        .with_cert_resolver(local);
-    tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    tls
-}
-
 /// Returns the TLS configuration for streams to nodes, which are upgraded HTTP/1.1 connections.
-fn node_tls(mut tls: rustls::ClientConfig) -> rustls::ClientConfig {
+fn node_tls(mut tls: rustls::ClientConfig, credentials: &Credentials) -> rustls::ClientConfig {
+    let verifier = NodeVerifier(credentials.trust.clone());
+    tls.dangerous().set_certificate_verifier(Arc::new(verifier));
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
     tls
 }

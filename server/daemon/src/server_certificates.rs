@@ -6,6 +6,8 @@ use trireme_model::cidr::IpRange;
 use crate::directory::{Directory, DirectoryError, Identity};
 use crate::endpoint::NAMES_FILE;
 
+pub const SERVER_USER_PREFIX: &str = "system:server:";
+
 /// The reason that a server's certificates could not be issued or stored.
 #[derive(Debug, thiserror::Error)]
 pub enum IssueError {
@@ -34,7 +36,7 @@ pub fn issue_server_certificates(
 pub fn server_subject(identity: &Identity, additional: &[String]) -> Subject {
     let names = [additional, &own_addresses(identity)].concat();
     Subject {
-        common_name: format!("system:server:{}", identity.name),
+        common_name: format!("{SERVER_USER_PREFIX}{}", identity.name),
         organization: Some("system:masters".to_owned()),
         addresses: serving_addresses(identity, &names),
     }

@@ -228,8 +228,8 @@ fn create(directory: &Directory, number: u64, record: Record) -> Result<SetAside
     if let Ok(Some(identity)) = directory.identity_or_copy() {
         keys.write_identity(&identity)?;
     }
-    if let Ok(key) = root::of(directory) {
-        keys.write(root::FILE, &root::text(&key))?;
+    if let Ok(roots) = root::of(directory) {
+        keys.write(root::FILE, &root::lines(&roots))?;
     }
     Ok(store)
 }

@@ -15,7 +15,7 @@ use trireme_raft::Member;
 use trireme_raft::fault_point::FaultPoint;
 
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
-use crate::bootstrap::bootstrap;
+use crate::bootstrap::{bootstrap, provided_ca};
 use crate::credentials::{SERVICE_ACCOUNT_KEY, key_digest, required};
 use crate::decision::startup::{
     Decision, ExistingCluster, Flags, JoinList, Marker, Refusal, decide,
@@ -178,7 +178,7 @@ fn explain(refusal: Refusal, directory: &Directory) -> anyhow::Error {
             directory.path(SERVICE_ACCOUNT_KEY).display()
         ),
         Refusal::TokenRequired => anyhow!(
-            "joining requires --token or --token-file; `trireme token` on a server prints the token. With --bootstrap, \
+            "joining requires --token or --token-file; `trireme token create --for server` on a server prints one. With --bootstrap, \
              only the first server in --join creates the cluster"
         ),
         Refusal::NoServer => anyhow!(
@@ -271,6 +271,7 @@ fn new_identity(options: &ServerOptions, cidrs: &ClusterCidrs) -> Result<Identit
         ipv6: cidrs.ipv6.map(|cidr| cidr.to_string()).unwrap_or_default(),
         is_moving: false,
         key_digest: String::new(),
+        peer_epoch: 0,
     })
 }
 
@@ -284,6 +285,7 @@ fn create_cluster(options: &ServerOptions, cidrs: &ClusterCidrs) -> Result<Ident
     }
 
     let directory = Directory::open(&options.data)?;
+    provided_ca(&directory)?;
     directory.write(NEW_CLUSTER_MARKER, "")?;
     bootstrap(&directory, &identity)?;
     protect_identity(&directory, &mut identity)?;

@@ -1,5 +1,6 @@
 //! Reads and watches objects directly in the local replica, for the server's own informers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,13 +9,17 @@ use trireme_controllers::ObjectKey;
 use trireme_model::kinds::Kind;
 use trireme_model::meta::{self, Skip};
 use trireme_raft::{ReadError, Replica, Watch, WatchBatch, WatchError};
-use trireme_state::{KeyValue, RangeError, RangeRequest, Revision};
+use trireme_state::{EventKind, KeyValue, RangeError, RangeRequest, Revision};
 
 /// Storage key prefix of all objects.
 const REGISTRY: &str = "/registry/";
 /// An informer pauses this long after events that required no work. A stream of unrelated writes then wakes its thread
 /// once per pause instead of once per write.
 pub const UNAFFECTED_PAUSE: Duration = Duration::from_millis(10);
+/// Delay before a failed read of the local replica is repeated.
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Bounds the memory of a [`PutFeed`] while it lists.
+const PAGE_BYTES: usize = 256 << 10;
 
 /// The reason that an informer has stopped, and must list its objects again.
 #[derive(Debug, thiserror::Error)]
@@ -106,4 +111,70 @@ pub fn object_without(kv: &KeyValue, skip: Skip<'_>) -> Option<Value> {
         .ok()?;
     meta::set_resource_version(&mut value, &kv.mod_revision.to_string());
     Some(value)
+}
+
+/// Yields the existing keys under a prefix, and then every key that is written there. It ignores deletions, and may yield
+/// a key twice.
+pub struct PutFeed {
+    replica: Arc<Replica>,
+    start: Bytes,
+    end: Bytes,
+    watch: Option<Watch>,
+    /// The start of the next page, while the feed lists.
+    cursor: Option<Bytes>,
+}
+
+impl PutFeed {
+    pub fn new(replica: Arc<Replica>, prefix: &str) -> PutFeed {
+        let (start, end) = prefix_range(prefix);
+        PutFeed {
+            replica,
+            start,
+            end,
+            watch: None,
+            cursor: None,
+        }
+    }
+
+    /// Returns the next keys, of which there may be none. After an error, it lists again.
+    pub async fn next(&mut self) -> Vec<KeyValue> {
+        match self.try_next().await {
+            Ok(written) => written,
+            Err(error) => {
+                tracing::debug!(%error, "failed to follow the local replica; listing again");
+                self.watch = None;
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                Vec::new()
+            }
+        }
+    }
+
+    async fn try_next(&mut self) -> Result<Vec<KeyValue>, InformerError> {
+        let Some(watch) = &mut self.watch else {
+            let revision = self.replica.revision();
+            let watch = self
+                .replica
+                .watch(self.start.clone(), self.end.clone(), revision)?;
+            self.watch = Some(watch);
+            self.cursor = Some(self.start.clone());
+            return Ok(Vec::new());
+        };
+        let Some(start) = self.cursor.take() else {
+            let events = require_batch(watch.next().await)?.events;
+            let puts = events.iter().filter(|event| event.kind == EventKind::Put);
+            return Ok(puts.map(|event| event.kv.clone()).collect());
+        };
+
+        tokio::task::yield_now().await;
+        let page = self.replica.range(&RangeRequest {
+            start,
+            end: self.end.clone(),
+            limit_bytes: PAGE_BYTES,
+            skip_count: true,
+            ..RangeRequest::default()
+        })?;
+        let last = page.kvs.last().filter(|_| page.more);
+        self.cursor = last.map(|last| [&last.key[..], &[0]].concat().into());
+        Ok(page.kvs)
+    }
 }

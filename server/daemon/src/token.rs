@@ -3,15 +3,19 @@
 //! Each token is stored as a Secret of type [`SECRET_TYPE`] in `kube-system`, so every server accepts it and deleting
 //! the Secret revokes it.
 
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use trireme_client::{Client, JoinToken, PatchType};
-use trireme_model::{kinds, meta};
+use trireme_client::{Client, DeleteOptions, JoinToken, PatchType};
+use trireme_model::{bootstrap, kinds, meta};
 use trireme_raft::Replica;
-use trireme_state::{RangeError, RangeRequest, Revision};
+use trireme_state::{KeyValue, RangeError, RangeRequest, Revision};
+
+use crate::stored::PutFeed;
 
 pub const SECRET_TYPE: &str = "trireme.io/join-token";
 pub const NAMESPACE: &str = "kube-system";
@@ -62,7 +66,7 @@ pub struct TokenRestrictions {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenRejection {
     #[error(
-        "the join token was revoked or belongs to another cluster; `trireme token` on a server prints a valid one"
+        "the join token was revoked or belongs to another cluster; create a new one with `trireme token create` on a server"
     )]
     Unknown,
     #[error("the token expired at {0}; create a new one with `trireme token create` on a server")]
@@ -144,23 +148,42 @@ fn secret_field(scope: TokenScope) -> &'static str {
     }
 }
 
-/// The Secret of a join token.
+/// The Secret of a join token or a bootstrap token.
 struct StoredToken {
     object: Value,
     create_revision: Revision,
 }
 
-/// Reads the tokens that are not being deleted from the local replica.
-fn stored_tokens(replica: &Replica) -> Result<Vec<StoredToken>, RangeError> {
-    let start = kinds::SECRET.prefix(Some(NAMESPACE)).into_bytes();
-    let mut end = start.clone();
-    // The prefix ends in `/`, so incrementing that byte gives the end of the range.
-    if let Some(last) = end.last_mut() {
-        *last += 1;
+impl StoredToken {
+    /// Returns `None` for another type of Secret, and for one that is being deleted.
+    fn of(kv: &KeyValue) -> Option<StoredToken> {
+        // Searching a large Secret is cheaper than parsing it.
+        let types = [SECRET_TYPE, bootstrap::SECRET_TYPE];
+        let json = std::str::from_utf8(&kv.value).ok()?;
+        if !types.iter().any(|name| json.contains(name)) {
+            return None;
+        }
+        let object: Value = serde_json::from_str(json).ok()?;
+        let is_token = types.iter().any(|name| object["type"] == *name)
+            && object["metadata"]["deletionTimestamp"].is_null();
+        is_token.then_some(StoredToken {
+            object,
+            create_revision: kv.create_revision,
+        })
     }
+
+    /// Returns `None` for a bootstrap token.
+    fn restrictions(&self) -> Option<TokenRestrictions> {
+        (self.object["type"] == SECRET_TYPE).then(|| TokenRestrictions::of(&self.object))
+    }
+}
+
+/// Reads the tokens whose names begin with `name_prefix` from the local replica.
+fn stored_tokens(replica: &Replica, name_prefix: &str) -> Result<Vec<StoredToken>, RangeError> {
+    let start = kinds::SECRET.prefix(Some(NAMESPACE)) + name_prefix;
     let mut request = RangeRequest {
-        start: Bytes::from(start),
-        end: Bytes::from(end),
+        end: [start.as_bytes(), &[0xff]].concat().into(),
+        start: start.into(),
         limit_bytes: PAGE_BYTES,
         skip_count: true,
         ..RangeRequest::default()
@@ -169,15 +192,7 @@ fn stored_tokens(replica: &Replica) -> Result<Vec<StoredToken>, RangeError> {
     let mut tokens = Vec::new();
     loop {
         let page = replica.range(&request)?;
-        for kv in &page.kvs {
-            let object: Value = serde_json::from_slice(&kv.value).unwrap_or_default();
-            if object["type"] == SECRET_TYPE && object["metadata"]["deletionTimestamp"].is_null() {
-                tokens.push(StoredToken {
-                    object,
-                    create_revision: kv.create_revision,
-                });
-            }
-        }
+        tokens.extend(page.kvs.iter().filter_map(StoredToken::of));
         match page.kvs.last() {
             Some(last) if page.more => request.start = [&last.key[..], &[0]].concat().into(),
             _ => return Ok(tokens),
@@ -185,39 +200,141 @@ fn stored_tokens(replica: &Replica) -> Result<Vec<StoredToken>, RangeError> {
     }
 }
 
-/// Looks up a token in the local replica and returns its restrictions. Call it after a read barrier. Tokens up to
-/// `restored_revision` are ignored: they came from a backup, and must not give access to the new cluster's keys.
-pub fn find_restrictions(
-    replica: &Replica,
-    token: &JoinToken,
-    restored_revision: Revision,
-) -> Result<Option<TokenRestrictions>, RangeError> {
-    let expected = STANDARD.encode(token.secret());
-    Ok(stored_tokens(replica)?.iter().find_map(|stored| {
-        let restrictions = TokenRestrictions::of(&stored.object);
-        let known = stored.create_revision > restored_revision
-            && stored.object["data"][secret_field(restrictions.scope)]
-                .as_str()
-                .is_some_and(|known| constant_time_eq(known.as_bytes(), expected.as_bytes()));
-        known.then_some(restrictions)
-    }))
+pub(crate) struct FoundToken {
+    /// The name of the token's Secret.
+    pub name: String,
+    pub restrictions: TokenRestrictions,
 }
 
-/// Marks the tokens from a restored backup as expired, so that servers that join later reject them too.
-pub(crate) async fn expire_restored(
+/// Finds join tokens without reading the other Secrets in `kube-system`, because anyone can cause a lookup.
+pub(crate) struct TokenIndex {
+    replica: Arc<Replica>,
+    /// The names of the tokens that do not begin with [`FIRST_NAME`], because an operator has written their Secrets.
+    other_names: Mutex<BTreeSet<String>>,
+}
+
+impl TokenIndex {
+    pub fn new(replica: Arc<Replica>) -> Arc<TokenIndex> {
+        Arc::new(TokenIndex {
+            replica,
+            other_names: Mutex::default(),
+        })
+    }
+
+    fn other_names(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        let names = self.other_names.lock();
+        names.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Keeps the index up to date. Never returns.
+    pub async fn run(self: Arc<Self>) {
+        let mut feed = PutFeed::new(self.replica.clone(), &kinds::SECRET.prefix(Some(NAMESPACE)));
+        loop {
+            for stored in feed.next().await.iter().filter_map(StoredToken::of) {
+                let name = meta::name(&stored.object);
+                if stored.restrictions().is_some() && !name.starts_with(FIRST_NAME) {
+                    self.other_names().insert(name.to_owned());
+                }
+            }
+        }
+    }
+
+    /// Looks up a token in the local replica. Call it after a read barrier. Tokens up to `restored_revision` are ignored:
+    /// they came from a backup, and must not give access to the new cluster's keys.
+    pub fn find(
+        &self,
+        token: &JoinToken,
+        restored_revision: Revision,
+    ) -> Result<Option<FoundToken>, RangeError> {
+        let mut candidates = stored_tokens(&self.replica, FIRST_NAME)?;
+        for name in self.other_names().iter() {
+            let key = kinds::SECRET.key(NAMESPACE, name);
+            let stored = self.replica.get(key.as_bytes())?;
+            candidates.extend(stored.as_ref().and_then(StoredToken::of));
+        }
+
+        Ok(candidates.iter().find_map(|stored| {
+            let restrictions = stored.restrictions()?;
+            let is_match =
+                stored.create_revision > restored_revision && is_stored_in(token, &stored.object);
+            is_match.then(|| FoundToken {
+                name: meta::name(&stored.object).to_owned(),
+                restrictions,
+            })
+        }))
+    }
+}
+
+/// Returns true if a Secret of the type [`SECRET_TYPE`] has the secret of `token`.
+pub fn is_stored_in(token: &JoinToken, object: &Value) -> bool {
+    let stored = object["data"][secret_field(TokenRestrictions::of(object).scope)].as_str();
+    let expected = STANDARD.encode(token.secret());
+    stored.is_some_and(|stored| constant_time_eq(stored.as_bytes(), expected.as_bytes()))
+}
+
+/// Revokes a token by deleting its Secret, if that exists.
+pub async fn revoke(client: &Client, name: &str) -> Result<(), trireme_client::Error> {
+    let options = DeleteOptions::default();
+    match client
+        .delete(kinds::SECRET, NAMESPACE, name, &options)
+        .await
+    {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Revokes the join tokens whose scopes are selected.
+pub(crate) async fn revoke_by_scope(
+    client: &Client,
+    replica: &Replica,
+    is_selected: impl Fn(TokenScope) -> bool,
+) -> anyhow::Result<()> {
+    for stored in stored_tokens(replica, "")? {
+        let scope = stored.restrictions().map(|restrictions| restrictions.scope);
+        if scope.is_some_and(&is_selected) {
+            revoke(client, meta::name(&stored.object)).await?;
+        }
+    }
+    Ok(())
+}
+
+pub(crate) async fn revoke_bootstrap_tokens(
+    client: &Client,
+    replica: &Replica,
+) -> anyhow::Result<()> {
+    for stored in stored_tokens(replica, &bootstrap::secret_name(""))? {
+        if stored.restrictions().is_none() {
+            revoke(client, meta::name(&stored.object)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Disables the join tokens and bootstrap tokens of a restored backup, which may have been revoked after it was taken. Their
+/// Secrets stay, unless they are immutable.
+pub(crate) async fn revoke_restored(
     client: &Client,
     replica: &Replica,
     restored_revision: Revision,
 ) -> anyhow::Result<()> {
-    // No server's clock is behind this time.
-    let patch = json!({"stringData": {"ends": Timestamp::UNIX_EPOCH.to_string()}});
-    for stored in stored_tokens(replica)? {
-        if stored.create_revision <= restored_revision {
-            let name = meta::name(&stored.object);
-            client
-                .patch(kinds::SECRET, NAMESPACE, name, "", PatchType::Merge, &patch)
-                .await?;
+    let mut restored = stored_tokens(replica, "")?;
+    restored.retain(|stored| stored.create_revision <= restored_revision);
+    for stored in restored {
+        let name = meta::name(&stored.object);
+        if stored.object["immutable"] == true {
+            revoke(client, name).await?;
+            continue;
         }
+        let data = match stored.restrictions() {
+            // No server's clock is behind this time.
+            Some(_) => json!({"ends": Timestamp::UNIX_EPOCH.to_string()}),
+            None => json!({"usage-bootstrap-authentication": "false"}),
+        };
+        let patch = json!({"stringData": data});
+        client
+            .patch(kinds::SECRET, NAMESPACE, name, "", PatchType::Merge, &patch)
+            .await?;
     }
     Ok(())
 }

@@ -9,22 +9,40 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use prost::Message;
+use tokio::io::AsyncReadExt;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
-use trireme_identity::ReloadableCertificate;
-use trireme_raft::{Member, RemoteMembership, Replica};
+use tokio_util::task::AbortOnDropHandle;
+use trireme_identity::{ReloadableCertificate, Subject, TrustStore};
+use trireme_raft::{Dial, Member, RemoteMembership, Replica};
 
+use crate::access::revocation_list::{self, Follower};
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::directory::{Directory, Identity, port_of};
 use crate::listener::listen;
 use crate::options::ServerOptions;
 use crate::repair::{self, Damage, RepairRecord, known_members};
 use crate::replica::{OpenReplica, PeerTransport, stop_after_remount};
+use crate::rotation::witness::WitnessRotator;
 use crate::set_aside::{self, rejoin_advice};
 use crate::status::LocalStatus;
 
 /// Interval at which a witness without a quorum checks whether it is still a member.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A witness gets a new certificate only when the peer CA is rotated, so the certificate lasts as long as a peer CA does.
+pub const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
+
+/// Returns the subject of a witness's certificate.
+pub fn subject(member: &Member) -> Subject {
+    let address = member.peer_address.parse::<std::net::SocketAddr>();
+    let mut addresses = vec![member.name.clone()];
+    addresses.extend(address.map(|address| address.ip().to_string()));
+    Subject {
+        common_name: member.name.clone(),
+        organization: None,
+        addresses,
+    }
+}
 
 /// Runs a witness until `shutdown` is cancelled. `ready` is notified once it is a voter.
 pub async fn run(
@@ -35,7 +53,7 @@ pub async fn run(
     shutdown: &CancellationToken,
 ) -> Result<()> {
     check_address(options, directory, &identity)?;
-    let (ca_pem, certificate) = load_credentials(directory).with_context(|| {
+    let (trust, certificate) = load_credentials(directory).with_context(|| {
         let rejoin = rejoin_advice(directory);
         format!(
             "failed to load the witness's certificates; never copy them from a server; {rejoin}"
@@ -45,8 +63,8 @@ pub async fn run(
         tracing::warn!("{warning}");
     }
     let transport = PeerTransport::start(
-        &ca_pem,
-        certificate,
+        trust.clone(),
+        certificate.clone(),
         options.timing.clone(),
         None,
         listen(port_of(&identity.peer_address)?)?.into_std()?,
@@ -61,6 +79,24 @@ pub async fn run(
         replica.clone(),
     ));
     report_status(options, directory, &identity, &replica);
+
+    let revocations = Follower {
+        directory: directory.clone(),
+        replica: replica.clone(),
+        cluster: transport.cluster.clone(),
+        trust: None,
+        peer_trust: trust.clone(),
+    };
+    let rotator = WitnessRotator {
+        directory: directory.clone(),
+        name: identity.name.clone(),
+        replica: replica.clone(),
+        cluster: transport.cluster.clone(),
+        trust,
+        certificate,
+    };
+    let _revocations = AbortOnDropHandle::new(tokio::spawn(revocations.run()));
+    let _rotation = AbortOnDropHandle::new(tokio::spawn(rotator.run()));
 
     let witness = Witness {
         directory,
@@ -86,6 +122,7 @@ pub async fn run(
             return Err(repair::store_error(directory, &identity, &replica, failure, shutdown).await);
         }
         error = stop_after_remount(directory, &identity, &transport, store) => return Err(error),
+        () = wait_until_revoked(&*transport.dial, directory, &replica) => return Err(witness.removed()),
         stopped = voting => {
             let (Ok(error) | Err(error)) = stopped;
             return Err(error);
@@ -98,15 +135,41 @@ pub async fn run(
     Ok(())
 }
 
-/// Returns the peer CA's certificate and the witness's own credential.
-fn load_credentials(directory: &Directory) -> Result<(String, Arc<ReloadableCertificate>)> {
+/// Waits until a peer rejects this witness's certificate as revoked, which is final. A removed witness can no longer ask
+/// for the membership.
+async fn wait_until_revoked(dial: &dyn Dial, directory: &Directory, replica: &Replica) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if replica.status().leader.is_some() && !replica.has_lost_quorum() {
+            continue;
+        }
+        for (id, member) in known_members(directory) {
+            // In TLS 1.3, the alert arrives after the client has completed the handshake.
+            let probe = async { dial.dial(id, &member).await?.read_u8().await };
+            let Ok(Err(error)) = tokio::time::timeout(POLL_INTERVAL, probe).await else {
+                continue;
+            };
+            let alert = rustls::Error::AlertReceived(rustls::AlertDescription::CertificateRevoked);
+            if error.get_ref().and_then(|cause| cause.downcast_ref()) == Some(&alert) {
+                return;
+            }
+        }
+    }
+}
+
+/// Returns the trust store for the peer CA and the witness's own credential.
+fn load_credentials(
+    directory: &Directory,
+) -> Result<(Arc<TrustStore>, Arc<ReloadableCertificate>)> {
     let ca_pem = directory.read("tls/peer-ca.pem")?;
     let ca_pem = ca_pem.context("tls/peer-ca.pem is missing")?;
     trireme_identity::check_ca_bundle(&ca_pem)?;
     let credential = directory.credential("peer")?;
     let credential = credential.context("tls/peer.pem or its key is missing")?;
     credential.check_key()?;
-    Ok((ca_pem, ReloadableCertificate::new(&credential)?))
+    let trust = TrustStore::of(&ca_pem)?;
+    revocation_list::load_file(directory, revocation_list::PEER_FILE, &trust);
+    Ok((trust, ReloadableCertificate::new(&credential)?))
 }
 
 /// Rejects a new address, because a witness cannot reissue its certificate.

@@ -1,11 +1,22 @@
 //! Issues the mTLS certificates of mesh workloads.
 
-use trireme_identity::{AuthorityError, CertificateAuthority};
+use std::time::SystemTime;
+
+use trireme_identity::{AuthorityError, CertificateAuthority, Validity};
 use trireme_server_xds::mesh::CertificateRequest;
 
 /// Issues a mesh workload's certificate. Returns the certificate chain and a newly generated private key, both in PEM
 /// format. The returned key is empty if the workload sent a CSR.
 pub(crate) fn issue(order: &CertificateRequest) -> Option<(Vec<u8>, Vec<u8>)> {
+    // Every peer would reject the certificate. Without it, a running proxy keeps its own and a new pod stays unready.
+    let validity = Validity::of(&String::from_utf8_lossy(&order.ca.certificate));
+    if validity.is_ok_and(|validity| validity.is_expired(SystemTime::now())) {
+        tracing::error!(
+            identity = order.identity,
+            "failed to issue a workload certificate: the mesh CA has expired"
+        );
+        return None;
+    }
     let result = try_issue(order).inspect_err(|error| {
         tracing::error!(%error, identity = order.identity, "failed to issue a workload certificate");
     });

@@ -45,7 +45,7 @@ impl Server {
         let config = http2_config();
         Box::pin(async move {
             // The box avoids several copies of the large future.
-            let handler = |head: h2::Request, body| {
+            let handler = |head: h2::Request, body, _| {
                 Box::pin(router::respond(
                     &self,
                     identity.as_ref(),

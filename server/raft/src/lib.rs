@@ -80,7 +80,7 @@ pub use replica::config::{ReplicaConfig, Storage};
 pub use replica::service::{Details, RaftService};
 pub use storage::encryption_at_rest::Encryption;
 pub use transport::dial::{Dial, NoDial, PeerStream, TcpDial, TlsDial};
-pub use transport::listener::{PeerService, serve_connection, serve_listener};
+pub use transport::listener::{PeerService, PeerTls, serve_connection, serve_listener};
 pub use types::alarm::Alarm;
 pub use types::damage::Failure;
 pub use types::error::{MembershipError, OpenError, ProposeError, ReadError, WatchError};

@@ -12,6 +12,7 @@
 //! | 2 | [`Command::FinalizeVersion`] and the version field in [`Meta`]; encrypted Secrets, which are opaque bytes to this crate |
 //! | 3 | [`Command::Etcd`] and its key space; [`Command::Sequence`] |
 //! | 4 | [`Command::EtcdImport`]; the [guard](crate::etcd::pb::Guard) of an etcd command |
+//! | 5 | revocations, node names and key rotations, which are opaque bytes to this crate |
 //!
 //! A new command, field or apply behaviour belongs to [`MAX_CLUSTER_VERSION`] if that version is still unreleased, and
 //! to the next version otherwise. Add a row to the table above and a match arm in [`Command::required_version`]. If the
@@ -33,10 +34,12 @@ pub type ClusterVersion = u32;
 /// The cluster version that every release supports.
 pub const FIRST_CLUSTER_VERSION: ClusterVersion = 1;
 /// The highest cluster version that this release supports.
-pub const MAX_CLUSTER_VERSION: ClusterVersion = 4;
+pub const MAX_CLUSTER_VERSION: ClusterVersion = 5;
 /// The cluster version that introduces the etcd key space.
 pub(crate) const ETCD_CLUSTER_VERSION: ClusterVersion = 3;
 /// The cluster version that introduces imports into the etcd key space.
 pub const ETCD_IMPORT_CLUSTER_VERSION: ClusterVersion = 4;
 /// The cluster version that introduces the guards of etcd commands. Earlier releases would ignore them, and diverge.
 pub const ETCD_GUARD_CLUSTER_VERSION: ClusterVersion = 4;
+/// The cluster version that introduces revocations and key rotations. Earlier releases would not enforce them.
+pub const CREDENTIALS_CLUSTER_VERSION: ClusterVersion = 5;

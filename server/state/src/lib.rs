@@ -30,7 +30,9 @@ mod revision_bump;
 mod view;
 
 pub use apply::{Applied, MAX_KEY_BYTES, MAX_TXN_OPERATIONS, Step, Transition, apply};
-pub use cluster_version::{ClusterVersion, FIRST_CLUSTER_VERSION, MAX_CLUSTER_VERSION};
+pub use cluster_version::{
+    CREDENTIALS_CLUSTER_VERSION, ClusterVersion, FIRST_CLUSTER_VERSION, MAX_CLUSTER_VERSION,
+};
 pub use codec::CodecError;
 pub use command::{
     Command, Compare, Event, EventKind, KeyValue, Operation, OperationResult, RangeError,

@@ -205,6 +205,7 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
         ipv6: String::new(),
         is_moving: false,
         key_digest: String::new(),
+        peer_epoch: 0,
     };
 
     let inputs = AssemblyInputs {

@@ -1,10 +1,14 @@
 //! Service account token manager: requests, caches and renews tokens for projected volumes.
 
+use super::NodeContext;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, ServiceAccountTokenProjection};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
+use tokio::sync::watch;
 use trireme_client::Client;
 use trireme_model::kinds;
 
@@ -36,8 +40,8 @@ struct Token {
     expires_at: Timestamp,
     /// The requested lifetime.
     ttl_seconds: i64,
-    /// True once [`Tokens::expire_misdated`] has reported the token.
-    is_misdated: bool,
+    /// True once [`Tokens::expire_stale`] has reported the token.
+    is_stale: bool,
 }
 
 impl Token {
@@ -51,15 +55,35 @@ impl Token {
 /// Cache of the service account tokens of this node's pods.
 pub(crate) struct Tokens {
     client: Client,
+    /// The ID of the key that signs tokens, or empty.
+    key_id: watch::Receiver<String>,
     cache: Mutex<BTreeMap<Key, Token>>,
 }
 
-impl Tokens {
-    pub fn new(client: Client) -> Self {
+impl NodeContext {
+    /// Creates an empty token cache.
+    pub fn tokens(&self) -> Tokens {
         Tokens {
-            client,
-            cache: Mutex::new(BTreeMap::new()),
+            client: self.client.clone(),
+            key_id: self.config.token_key_id.subscribe(),
+            cache: Mutex::default(),
         }
+    }
+}
+
+/// Returns the `kid` in the header of a JWT.
+fn key_id_of(token: &str) -> Option<String> {
+    let header = URL_SAFE_NO_PAD.decode(token.split('.').next()?).ok()?;
+    let header: serde_json::Value = serde_json::from_slice(&header).ok()?;
+    header["kid"].as_str().map(str::to_owned)
+}
+
+impl Tokens {
+    /// Returns true if a token is valid at `time`, and no rotation has replaced its key.
+    fn is_current(&self, token: &Token, time: Timestamp) -> bool {
+        let key_id = self.key_id.borrow();
+        token.is_valid_at(time)
+            && (key_id.is_empty() || key_id_of(&token.text).as_ref() == Some(&key_id))
     }
 
     fn cache(&self) -> MutexGuard<'_, BTreeMap<Key, Token>> {
@@ -98,7 +122,7 @@ impl Tokens {
         let now = trireme_client::now();
         if let Some(token) = self.cache().get(&key)
             && token.renew_at > now
-            && token.is_valid_at(Timestamp::now())
+            && self.is_current(token, Timestamp::now())
         {
             return Ok((token.text.clone(), token.expires_at));
         }
@@ -173,7 +197,7 @@ impl Tokens {
             .and_then(|at| at.as_str()?.parse().ok())
             .unwrap_or_else(|| later(Timestamp::now(), ttl));
         let remaining = expires_at.duration_since(Timestamp::now());
-        // If the token appears to have expired already, a clock is wrong, and `expire_misdated` paces the renewals.
+        // If the token appears to have expired already, a clock is wrong, and `expire_stale` paces the renewals.
         let lifetime = match remaining.is_positive() {
             true => remaining.as_secs(),
             false => ttl,
@@ -184,17 +208,17 @@ impl Tokens {
             renew_at: later(now, renew),
             expires_at,
             ttl_seconds: ttl,
-            is_misdated: false,
+            is_stale: false,
         })
     }
 
     /// Makes the tokens due for renewal that are not valid at `time` on the system clock, because they were issued while
-    /// a clock was wrong. Returns the UIDs of their pods. Each token is reported once.
-    pub fn expire_misdated(&self, time: Timestamp) -> BTreeSet<String> {
+    /// a clock was wrong, or whose key is being rotated. Returns the UIDs of their pods. Each token is reported once.
+    pub fn expire_stale(&self, time: Timestamp) -> BTreeSet<String> {
         let mut pods = BTreeSet::new();
         for ((uid, _, _), token) in self.cache().iter_mut() {
-            if !token.is_misdated && !token.is_valid_at(time) {
-                token.is_misdated = true;
+            if !token.is_stale && !self.is_current(token, time) {
+                token.is_stale = true;
                 token.renew_at = trireme_client::now();
                 pods.insert(uid.clone());
             }
@@ -234,7 +258,7 @@ mod tests {
             renew_at: now,
             expires_at: later(now, seconds + DEFAULT_TTL_SECONDS),
             ttl_seconds: DEFAULT_TTL_SECONDS,
-            is_misdated: false,
+            is_stale: false,
         };
         for seconds in [-600, 0, 600] {
             assert!(issued_with_error(seconds).is_valid_at(now));

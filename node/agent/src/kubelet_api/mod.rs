@@ -1,7 +1,7 @@
 //! The kubelet API: the agent's HTTPS server for logs, exec, attach, port forwarding and metrics.
 //!
-//! API servers and administrators authenticate with client certificates from the cluster CA. Other clients can read
-//! metrics and stats with a bearer token, if RBAC allows it.
+//! A client certificate of the group `system:masters` gives full access. RBAC decides about other certificates, and
+//! about bearer tokens, which can only read metrics and stats.
 
 mod auth;
 mod cgroup_metrics;
@@ -25,7 +25,6 @@ use crate::node::registration::KUBELET_VERSION_PREFIX;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use rustls_pki_types::CertificateDer;
 use serde_json::{Value, json};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -36,6 +35,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use trireme_container::Runtime;
+use trireme_identity::{CertificateId, GuardedStream, VerifiedChain};
 use trireme_model::daemon::Maintenance;
 use trireme_model::typed::Written;
 use trireme_network::PodNetwork;
@@ -47,15 +47,6 @@ const MAX_CONNECTIONS: usize = 1024;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after `accept` fails, for example when file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-
-/// A client certificate with one of these groups (`O`) has full access to the kubelet API. So does a certificate whose
-/// common name is one of the API server names in `USERS`.
-const GROUPS: &[&str] = &["system:masters"];
-const USERS: &[&str] = &[
-    "system:kube-apiserver",
-    "kube-apiserver",
-    "kube-apiserver-kubelet-client",
-];
 
 /// Returns an error response with a Kubernetes Status body, which API servers forward unchanged.
 pub(crate) fn status_error(code: StatusCode, reason: &str, message: String) -> Response<Body> {
@@ -69,32 +60,8 @@ pub(crate) fn status_error(code: StatusCode, reason: &str, message: String) -> R
 
 /// Builds the server's TLS configuration. The server asks clients for a certificate that is signed by the cluster CA.
 pub(crate) fn tls(config: &AgentConfig) -> Result<Arc<rustls::ServerConfig>, AgentError> {
-    let failed = |operation: &str, error: &dyn std::fmt::Display| {
-        AgentError::Tls(format!("{operation}: {error}"))
-    };
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut server_config = rustls::ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| failed("failed to select TLS protocol versions", &error))?
-        .with_client_cert_verifier(config.trust.clone())
-        .with_cert_resolver(config.identity.clone());
-    server_config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Arc::new(server_config))
-}
-
-/// Returns true if the certificate belongs to an API server or an administrator.
-fn is_privileged(certificate: &CertificateDer<'_>) -> bool {
-    let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
-        return false;
-    };
-    let subject = parsed.subject();
-    let user = subject
-        .iter_common_name()
-        .any(|name| name.as_str().is_ok_and(|name| USERS.contains(&name)));
-    let group = subject
-        .iter_organization()
-        .any(|name| name.as_str().is_ok_and(|name| GROUPS.contains(&name)));
-    user || group
+    trireme_identity::server_config(config.trust.clone(), config.identity.clone(), &["http/1.1"])
+        .map_err(|error| AgentError::Tls(error.to_string()))
 }
 
 /// State shared by all kubelet API requests.
@@ -106,7 +73,7 @@ pub(crate) struct Server {
     pub sessions: Sessions,
     pub usage: usage::Usage,
     pub volume_stats: volume_stats::VolumeStats,
-    pub access: auth::TokenAuthorizer,
+    pub access: auth::Authorizer,
     pub shutdown: CancellationToken,
 }
 
@@ -128,7 +95,7 @@ pub(crate) async fn serve(
         sessions: Sessions::new(),
         usage: usage::Usage::default(),
         volume_stats: Default::default(),
-        access: auth::TokenAuthorizer::default(),
+        access: auth::Authorizer::default(),
         shutdown: shutdown.clone(),
     });
     let acceptor = TlsAcceptor::from(tls);
@@ -181,18 +148,18 @@ async fn connection(server: Arc<Server>, acceptor: TlsAcceptor, stream: TcpStrea
         }
         Err(_) => return,
     };
-    let peer = stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .and_then(|list| list.first());
-    let allowed = peer.is_some_and(is_privileged);
-    let has_certificate = peer.is_some();
+    let chain = stream.get_ref().1.peer_certificates();
+    let verified = chain.map(|chain| VerifiedChain::new(&server.context.config.trust, chain));
+    let Ok(verified) = verified.transpose() else {
+        return;
+    };
+    let certificate = verified
+        .as_ref()
+        .map(|verified| Arc::new(verified.id.clone()));
+    let stream = GuardedStream::new(stream, verified);
     let service = hyper::service::service_fn(move |request| {
-        let server = server.clone();
-        async move {
-            Ok::<_, Infallible>(handle_request(server, request, has_certificate, allowed).await)
-        }
+        let handling = handle_request(server.clone(), request, certificate.clone());
+        async move { Ok::<_, Infallible>(handling.await) }
     });
 
     let served = hyper::server::conn::http1::Builder::new()
@@ -209,28 +176,21 @@ async fn connection(server: Arc<Server>, acceptor: TlsAcceptor, stream: TcpStrea
 async fn handle_request(
     server: Arc<Server>,
     request: Request<Incoming>,
-    has_certificate: bool,
-    allowed: bool,
+    certificate: Option<Arc<CertificateId>>,
 ) -> Response<Body> {
     let path = request.uri().path().to_owned();
     // A health check needs no credentials. A token that it does send is authorized, as by the kubelet.
     if path == "/healthz" && !request.headers().contains_key(http::header::AUTHORIZATION) {
         return text(StatusCode::OK, "ok");
     }
-    if has_certificate && !allowed {
-        return text(
-            StatusCode::FORBIDDEN,
-            "Forbidden: this client certificate is not authorized for the kubelet API",
-        );
-    }
-
-    if !allowed {
-        let method = request.method();
-        let headers = request.headers();
-        let context = &server.context;
-        if let Err(rejection) = server.access.check(context, method, &path, headers).await {
-            return rejection;
-        }
+    let caller = auth::Request {
+        certificate: certificate.as_deref(),
+        method: request.method(),
+        path: &path,
+        headers: request.headers(),
+    };
+    if let Err(rejection) = server.access.check(&server.context, caller).await {
+        return rejection;
     }
 
     if let Some((serve, action)) = server

@@ -195,7 +195,14 @@ impl Dispatcher {
         self.backend.check_security(pod)
     }
 
-    pub fn start(&mut self, pod: Pod, runtime: PodRuntime, recovered: Option<ContainerStates>) {
+    pub fn start(&mut self, pod: Pod, mut runtime: PodRuntime, recovered: Option<ContainerStates>) {
+        // The node's address may have changed since the checkpoint. A `hostNetwork` pod shares it.
+        let host_ip = self.backend.addresses().first.to_string();
+        if runtime.ip.as_ref() == Some(&runtime.host_ip) {
+            runtime.ip = Some(host_ip.clone());
+        }
+        runtime.host_ip = host_ip;
+
         let pod = Arc::new(pod);
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         let (handle, worker) = Worker::new(

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http::{HeaderMap, header};
+use http::{HeaderMap, HeaderValue, header};
 use trireme_model::bootstrap;
 use trireme_model::kinds::SECRET;
 use trireme_model::status::Status;
@@ -11,7 +11,7 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 use super::authorize::Authorizer;
 use super::oidc::Issuers;
 use super::token::TokenKey;
-use crate::auth::impersonate::{self, EffectiveUser, Impersonation, ImpersonationAuthorizer};
+use crate::auth::impersonate::{EffectiveUser, Impersonation, ImpersonationAuthorizer};
 use crate::request::attributes::Attributes;
 use crate::request::clock;
 use crate::request::identity::Identity;
@@ -20,6 +20,8 @@ use crate::storage::store::{Freshness, Store};
 
 /// The audience of the service account tokens that mesh proxies present.
 pub(crate) const TOKEN_AUDIENCE: &str = "istio-ca";
+/// The key in a user's `extra` that identifies the credential.
+const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 /// The OID that Kubernetes assigns to a user's UID in the subject of a client certificate.
 const UID_OID: &str = "1.3.6.1.4.1.57683.2";
 
@@ -27,7 +29,7 @@ const UID_OID: &str = "1.3.6.1.4.1.57683.2";
 pub(crate) struct Authenticator {
     /// The cluster's object store. The authenticator reads three things from it: ServiceAccounts, the objects to which
     /// tokens are bound, and bootstrap token Secrets.
-    store: Store,
+    pub store: Store,
     pub impersonation: ImpersonationAuthorizer,
     /// Signs and verifies service account tokens.
     pub token_key: TokenKey,
@@ -77,6 +79,8 @@ pub(crate) fn from_certificate(der: &[u8]) -> Result<Identity, CertificateError>
         .filter_map(|attribute| attribute.as_str().ok());
     let mut identity = Identity::new(user, groups);
     identity.uid = subject_uid(subject)?;
+    let id = format!("X509SHA256={}", trireme_identity::fingerprint(der));
+    identity.extra.insert(CREDENTIAL_ID.to_owned(), vec![id]);
     Ok(identity)
 }
 
@@ -99,7 +103,7 @@ fn subject_uid(subject: &X509Name<'_>) -> Result<String, CertificateError> {
 /// the audience `istio-ca`, is accepted only for these paths.
 const MESH_SERVICES: &str = "/envoy.service.";
 
-fn mesh_audiences(authenticator: &Authenticator) -> [&str; 2] {
+pub(super) fn mesh_audiences(authenticator: &Authenticator) -> [&str; 2] {
     [authenticator.token_key.issuer(), TOKEN_AUDIENCE]
 }
 
@@ -191,51 +195,15 @@ fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, Status> {
     let Some(value) = headers.get(header::AUTHORIZATION) else {
         return Ok(None);
     };
-    let parts = value.to_str().ok().and_then(|text| text.split_once(' '));
-    let parts = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-    let (_, token) = parts.ok_or_else(Status::unauthorized)?;
-    Ok(Some(token.trim()))
+    parse_bearer(value)
+        .map(Some)
+        .ok_or_else(Status::unauthorized)
 }
 
-/// The service account token with which a mesh proxy opened an xDS stream. It is stored in the HTTP request's
-/// extensions, so that the stream's handler can check later whether the token is still valid.
-#[derive(Clone)]
-pub struct MeshToken {
-    authenticator: Arc<Authenticator>,
-    token: String,
-}
-
-impl MeshToken {
-    /// Extracts the bearer token from a mesh xDS request that was authenticated with a service account token. Returns
-    /// `None` for other requests, including requests that use impersonation.
-    pub(crate) fn of<B>(
-        authenticator: &Arc<Authenticator>,
-        identity: &Identity,
-        request: &http::Request<B>,
-    ) -> Option<Self> {
-        let is_proxy = request.uri().path().starts_with(MESH_SERVICES)
-            && identity.service_account().is_some()
-            && !request.headers().contains_key(impersonate::USER);
-        let token = bearer_token(request.headers()).ok()?.filter(|_| is_proxy)?;
-        Some(Self {
-            authenticator: authenticator.clone(),
-            token: token.to_owned(),
-        })
-    }
-
-    /// Returns true if the token has not expired, and its service account and pod still exist.
-    #[must_use]
-    pub fn is_valid(&self) -> bool {
-        let Self {
-            authenticator,
-            token,
-        } = self;
-        let claims =
-            authenticator
-                .token_key
-                .verify(token, &mesh_audiences(authenticator), clock::now());
-        claims.is_some_and(|claims| claims.identity(&authenticator.store).is_some())
-    }
+/// Returns the token in the value of an `Authorization` header.
+pub(super) fn parse_bearer(value: &HeaderValue) -> Option<&str> {
+    let (scheme, token) = value.to_str().ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
 /// Authenticates a bearer token. A service account token must be valid for one of `audiences`.

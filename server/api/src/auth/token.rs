@@ -1,15 +1,19 @@
 //! Service account tokens: JSON Web Tokens (RFC 7519) signed with ES256 by the cluster's key.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use std::sync::{Arc, PoisonError, RwLock};
+
 use jiff::Timestamp;
 use ring::rand::SystemRandom;
+use rustls_pki_types::PrivatePkcs8KeyDer;
+use rustls_pki_types::pem::PemObject;
 use serde_json::{Value, json};
 use trireme_jwt::{Dialect, SignError, SigningKey, Token};
 use trireme_model::kinds::{Kind, NODE, POD, SECRET, SERVICE_ACCOUNT};
 use trireme_model::meta;
+use trireme_state::Revision;
 
 use crate::config::ConfigError;
+use crate::request::clock;
 use crate::request::identity::Identity;
 use crate::storage::store::Store;
 
@@ -18,6 +22,8 @@ pub(crate) const KEYS_PATH: &str = "/openid/v1/jwks";
 /// How far in the future a service account token's `nbf` claim may be, to allow for clock skew between the server that
 /// issued the token and the server that verifies it. The cluster's certificates are backdated by the same amount.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 3600;
+/// How long a token stays valid after the deletion time of an object that a finalizer keeps, as in Kubernetes.
+const DELETION_GRACE_SECONDS: i64 = 60;
 
 /// The subject, audiences and expiry of a token to be issued.
 pub(crate) struct Grant<'a> {
@@ -48,32 +54,66 @@ impl BoundObject {
     }
 }
 
-/// The service account signing key, shared by all servers.
+/// The service account keys, shared by all servers. There are two during a rotation.
 pub(crate) struct TokenKey {
-    key: SigningKey,
+    keys: RwLock<Arc<Keys>>,
     random: SystemRandom,
     issuer: String,
 }
 
-impl TokenKey {
-    pub fn from_pem(pem: &str, issuer: String) -> Result<TokenKey, ConfigError> {
+struct Keys {
+    signing: SigningKey,
+    others: Vec<SigningKey>,
+}
+
+impl Keys {
+    fn from_pem(pem: &str, random: &SystemRandom) -> Result<Keys, ConfigError> {
         let invalid = |reason: String| ConfigError::ServiceAccountKey(reason);
-        let body: String = pem
-            .lines()
-            .filter(|line| !line.starts_with("-----"))
-            .map(str::trim)
-            .collect();
-        let der = STANDARD
-            .decode(body)
-            .map_err(|error| invalid(error.to_string()))?;
+        let mut keys = PrivatePkcs8KeyDer::pem_slice_iter(pem.as_bytes()).map(|der| {
+            let der = der.map_err(|_| invalid("the PEM is malformed".to_owned()))?;
+            let key = SigningKey::from_pkcs8(der.secret_pkcs8_der(), random);
+            key.map_err(|error| invalid(error.to_string()))
+        });
+        let first = keys.next();
+        Ok(Keys {
+            signing: first.ok_or_else(|| invalid("found no key".to_owned()))??,
+            others: keys.collect::<Result<_, _>>()?,
+        })
+    }
+
+    fn all(&self) -> impl Iterator<Item = &SigningKey> {
+        std::iter::once(&self.signing).chain(&self.others)
+    }
+}
+
+fn id_of(key: &SigningKey) -> &str {
+    key.public_key().id().unwrap_or_default()
+}
+
+impl TokenKey {
+    /// The first key in `pem` signs, and all of them verify.
+    pub fn from_pem(pem: &str, issuer: String) -> Result<TokenKey, ConfigError> {
         let random = SystemRandom::new();
-        let key =
-            SigningKey::from_pkcs8(&der, &random).map_err(|error| invalid(error.to_string()))?;
         Ok(TokenKey {
-            key,
+            keys: RwLock::new(Arc::new(Keys::from_pem(pem, &random)?)),
             random,
             issuer,
         })
+    }
+
+    pub fn replace(&self, pem: &str) -> Result<(), ConfigError> {
+        let keys = Arc::new(Keys::from_pem(pem, &self.random)?);
+        *self.keys.write().unwrap_or_else(PoisonError::into_inner) = keys;
+        Ok(())
+    }
+
+    fn keys(&self) -> Arc<Keys> {
+        let keys = self.keys.read();
+        keys.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub fn signing_key_id(&self) -> String {
+        id_of(&self.keys().signing).to_owned()
     }
 
     pub fn issuer(&self) -> &str {
@@ -91,9 +131,11 @@ impl TokenKey {
         })
     }
 
-    /// Returns the public key as a JWKS (RFC 7517).
+    /// Returns the public keys as a JWKS (RFC 7517).
     pub fn key_set(&self) -> Value {
-        self.key.jwks()
+        let keys = self.keys();
+        let public = keys.all().map(|key| key.jwks()["keys"][0].take());
+        json!({ "keys": public.collect::<Vec<_>>() })
     }
 
     pub fn sign(&self, grant: &Grant<'_>, now: Timestamp) -> Result<String, SignError> {
@@ -117,13 +159,14 @@ impl TokenKey {
             "sub": format!("system:serviceaccount:{}:{}", grant.namespace, grant.name),
             "kubernetes.io": private,
         });
-        self.key.sign(&claims, &self.random)
+        self.keys().signing.sign(&claims, &self.random)
     }
 
-    /// Returns true if `token` has this cluster's issuer, but was signed with another key.
+    /// Returns true if `token` has this cluster's issuer, but was not signed with the key that signs now.
     pub fn is_signed_by_another_key(&self, token: &str) -> bool {
         Token::parse(token, Dialect::Standard, &[SigningKey::ALGORITHM]).is_ok_and(|token| {
-            token.issuer() == Some(self.issuer()) && !token.is_signed_by(self.key.public_key())
+            token.issuer() == Some(self.issuer())
+                && !token.is_signed_by(self.keys().signing.public_key())
         })
     }
 
@@ -132,9 +175,10 @@ impl TokenKey {
     /// [`issuer`](Self::issuer) URL as their audience.
     pub fn verify(&self, token: &str, audiences: &[&str], now: Timestamp) -> Option<Claims> {
         let token = Token::parse(token, Dialect::Standard, &[SigningKey::ALGORITHM]).ok()?;
-        if !token.is_signed_by(self.key.public_key()) {
-            return None;
-        }
+        let keys = self.keys();
+        let key = keys
+            .all()
+            .find(|key| token.is_signed_by(key.public_key()))?;
         let claims = token.claims();
         let seconds = |field: &str| claims.get(field).and_then(Value::as_i64);
         let is_current = seconds("exp")? > now.as_second()
@@ -153,8 +197,21 @@ impl TokenKey {
             private: claims.get("kubernetes.io")?.clone(),
             audiences: claims["aud"].clone(),
             id: claims["jti"].as_str().map(str::to_owned),
+            expires: seconds("exp")?,
+            key_id: id_of(key).to_owned(),
         })
     }
+
+    /// Returns true if a verified token has neither expired nor lost its key since.
+    pub fn still_accepts(&self, claims: &Claims, now: Timestamp) -> bool {
+        claims.expires > now.as_second() && self.keys().all().any(|key| id_of(key) == claims.key_id)
+    }
+}
+
+fn is_long_deleted(object: &Value) -> bool {
+    let deleted = object["metadata"]["deletionTimestamp"].as_str();
+    let deleted = deleted.and_then(|time| time.parse::<Timestamp>().ok());
+    deleted.is_some_and(|time| time.as_second() + DELETION_GRACE_SECONDS < clock::now().as_second())
 }
 
 /// The verified claims of a service account token.
@@ -162,12 +219,37 @@ pub(crate) struct Claims {
     private: Value,
     audiences: Value,
     id: Option<String>,
+    expires: i64,
+    key_id: String,
 }
 
 impl Claims {
     pub fn is_for(&self, audience: &str) -> bool {
         let all = self.audiences.as_array();
         all.is_some_and(|all| all.iter().any(|candidate| candidate == audience))
+    }
+
+    /// Returns the revisions of the objects on which [`identity`](Self::identity) depends. Returns `None` if one is missing,
+    /// or is being deleted, so that the result also depends on the time.
+    pub fn revisions(&self, store: &Store) -> Option<Vec<Revision>> {
+        let namespace = self.private["namespace"].as_str()?;
+        let has_pod = self.private.get("pod").is_some();
+        let mut revisions = Vec::new();
+        for (claim, kind) in BOUND_KINDS
+            .into_iter()
+            .chain([("serviceaccount", SERVICE_ACCOUNT)])
+        {
+            let name = self.private[claim]["name"].as_str();
+            let Some(name) = name.filter(|_| !(has_pod && *kind == *NODE)) else {
+                continue;
+            };
+            let stored = store.read(&kind.key(namespace, name)).ok()??;
+            if stored.is_terminating().ok()? {
+                return None;
+            }
+            revisions.push(stored.mod_revision);
+        }
+        Some(revisions)
     }
 
     /// Returns the user that this service account token authenticates. Returns `None` if this server's replica of the
@@ -184,7 +266,7 @@ impl Claims {
         let stored = store
             .read_value(&SERVICE_ACCOUNT.key(&namespace, &name))
             .ok()??;
-        if meta::uid(&stored) != uid {
+        if meta::uid(&stored) != uid || is_long_deleted(&stored) {
             return None;
         }
 
@@ -206,7 +288,7 @@ impl Claims {
             let is_pods_node = *kind == *NODE && private.get("pod").is_some();
             if !is_pods_node {
                 let stored = store.read_value(&kind.key(&namespace, &name)).ok()??;
-                if Some(meta::uid(&stored)) != uid.as_deref() {
+                if Some(meta::uid(&stored)) != uid.as_deref() || is_long_deleted(&stored) {
                     return None;
                 }
             }

@@ -1,6 +1,6 @@
 //! Removes stale tokens from Secrets of type `kubernetes.io/service-account-token`.
 //!
-//! A cluster that is restored from a backup has a new signing key, and rejects the tokens in the restored Secrets. Once
+//! After a restore or a key rotation, the cluster has a new signing key, and the tokens in these Secrets are stale. Once
 //! such a token is removed, the token controller populates the Secret again. That controller cannot detect a stale token
 //! itself, because it sees neither the tokens nor the key.
 
@@ -28,8 +28,8 @@ const ACCOUNT_UID_ANNOTATION: &str = "kubernetes.io/service-account.uid";
 /// The interval between attempts. After a restore, admission webhooks fail until their pods run again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns when no Secret that can be updated contains a stale token. The signing key of a cluster never changes, so one
-/// pass in each leader's term is enough.
+/// Returns when no Secret that can be updated contains a stale token. One pass is enough, because the leader's tasks
+/// restart when the key changes.
 pub(crate) async fn run(registry: &Arc<Registry>) {
     let mut pending = loop {
         let scanned = registry.clone();
@@ -104,7 +104,7 @@ async fn remove_token(registry: &Arc<Registry>, target: &Target) -> Result<(), S
     if secret["immutable"] == true {
         tracing::warn!(
             secret = name,
-            "an immutable Secret contains a token of the cluster before the restore; create the Secret again"
+            "an immutable Secret contains a token that was signed with a previous key; create the Secret again"
         );
         return Ok(());
     }

@@ -29,6 +29,8 @@ pub(crate) enum ConnectError {
     Io(#[from] io::Error),
     #[error(transparent)]
     HttpHandshake(#[from] hyper::Error),
+    #[error("the machine at that address has the certificate of {0:?}")]
+    OtherNode(String),
     #[error("timed out")]
     Timeout,
     #[error("TLS handshake timed out")]

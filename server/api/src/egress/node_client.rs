@@ -10,11 +10,13 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use rustls_pki_types::ServerName;
+use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
+use trireme_identity::Subject;
 use trireme_model::kinds::NODE;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
@@ -22,6 +24,7 @@ use trireme_model::{Value, meta};
 use super::Egress;
 use super::error::ConnectError;
 use crate::request::respond::{self, Body, BodyError};
+use crate::storage::revocation::NODE_USER_PREFIX;
 
 /// Timeout for connecting to a node. It is short so that the error reaches the API client before that client gives up.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,8 +60,11 @@ impl NodeClient {
         let description = format!("node {node_name} at {host}");
         let connecting = async {
             let stream = (egress.node_dialer)(host.clone()).await?;
-            let stream = tls(&egress.node_tls, &address, Box::new(stream)).await?;
-            handshake(stream).await
+            let stream = connect_tls(&egress.node_tls, &address, Box::new(stream)).await?;
+            if egress.checks_node_names {
+                check_node_name(stream.get_ref().1.peer_certificates(), node_name)?;
+            }
+            handshake(Box::new(stream)).await
         };
         let sender = tokio::time::timeout(DIAL_TIMEOUT, connecting)
             .await
@@ -132,9 +138,26 @@ pub(crate) async fn tls(
     name: &str,
     stream: Box<dyn Duplex>,
 ) -> Result<Box<dyn Duplex>, ConnectError> {
+    Ok(Box::new(connect_tls(config, name, stream).await?))
+}
+
+async fn connect_tls(
+    config: &Arc<rustls::ClientConfig>,
+    name: &str,
+    stream: Box<dyn Duplex>,
+) -> Result<TlsStream<Box<dyn Duplex>>, ConnectError> {
     let name = ServerName::try_from(name.to_owned())?;
     let connector = TlsConnector::from(config.clone());
-    Ok(Box::new(connector.connect(name, stream).await?))
+    Ok(connector.connect(name, stream).await?)
+}
+
+fn check_node_name(chain: Option<&[CertificateDer<'_>]>, node: &str) -> Result<(), ConnectError> {
+    let subject = chain.and_then(|chain| Subject::of(chain.first()?));
+    let name = subject.unwrap_or_default().common_name;
+    match name.strip_prefix(NODE_USER_PREFIX) == Some(node) {
+        true => Ok(()),
+        false => Err(ConnectError::OtherNode(name)),
+    }
 }
 
 /// Performs the HTTP/1.1 client handshake on a stream.

@@ -9,6 +9,7 @@ mod entry;
 mod grpc;
 mod rest;
 
+pub use annotations::annotate_audit_event;
 pub(crate) use annotations::{add_annotation, collect_annotations};
 pub(crate) use entry::{CompletionGuard, Entry, Origin};
 pub(crate) use grpc::AuditResponse;

@@ -65,7 +65,12 @@ impl Api {
         let issuer = format!("https://kubernetes.default.svc.{}", config.cluster_domain);
         let token_key = TokenKey::from_pem(&config.service_account_key_pem, issuer)?;
         let store = Store::new(config.replica, config.limits.max_object_bytes);
-        let egress = Egress::new(store.clone(), config.node_tls, config.node_dialer);
+        let egress = Egress::new(
+            store.clone(),
+            config.node_tls,
+            config.node_dialer,
+            config.client_verifier.is_some(),
+        );
         let metrics = Arc::new(Metrics::default());
         let crds = Arc::new(CrdCache::start(store.clone(), config.disabled.clone()));
         let aggregation = Aggregation::start(store.clone(), egress.clone());
@@ -258,6 +263,19 @@ impl Api {
             );
             cancel.run_until_cancelled(controllers).await;
         })
+    }
+
+    /// Replaces the service account keys. The first key in `pem` signs, and all of them verify.
+    ///
+    /// # Errors
+    /// Returns an error, and keeps the current keys, if a key is invalid.
+    pub fn set_service_account_keys(&self, pem: &str) -> Result<(), ConfigError> {
+        self.handler.authenticator.token_key.replace(pem)
+    }
+
+    /// Returns the ID of the key that signs service account tokens.
+    pub fn service_account_key_id(&self) -> String {
+        self.handler.authenticator.token_key.signing_key_id()
     }
 
     /// Maintains this server's identity Lease in `kube-system`, and deletes expired ones, until the future is dropped.

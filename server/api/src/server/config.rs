@@ -35,7 +35,7 @@ pub struct ApiConfig {
     /// gRPC methods that allow anonymous calls, such as `/trireme.v1.Cluster/Join`.
     pub open_grpc_methods: Vec<String>,
     /// Verifies client certificates after the TLS handshake. Set if the TLS layer also accepts connections with
-    /// untrusted client certificates.
+    /// untrusted client certificates. If it is set, the certificate of a node agent must also name its node.
     pub client_verifier: Option<Arc<OptionalClientAuth>>,
     pub limits: Limits,
     /// Removes fields from each new object after its admission, and turns off the tracking of field managers. The

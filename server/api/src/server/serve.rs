@@ -4,6 +4,7 @@
 mod browser;
 mod dashboard;
 mod failover;
+mod token_guard;
 mod unauthenticated;
 
 use std::convert::Infallible;
@@ -21,15 +22,16 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use rustls_pki_types::UnixTime;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use trireme_identity::{Guard, GuardedStream, VerifiedChain};
 
 use crate::auth::authenticate;
+use crate::auth::token_session::TokenSession;
 use crate::endpoints::grpc;
 use crate::endpoints::grpc::GrpcServices;
 use crate::endpoints::streaming::CloseConnection;
@@ -40,6 +42,7 @@ use crate::request::identity::Identity;
 use crate::request::respond::{self, Body};
 use crate::server::api::Api;
 use failover::Failover;
+use token_guard::Ending;
 use unauthenticated::{ClosePolicy, RequestBudget, UnauthenticatedCall};
 
 /// Backoff after `accept` fails, which usually means that the process has run out of file descriptors. The delay is
@@ -47,10 +50,9 @@ use unauthenticated::{ClosePolicy, RequestBudget, UnauthenticatedCall};
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Interval and timeout of HTTP/2 pings. A dead client is detected within twice this time.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// A connection whose client certificate has expired or is not valid yet is closed gracefully after this time. The
-/// certificate is checked only in the handshake, so the client must reconnect once it has been renewed or the clock has
-/// been corrected.
-const MISDATED_CONNECTION_LIFETIME: Duration = Duration::from_secs(3);
+/// A connection whose client certificate was rejected is closed gracefully after this time. The client must reconnect to
+/// present a renewed certificate, or to try again after a clock has been corrected.
+const REJECTED_CONNECTION_LIFETIME: Duration = Duration::from_secs(3);
 /// The HTTP/2 stream window, as in kube-apiserver. This is the maximum amount of data that is buffered for a request
 /// whose handler is not reading the body.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
@@ -166,18 +168,14 @@ async fn serve_tls(
     let handshake = Box::pin(tokio::time::timeout(limit, acceptor.accept(io)));
     let stream = Box::new(handshake.await??);
     let (_, session) = stream.get_ref();
-    let mut is_misdated = false;
-    let trusted_chain = session.peer_certificates().filter(|chain| {
-        let verifier = port.api.client_verifier.as_ref();
-        let verified = verifier.map_or(Ok(()), |verifier| {
-            verifier.verify_chain(chain, UnixTime::now())
-        });
-        if let Err(error) = &verified {
-            tracing::debug!(%error, "ignoring an untrusted client certificate");
-            is_misdated = is_outside_validity_period(error);
-        }
-        verified.is_ok()
-    });
+    let chain = session.peer_certificates();
+    let verified = chain
+        .zip(port.api.client_verifier.as_ref())
+        .map(|(chain, verifier)| VerifiedChain::new(verifier.trust(), chain))
+        .transpose()
+        .inspect_err(|error| tracing::debug!(%error, "ignoring an untrusted client certificate"));
+    let is_rejected = verified.is_err();
+    let trusted_chain = chain.filter(|_| !is_rejected);
     if let Some(remaining) =
         trusted_chain.and_then(|chain| authenticate::seconds_until_expiry(chain.first()?))
     {
@@ -197,23 +195,18 @@ async fn serve_tls(
     // first request within the header timeout. This is enforced separately from hyper's header timeout, which starts
     // only after the first byte.
     let allow_idle = http2 && identity.is_some();
-    let close = match is_misdated {
+    let close = match is_rejected {
         true => shutdown.child_token(),
         false => shutdown,
     };
-    let _closer = is_misdated.then(|| cancel_after(MISDATED_CONNECTION_LIFETIME, close.clone()));
+    let _closer = is_rejected.then(|| cancel_after(REJECTED_CONNECTION_LIFETIME, close.clone()));
+    let stream = GuardedStream::new(stream, verified.ok().flatten());
+    let port = Port {
+        guard: stream.guard(),
+        ..port
+    };
     port.serve_connection(stream, identity, allow_idle, close)
         .await
-}
-
-fn is_outside_validity_period(error: &rustls::Error) -> bool {
-    use rustls::CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
-    matches!(
-        error,
-        rustls::Error::InvalidCertificate(
-            Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. }
-        )
-    )
 }
 
 fn cancel_after(delay: Duration, token: CancellationToken) -> AbortOnDropHandle<()> {
@@ -231,6 +224,8 @@ pub struct Port {
     services: GrpcServices,
     /// The client's address, if known.
     peer: Option<Peer>,
+    /// Ends the connection together with its credential.
+    guard: Guard,
     dashboard: Option<Arc<dashboard::Dashboard>>,
 }
 
@@ -247,6 +242,7 @@ impl Port {
             api,
             services,
             peer: None,
+            guard: Guard::default(),
             dashboard: None,
         }
     }
@@ -267,6 +263,7 @@ impl Port {
             api,
             services,
             peer,
+            guard,
             dashboard: pages,
         } = self;
         let limits = &api.handler.limits;
@@ -301,6 +298,7 @@ impl Port {
         let websocket = Arc::new(Mutex::new(None));
         let service = {
             let api = api.clone();
+            let guard = guard.clone();
             let websocket = websocket.clone();
             let first_request = first_request.clone();
             let stalled = CloseConnection(stalled.clone());
@@ -326,8 +324,14 @@ impl Port {
                 };
                 let upgrade = Handshake::of(&request)
                     .map(|handshake| Box::new((handshake, websocket.clone())));
-                let handling =
-                    handle_request(api.clone(), services, pages.clone(), identity, request);
+                let handling = handle_request(
+                    api.clone(),
+                    services,
+                    pages.clone(),
+                    identity,
+                    guard.clone(),
+                    request,
+                );
                 async move {
                     let mut response = api.handler.registry.store.offloader().run(handling).await;
                     if let Some((handshake, websocket)) = upgrade.map(|boxed| *boxed) {
@@ -358,6 +362,7 @@ impl Port {
                 () = stalled.cancelled() => Err("timed out waiting for the client to read a response"),
                 () = shutdown.cancelled() => Ok(()),
                 () = close.cancelled() => Ok(()),
+                () = guard.draining() => Ok(()),
             }
         };
 
@@ -390,12 +395,20 @@ fn handle_request(
     services: GrpcServices,
     pages: Option<Arc<dashboard::Dashboard>>,
     identity: Option<Identity>,
+    guard: Guard,
     request: Request<Incoming>,
 ) -> BoxFuture<'static, Response<Body>> {
     match is_grpc(&request) {
-        true => Box::pin(async move { handle_grpc(&api, &services, identity, request).await }),
+        true => Box::pin(async move {
+            let session = TokenSession::of(&api.handler.authenticator, request.headers());
+            let session = session.filter(|_| identity.is_none());
+            let response = handle_grpc(&api, &services, identity, request).await;
+            token_guard::apply(response, session, &guard, Ending::GrpcStatus)
+        }),
         false => {
-            Box::pin(async move { handle_rest(&api, pages.as_deref(), identity, request).await })
+            Box::pin(
+                async move { handle_rest(&api, pages.as_deref(), identity, &guard, request).await },
+            )
         }
     }
 }
@@ -411,6 +424,7 @@ async fn handle_rest(
     api: &Arc<Api>,
     pages: Option<&dashboard::Dashboard>,
     identity: Option<Identity>,
+    guard: &Guard,
     request: Request<Incoming>,
 ) -> Response<Body> {
     let (parts, mut body) = request.into_parts();
@@ -442,7 +456,7 @@ async fn handle_rest(
     };
 
     let request = Request::from_parts(parts, bytes);
-    let result = dashboard::handle_http(api, pages, identity, request).await;
+    let result = dashboard::handle_http(api, pages, identity, guard, request).await;
     result.unwrap_or_else(|status| respond::failure(&status))
 }
 
@@ -463,7 +477,6 @@ async fn handle_grpc(
         || api.open_grpc_methods.iter().any(|method| method == path);
     let impersonator =
         audit::impersonator(&api.handler.auditor, &identity, path, request.headers()).await;
-    let by_token = identity.is_none();
     let identity = match authenticate::authenticate_request(
         &api.handler.authenticator,
         identity,
@@ -490,12 +503,6 @@ async fn handle_grpc(
                 &identity,
                 &mut request,
             );
-            if by_token
-                && let Some(token) =
-                    authenticate::MeshToken::of(&api.handler.authenticator, &identity, &request)
-            {
-                request.extensions_mut().insert(token);
-            }
             request.extensions_mut().insert(identity);
             // `Permission::require` needs the `Api` to authorize the call. The `Api` is passed in the request
             // extensions because the gRPC services are built before it exists.
@@ -504,11 +511,16 @@ async fn handle_grpc(
                 request.extensions_mut().insert(Impersonator(impersonator));
             }
             let request = request.map(tonic::body::Body::new);
-            let response = services.dispatch(request).await;
-            if let Some(entry) = entry {
-                entry.complete(audit::grpc_http_code(&response), None);
+            let dispatching = services.dispatch(request);
+            match entry {
+                Some(mut entry) => {
+                    let (response, annotations) = audit::collect_annotations(dispatching).await;
+                    entry.annotate(annotations);
+                    entry.complete(audit::grpc_http_code(&response), None);
+                    response
+                }
+                None => dispatching.await,
             }
-            response
         }
         Err(status) => grpc::status(&status).into_http(),
     };

@@ -85,6 +85,7 @@ fn write_files(
         ipv6: backup.header.ipv6.clone(),
         is_moving: false,
         key_digest: String::new(),
+        peer_epoch: 0,
     };
 
     let member = identity.as_member();

@@ -9,14 +9,13 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use jiff::{SignedDuration, Timestamp};
-use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trireme_raft::Replica;
 
+use super::KeySource;
 use super::{Backup, Bucket, Header};
 use crate::directory::Identity;
-use crate::secrets::root::Root;
 
 const EXTENSION: &str = ".backup";
 /// Format of the time in a file name.
@@ -42,18 +41,6 @@ pub struct Schedule {
     pub without_key: bool,
 }
 
-/// Returns the ID that marks a cluster's scheduled backups. The ID is a digest of the cluster's service account signing
-/// key, which does not change on CA rotation or `trireme recover`. A cluster that is restored from a backup has a new
-/// key and therefore a new ID, so it never deletes the backups of the original cluster.
-pub(crate) fn cluster_id(service_account_key_pem: &str) -> String {
-    let digest = Sha256::new()
-        .chain_update("trireme cluster ID\n")
-        .chain_update(service_account_key_pem.trim())
-        .finalize();
-    let bytes = digest.iter().take(16);
-    bytes.map(|byte| format!("{byte:02x}")).collect()
-}
-
 impl Schedule {
     /// Writes backups until shutdown, and publishes the time of the newest one to `last_backup`.
     pub(crate) async fn run(
@@ -61,7 +48,7 @@ impl Schedule {
         replica: Arc<Replica>,
         identity: Identity,
         cluster_id: String,
-        root: Root,
+        keys: KeySource,
         last_backup: watch::Sender<Option<SystemTime>>,
         shutdown: CancellationToken,
     ) {
@@ -93,7 +80,7 @@ impl Schedule {
                 () = tokio::time::sleep(delay) => {}
                 () = shutdown.cancelled() => return,
             }
-            delay = match write_backup(&series, &replica, &identity, &root).await {
+            delay = match write_backup(&series, &replica, &identity, &keys).await {
                 Ok(path) => {
                     tracing::info!(file = %path.display(), "wrote a scheduled backup");
                     last_backup.send_replace(Some(SystemTime::now()));
@@ -113,16 +100,16 @@ async fn write_backup(
     series: &Series,
     replica: &Arc<Replica>,
     identity: &Identity,
-    root: &Root,
+    keys: &KeySource,
 ) -> io::Result<PathBuf> {
     replica.read_barrier().await.map_err(io::Error::other)?;
     let series = series.clone();
     let replica = replica.clone();
     let identity = identity.clone();
-    let root = root.clone();
+    let keys = keys.clone();
     let writing = tokio::task::spawn_blocking(move || {
         series.add(Timestamp::now(), |out| {
-            super::write(&replica, &identity, &root, &series.cluster_id, out).map(drop)
+            super::write(&replica, &identity, &keys, &series.cluster_id, out).map(drop)
         })
     });
     writing.await.map_err(io::Error::other)?

@@ -11,8 +11,8 @@ use tonic::Status;
 use trireme_proto::v1::BackupPart;
 use trireme_raft::Replica;
 
+use super::KeySource;
 use crate::directory::Identity;
-use crate::secrets::root::Root;
 
 const CHUNK_BYTES: usize = 64 << 10;
 /// Number of backup chunks that are buffered until the downloading client reads them.
@@ -24,7 +24,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 pub type BackupStream = ReceiverStream<Result<BackupPart, Status>>;
 
 /// Starts writing a backup and returns its chunks. The backup is aborted if the client does not read in time.
-pub fn send(replica: Arc<Replica>, identity: Identity, root: Root) -> BackupStream {
+pub fn send(replica: Arc<Replica>, identity: Identity, keys: KeySource) -> BackupStream {
     let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let runtime = Handle::current();
     tokio::task::spawn_blocking(move || {
@@ -33,7 +33,7 @@ pub fn send(replica: Arc<Replica>, identity: Identity, root: Root) -> BackupStre
             sender,
             chunk: Vec::with_capacity(CHUNK_BYTES),
         };
-        if let Err(error) = super::write(&replica, &identity, &root, "", &mut out) {
+        if let Err(error) = super::write(&replica, &identity, &keys, "", &mut out) {
             tracing::warn!(%error, "aborted a backup stream");
             out.sender
                 .try_send(Err(Status::internal(error.to_string())))

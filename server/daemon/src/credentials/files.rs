@@ -8,7 +8,7 @@ use trireme_identity::{
     check_private_key,
 };
 
-use crate::directory::Directory;
+use crate::directory::{Directory, next_key_file};
 
 pub const SERVICE_ACCOUNT_KEY: &str = "tls/service-account-key.pem";
 const ADVICE: &str =
@@ -48,29 +48,10 @@ pub fn required(directory: &Directory, name: &str) -> Result<Credential> {
     Ok(credential)
 }
 
-/// Returns the file that holds a CA's new key while [`replace_ca`] is in progress.
-pub fn next_key_file(name: &str) -> String {
-    format!("tls/{name}-next-key.pem")
-}
-
-/// Replaces the certificate and the key of a CA. After a crash, [`required`] returns either the old or the new pair.
-pub fn replace_ca(directory: &Directory, name: &str, ca: &Credential) -> Result<()> {
-    directory.write(&next_key_file(name), &ca.key_pem)?;
-    directory.write(&format!("tls/{name}.pem"), &ca.certificate_pem)?;
-    finish_replacement(directory, name, ca)
-}
-
-fn finish_replacement(directory: &Directory, name: &str, ca: &Credential) -> Result<()> {
-    directory.write(&format!("tls/{name}-key.pem"), &ca.key_pem)?;
-    Ok(directory.remove(&next_key_file(name))?)
-}
-
 /// Loads a CA, and completes its replacement if that was interrupted.
 pub(super) fn load_ca(directory: &Directory, name: &str) -> Result<CertificateAuthority> {
     let credential = required(directory, name)?;
-    if directory.path(&next_key_file(name)).exists() {
-        finish_replacement(directory, name, &credential)?;
-    }
+    directory.finish_replacement(name)?;
 
     let ca = CertificateAuthority::from_pem(&credential.certificate_pem, &credential.key_pem);
     ca.map_err(|error| damaged(directory, &format!("tls/{name}.pem"), &error))
@@ -84,7 +65,7 @@ pub fn key_digest(directory: &Directory) -> Result<String> {
 
 /// Returns the digest of a service account key, which does not depend on its line endings.
 pub fn digest_of(key_pem: &str) -> String {
-    crate::backup::cluster_id(&key_pem.replace("\r\n", "\n"))
+    crate::service_account_keys::cluster_id(&key_pem.replace("\r\n", "\n"))
 }
 
 /// Reads a file that all servers share and that none of them can create again.

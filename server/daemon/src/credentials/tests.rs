@@ -75,7 +75,7 @@ impl Server {
 
     fn assert_valid(&self, credentials: &Credentials, now: SystemTime) {
         let ca = credentials.ca();
-        for (name, ca) in LEAVES.into_iter().zip([&ca, &credentials.peer_ca, &ca]) {
+        for (name, ca) in LEAVES.into_iter().zip([&ca, &credentials.peer_ca(), &ca]) {
             let stored = self.directory.credential(name).unwrap().unwrap();
             ca.check_issued(&stored).unwrap();
             assert!(Validity::of(&stored.certificate_pem).unwrap().contains(now));

@@ -63,6 +63,18 @@ impl MembershipMonitor {
         self.view()
     }
 
+    /// Returns the least that tells a server of `cluster` that this cluster has replaced it, if that is so.
+    pub fn view_for_replaced(&self, cluster: &str) -> Option<MembershipView> {
+        let own = self.view();
+        let is_replaced = own.replaced_clusters.iter().any(|id| id == cluster);
+        is_replaced.then(|| MembershipView {
+            server: own.server,
+            cluster: own.cluster,
+            replaced_clusters: vec![cluster.to_owned()],
+            ..MembershipView::default()
+        })
+    }
+
     fn view(&self) -> MembershipView {
         MembershipView {
             cluster: self.cluster.clone(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
-use trireme_api::Permission;
+use trireme_api::{Identity, Permission};
 use trireme_proto::raft::membership_server::Membership;
 use trireme_proto::raft::{MembershipView, RejoinReply};
 use trireme_proto::v1::Server;
@@ -22,6 +22,13 @@ impl Membership for MembershipService {
         &self,
         request: Request<MembershipView>,
     ) -> Result<Response<MembershipView>, Status> {
+        // After a CA rotation, a server of a replaced cluster has no valid certificate, but must still fence itself.
+        let caller = request.extensions().get::<Identity>();
+        if caller.is_none_or(Identity::is_anonymous)
+            && let Some(view) = self.monitor.view_for_replaced(&request.get_ref().cluster)
+        {
+            return Ok(Response::new(view));
+        }
         // A view can stop this server, and adding a server gives access to all data.
         Permission::AddServer.require(&request).await?;
         Permission::RemoveServer.require(&request).await?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, anyhow};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -19,8 +19,7 @@ use trireme_state::{
     Command, Compare, KeyValue, Operation, RangeError, RangeRequest, Reply, Revision, Txn, View,
 };
 
-use super::root::Root;
-use super::{CURRENT_KEY, ENCRYPTION_CLUSTER_VERSION, KEY_RANGE, OLD_KEY_PREFIX};
+use super::{CURRENT_KEY, ENCRYPTION_CLUSTER_VERSION, KEY_RANGE, OLD_KEY_PREFIX, root};
 
 /// Maximum number of old encryption keys. An old key is kept until the revisions that it encrypted are compacted. At
 /// this limit, rotation is rejected until an old key has been deleted.
@@ -42,19 +41,35 @@ impl StoredKey {
         Ok(serde_json::to_vec(self).map_err(permanent_error)?.into())
     }
 
-    fn decrypt(&self, root: &EncryptionKey) -> Option<EncryptionKey> {
+    fn new(number: u32, material: &KeyMaterial, root: &KeyMaterial) -> Result<Self, ProposeError> {
+        let encrypted = EncryptionKey::new(0, root)
+            .encrypt(associated_data(number).as_bytes(), material)
+            .map_err(permanent_error)?;
+        Ok(StoredKey {
+            number,
+            material: STANDARD.encode(encrypted),
+            made: Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
+        })
+    }
+
+    fn generate(number: u32, root: &KeyMaterial) -> Result<Bytes, ProposeError> {
+        let material = new_material().map_err(permanent_error)?;
+        StoredKey::new(number, &material, root)?.encode()
+    }
+
+    fn decrypt(&self, root: &KeyMaterial) -> Option<KeyMaterial> {
         let encrypted = STANDARD.decode(&self.material).ok()?;
-        let material = root.decrypt(associated_data(self.number).as_bytes(), &encrypted)?;
-        let material: KeyMaterial = material.try_into().ok()?;
-        Some(EncryptionKey::new(self.number, &material))
+        let associated_data = associated_data(self.number);
+        let material = EncryptionKey::new(0, root).decrypt(associated_data.as_bytes(), &encrypted);
+        material?.try_into().ok()
     }
 }
 
 /// Encrypts and decrypts the Secrets that pass through one replica.
 pub struct Keyring {
     replica: Weak<Replica>,
-    root: EncryptionKey,
-    root_info: Root,
+    /// The root keys that this server has. One of them encrypts all stored keys.
+    roots: RwLock<Vec<KeyMaterial>>,
     /// Storage key prefix of Secrets.
     secret_prefix: String,
     /// Cache of decrypted encryption keys. A key stays in the cache after it is deleted from the store, because it may
@@ -92,56 +107,65 @@ fn stored_keys(
     found.kvs.iter().map(read).collect()
 }
 
-/// Fails unless `root` decrypts all encryption keys in a store.
-pub fn check_root_key(store: &dyn View, root: &KeyMaterial) -> Result<()> {
+/// Returns the one of `roots` that decrypts all encryption keys in a store.
+pub fn find_root_key(store: &dyn View, roots: &[KeyMaterial]) -> Result<KeyMaterial> {
     let request = RangeRequest {
         start: bytes(KEY_RANGE[0]),
         end: bytes(KEY_RANGE[1]),
         ..RangeRequest::default()
     };
-    let root_key = EncryptionKey::new(0, root);
+    let mut keys: Vec<StoredKey> = Vec::new();
     for stored in trireme_state::range(store, &request)?.kvs {
-        let stored_key: StoredKey = serde_json::from_slice(&stored.value)?;
-        ensure!(
-            stored_key.decrypt(&root_key).is_some(),
+        keys.push(serde_json::from_slice(&stored.value)?);
+    }
+
+    let decrypts_all = |root: &&KeyMaterial| keys.iter().all(|key| key.decrypt(root).is_some());
+    roots.iter().find(decrypts_all).copied().with_context(|| {
+        format!(
             "the stored Secrets cannot be decrypted with the key (named {}) in this data directory's tls/: restore the \
              tls/ files that the server last ran with. The key is {}, or without that file, it derives from \
              tls/peer-ca-key.pem",
-            super::root::name(root),
-            super::root::FILE
-        );
-    }
-    Ok(())
+            roots.first().map(root::name).unwrap_or_default(),
+            root::FILE
+        )
+    })
 }
 
 impl Keyring {
     /// Creates a keyring and installs it in the replica, whose reads and writes then pass through it.
     ///
     /// # Errors
-    /// Returns an error if `root` cannot decrypt the replica's stored keys.
-    pub fn attach(replica: &Arc<Replica>, root: &KeyMaterial) -> Result<Arc<Keyring>> {
+    /// Returns an error if none of `roots` decrypts the replica's stored keys.
+    pub fn attach(replica: &Arc<Replica>, roots: &[KeyMaterial]) -> Result<Arc<Keyring>> {
         let keyring = Arc::new(Keyring {
             replica: Arc::downgrade(replica),
-            root: EncryptionKey::new(0, root),
-            root_info: Root::of(root),
+            roots: RwLock::new(roots.to_vec()),
             secret_prefix: SECRET.prefix(None),
             cached: RwLock::default(),
         });
-        let mut checked = Ok(());
-        replica.with_state(&mut |view| checked = check_root_key(view, root));
-        checked?;
+        keyring.root(replica)?;
         replica.set_encryption(keyring.clone());
         Ok(keyring)
     }
 
-    /// Returns the name and value of the root key (the key that encrypts the Secret encryption keys), for a backup's
-    /// header. The value is omitted if `without_key` is true.
-    pub fn root(&self, without_key: bool) -> Root {
-        let mut root = self.root_info.clone();
-        if without_key {
-            root.key.clear();
-        }
-        root
+    pub fn set_roots(&self, roots: Vec<KeyMaterial>) {
+        *self.roots.write().unwrap_or_else(PoisonError::into_inner) = roots;
+    }
+
+    fn roots(&self) -> Vec<KeyMaterial> {
+        let roots = self.roots.read();
+        roots.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the root key that encrypts the keys in `store`.
+    pub fn root_of(&self, store: &dyn View) -> Result<KeyMaterial> {
+        find_root_key(store, &self.roots())
+    }
+
+    fn root(&self, replica: &Replica) -> Result<KeyMaterial> {
+        let mut found = Err(anyhow!("failed to read the local replica"));
+        replica.with_state(&mut |view| found = self.root_of(view));
+        found
     }
 
     fn cached(&self, number: u32) -> Option<Arc<EncryptionKey>> {
@@ -155,30 +179,17 @@ impl Keyring {
         }
         let replica = self.replica.upgrade()?;
         let stored = stored_keys(&replica, KEY_RANGE[0], KEY_RANGE[1]).ok()?;
-        let decrypted = stored
-            .iter()
-            .filter_map(|(stored_key, _)| stored_key.decrypt(&self.root));
-        let decrypted = decrypted.map(|key| (key.number(), Arc::new(key)));
+        let roots = self.roots();
+        let decrypted = stored.iter().filter_map(|(key, _)| {
+            let material = roots.iter().find_map(|root| key.decrypt(root))?;
+            Some((
+                key.number,
+                Arc::new(EncryptionKey::new(key.number, &material)),
+            ))
+        });
         let mut cached = self.cached.write().unwrap_or_else(PoisonError::into_inner);
         cached.extend(decrypted);
         cached.get(&number).cloned()
-    }
-
-    /// Generates a new encryption key for Secrets. Returns the value to store: JSON that contains the new key,
-    /// encrypted by the root key.
-    fn generate_key(&self, number: u32) -> Result<Bytes, ProposeError> {
-        let encrypted = new_material()
-            .and_then(|material| {
-                self.root
-                    .encrypt(associated_data(number).as_bytes(), &material)
-            })
-            .map_err(permanent_error)?;
-        let stored_key = StoredKey {
-            number,
-            material: STANDARD.encode(encrypted),
-            made: Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
-        };
-        stored_key.encode()
     }
 
     /// Returns the current key and the revision at which it was stored, creating the first key if necessary. Returns
@@ -193,7 +204,8 @@ impl Keyring {
             if replica.cluster_version() < ENCRYPTION_CLUSTER_VERSION {
                 return Ok(None);
             }
-            let first = replace_current_key(0, self.generate_key(1)?);
+            let root = self.root(replica).map_err(permanent_error)?;
+            let first = replace_current_key(0, StoredKey::generate(1, &root)?);
             // If another server creates the first encryption key concurrently, this transaction has no effect and the
             // other server's key is read below.
             replica.propose(Command::Txn(first)).await?;
@@ -214,6 +226,19 @@ impl Keyring {
 
     /// Creates a new current key. The leader then re-encrypts all Secrets with it.
     pub async fn rotate(&self) -> Result<(), Status> {
+        self.rotate_under(None).await
+    }
+
+    /// Encrypts all stored keys with `root`, unless they already are. It also creates a new current key, because the
+    /// previous root key has revealed the others.
+    pub async fn switch_root(&self, root: &KeyMaterial) -> Result<(), Status> {
+        match self.root(&*self.replica()?).map_err(unusable)? == *root {
+            true => Ok(()),
+            false => self.rotate_under(Some(*root)).await,
+        }
+    }
+
+    async fn rotate_under(&self, next_root: Option<KeyMaterial>) -> Result<(), Status> {
         let replica = self.replica()?;
         let barrier = replica.read_barrier().await;
         barrier.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -233,20 +258,30 @@ impl Keyring {
             )));
         }
 
-        let mut found = stored_keys(&replica, CURRENT_KEY, "").map_err(unreadable)?;
-        let Some((last, revision)) = found.pop() else {
+        let all = stored_keys(&replica, KEY_RANGE[0], KEY_RANGE[1]).map_err(unreadable)?;
+        let Some((last, revision)) = all.iter().max_by_key(|(key, _)| key.number) else {
             return Err(Status::unavailable(
                 "this server has not yet applied the Raft log entry that contains the current encryption key; try again",
             ));
         };
-        let mut txn = replace_current_key(
-            revision,
-            self.generate_key(last.number + 1).map_err(failed)?,
-        );
-        txn.success.push(Operation::Put {
-            key: old_storage_key(last.number),
-            value: last.encode().map_err(failed)?,
-        });
+        let current_root = self.root(&replica).map_err(unusable)?;
+        let next_root = next_root.unwrap_or(current_root);
+        let next = StoredKey::generate(last.number + 1, &next_root).map_err(failed)?;
+
+        let mut txn = replace_current_key(*revision, next);
+        for (key, _) in &all {
+            let material = key.decrypt(&current_root);
+            let material =
+                material.ok_or_else(|| Status::aborted("the root key has changed; try again"))?;
+            let old = StoredKey {
+                made: key.made.clone(),
+                ..StoredKey::new(key.number, &material, &next_root).map_err(failed)?
+            };
+            txn.success.push(Operation::Put {
+                key: old_storage_key(key.number),
+                value: old.encode().map_err(failed)?,
+            });
+        }
         match replica.propose(Command::Txn(txn)).await.map_err(failed)? {
             Reply::Txn(reply) if reply.succeeded => Ok(()),
             _ => Err(Status::aborted(
@@ -260,7 +295,7 @@ impl Keyring {
     pub fn encryption_status(&self) -> Result<SecretsReply, Status> {
         let replica = self.replica()?;
         let mut reply = SecretsReply {
-            root: self.root_info.name.clone(),
+            root: root::name(&self.root(&replica).map_err(unusable)?),
             ..SecretsReply::default()
         };
         if let Some((current, _)) = stored_keys(&replica, CURRENT_KEY, "")
@@ -335,6 +370,10 @@ fn prefix_end(prefix: &str) -> String {
 /// retrying it does not help.
 fn permanent_error(error: impl std::fmt::Display) -> ProposeError {
     ProposeError::Encryption(error.to_string())
+}
+
+fn unusable(error: anyhow::Error) -> Status {
+    Status::internal(error.to_string())
 }
 
 fn unreadable(error: RangeError) -> Status {

@@ -3,8 +3,9 @@
 //! Every server derives the root key from the peer CA's private key. All servers, including servers upgraded from an
 //! older release, therefore agree on the root key without coordination.
 //!
-//! After a restore from a backup or a disaster recovery, the cluster has a new peer CA, so the original root key can no
-//! longer be derived. The root key is then kept in a file and sent to the servers that join.
+//! After a restore, a disaster recovery or a rotation, the cluster has a new peer CA, so the original root key can no
+//! longer be derived. The root key is then kept in a file and sent to the servers that join. The file also keeps the
+//! previous root keys, newest first, for the backups and the stores that still need them.
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
@@ -20,13 +21,27 @@ use crate::directory::Directory;
 pub(crate) const FILE: &str = "tls/secrets-key";
 /// Number of SHA-256 digest bytes in the root key's name (its fingerprint). Four bytes are enough to distinguish keys.
 const NAME_BYTES: usize = 4;
+/// Maximum number of root keys in the file: weekly rotations for five years.
+const MAX_KEYS: usize = 260;
 
-/// Returns the root key of the server with this data directory.
-pub fn of(directory: &Directory) -> Result<KeyMaterial> {
+/// Returns the root keys of the server with this data directory, newest first. There is at least one.
+pub fn of(directory: &Directory) -> Result<Vec<KeyMaterial>> {
     match directory.read(FILE)? {
         Some(text) => parse(&text).with_context(|| directory.path(FILE).display().to_string()),
-        None => Ok(derived_material(&required(directory, "peer-ca")?.key_pem)?),
+        None => Ok(vec![derived_material(
+            &required(directory, "peer-ca")?.key_pem,
+        )?]),
     }
+}
+
+/// Writes the root keys to the file, with `newest` in front of them, and returns them.
+pub(crate) fn add(directory: &Directory, newest: Option<&str>) -> Result<Vec<KeyMaterial>> {
+    let mut roots = newest.map(parse).transpose()?.unwrap_or_default();
+    roots.extend(of(directory)?);
+    roots.dedup();
+    roots.truncate(MAX_KEYS);
+    directory.write(FILE, &lines(&roots))?;
+    Ok(roots)
 }
 
 /// The entry in a backup's header that identifies the root key needed to decrypt the backup's Secrets.
@@ -59,14 +74,15 @@ impl Root {
             ),
             None => self.key.as_str(),
         };
-        let found = parse(key)?;
+        let given = parse(key)?;
+        let found = given.iter().find(|root| name(root) == self.name);
         ensure!(
-            name(&found) == self.name,
+            found.is_some(),
             "the backup's Secrets need the key named {}, but the given key is {}",
             self.name,
-            name(&found)
+            given.iter().map(name).collect::<Vec<_>>().join(", ")
         );
-        Ok(Some(found))
+        Ok(found.copied())
     }
 }
 
@@ -75,14 +91,20 @@ pub fn text(root: &KeyMaterial) -> String {
     STANDARD.encode(root)
 }
 
-/// Decodes a key that [`text`] encoded.
+/// Encodes keys, one on each line.
+pub fn lines(roots: &[KeyMaterial]) -> String {
+    roots.iter().map(text).collect::<Vec<_>>().join("\n")
+}
+
+/// Decodes the keys that [`text`] or [`lines`] encoded.
 ///
 /// # Errors
-/// Returns an error if the text is not a valid key.
-pub fn parse(text: &str) -> Result<KeyMaterial> {
-    let bytes = STANDARD.decode(text.trim()).ok();
-    let root = bytes.and_then(|bytes| bytes.try_into().ok());
-    root.context("invalid encryption key: expected 32 bytes in base64")
+/// Returns an error unless the text is one or more valid keys.
+pub fn parse(text: &str) -> Result<Vec<KeyMaterial>> {
+    let decode = |line| STANDARD.decode(line).ok()?.try_into().ok();
+    let roots: Option<Vec<_>> = text.split_whitespace().map(decode).collect();
+    let roots = roots.filter(|roots| !roots.is_empty());
+    roots.context("invalid encryption key: expected 32 bytes in base64")
 }
 
 /// Returns a fingerprint that identifies a key without revealing it.
@@ -100,7 +122,7 @@ mod tests {
     #[test]
     fn key_round_trips_through_text() {
         let root = new_material().unwrap();
-        assert_eq!(parse(&format!("{}\n", text(&root))).unwrap(), root);
+        assert_eq!(parse(&format!("{}\n", text(&root))).unwrap(), [root]);
         assert_eq!(name(&root).len(), 8);
         for invalid in ["", "abc", "AAAA", &text(&root)[4..]] {
             assert!(parse(invalid).is_err(), "{invalid:?}");
@@ -121,7 +143,10 @@ mod tests {
             |supplied: Option<&str>| format!("{:#}", without_key.find(supplied).unwrap_err());
         assert!(error_of(None).contains("--secrets-key"));
         assert!(error_of(Some(&text(&other))).contains(&name(&other)));
-        assert_eq!(without_key.find(Some(&text(&root))).unwrap(), Some(root));
+        assert_eq!(
+            without_key.find(Some(&lines(&[other, root]))).unwrap(),
+            Some(root)
+        );
         assert_eq!(Root::default().find(None).unwrap(), None);
     }
 
@@ -139,7 +164,7 @@ mod tests {
         assert_eq!(derived, of(&directory).unwrap());
         let other = new_material().unwrap();
         directory.write(FILE, &text(&other)).unwrap();
-        assert_eq!(of(&directory).unwrap(), other);
+        assert_eq!(of(&directory).unwrap(), [other]);
         directory.write(FILE, "damaged").unwrap();
         let error = format!("{:#}", of(&directory).unwrap_err());
         assert!(

@@ -120,7 +120,7 @@ async fn no_file_contains_a_plaintext_secret() {
         replica.cluster_version() > 1
     })
     .await;
-    let keyring = Keyring::attach(&replica, &root).unwrap();
+    let keyring = Keyring::attach(&replica, &[root]).unwrap();
     let start = replica.revision();
     put(&replica, &secret("a"), &hidden).await;
     put(&replica, &CONFIG_MAP.key("default", "a").into(), &plain).await;
@@ -181,7 +181,7 @@ async fn plaintext_secrets_are_encrypted_and_old_keys_deleted() {
         before.shutdown().await;
     }
     let replica = replica(folder.path()).await;
-    let keyring = Keyring::attach(&replica, &root).unwrap();
+    let keyring = Keyring::attach(&replica, &[root]).unwrap();
     let stopped = CancellationToken::new();
     let reencryption = tokio::spawn(
         keyring
@@ -227,14 +227,14 @@ async fn plaintext_secrets_are_encrypted_and_old_keys_deleted() {
     replica.shutdown().await;
     drop((replica, keyring));
     let again = self::replica(folder.path()).await;
-    let error = Keyring::attach(&again, &self::root()).err().unwrap();
+    let error = Keyring::attach(&again, &[self::root()]).err().unwrap();
     assert!(
         error
             .to_string()
             .contains("cannot be decrypted with the key"),
         "{error}"
     );
-    Keyring::attach(&again, &root).unwrap();
+    Keyring::attach(&again, &[root]).unwrap();
     let (text, _) = read(&again, &secret("s7"));
     assert!(text.contains("\"value 7\""), "{text}");
     again.shutdown().await;

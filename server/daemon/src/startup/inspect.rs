@@ -8,10 +8,11 @@ use trireme_identity::{
 };
 
 use crate::contents::has_data;
-use crate::credentials::{SERVICE_ACCOUNT_KEY, digest_of, next_key_file};
+use crate::credentials::{SERVICE_ACCOUNT_KEY, digest_of};
 use crate::decision::startup::{CaFiles, Contents, File, KeyId, Marker, Role};
 use crate::directory::{
     Directory, DirectoryError, FENCED, IDENTITY, IDENTITY_COPY, Identity, SETTING_ASIDE,
+    next_key_file,
 };
 
 pub fn inspect(directory: &Directory) -> Result<Contents> {

@@ -11,7 +11,6 @@ use tempfile::TempDir;
 use trireme_identity::{CertificateAuthority, Credential};
 
 use super::*;
-use crate::credentials::replace_ca;
 use crate::decision::startup::Contents;
 use crate::directory::tests::FIRST_RELEASE;
 use crate::directory::{SETTING_ASIDE, TOKEN_PUBLISHED};
@@ -89,7 +88,7 @@ impl Fixture {
         let intact = fixture.directory("intact");
         protect_identity(&intact, &mut identity).unwrap();
         for name in ["ca", "peer-ca"] {
-            replace_ca(&intact, name, &new_ca()).unwrap();
+            intact.replace_credential(name, &new_ca()).unwrap();
         }
         fixture.copy("intact", "tested");
         fixture

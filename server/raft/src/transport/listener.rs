@@ -1,5 +1,6 @@
 //! The server side of peer connections: TCP, mTLS and HTTP/2.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use trireme_identity::{Guard, GuardedStream, TrustStore, VerifiedChain};
 
 use crate::transport::dial::{PeerStream, buffered};
 
@@ -32,10 +34,28 @@ pub trait PeerService:
 {
 }
 
+/// The mTLS settings of a Raft port.
+#[derive(Clone)]
+pub struct PeerTls {
+    /// Must request a certificate from the peer.
+    pub config: Arc<rustls::ServerConfig>,
+    /// A connection stays open for as long as this store accepts the peer's certificate.
+    pub trust: Arc<TrustStore>,
+}
+
 /// Serves one connection from a peer until it ends or `stop` is cancelled.
 pub async fn serve_connection<S: PeerStream>(
     service: impl PeerService,
     stream: S,
+    stop: CancellationToken,
+) {
+    serve_guarded(service, stream, Guard::default(), stop).await
+}
+
+async fn serve_guarded<S: PeerStream>(
+    service: impl PeerService,
+    stream: S,
+    guard: Guard,
     stop: CancellationToken,
 ) {
     let connection = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
@@ -50,9 +70,18 @@ pub async fn serve_connection<S: PeerStream>(
         // Use large HTTP/2 frames, because each frame needs a separate write to the connection.
         .max_frame_size(128 << 10)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
+    let serving = async {
+        tokio::pin!(connection);
+        tokio::select! {
+            biased;
+            result = connection.as_mut() => return result,
+            () = guard.draining() => connection.as_mut().graceful_shutdown(),
+        }
+        connection.await
+    };
     tokio::select! {
         () = stop.cancelled() => {}
-        result = connection => {
+        result = serving => {
             if let Err(error) = result {
                 tracing::debug!(%error, "connection from a peer closed");
             }
@@ -60,15 +89,26 @@ pub async fn serve_connection<S: PeerStream>(
     }
 }
 
+/// Performs the TLS handshake, in which the peer must present a certificate.
+async fn accept_tls(
+    tls: &PeerTls,
+    stream: tokio::net::TcpStream,
+) -> io::Result<GuardedStream<impl PeerStream + use<>>> {
+    let handshake = tokio_rustls::TlsAcceptor::from(tls.config.clone()).accept(buffered(stream));
+    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let certificate = VerifiedChain::new(&tls.trust, chain).map_err(io::Error::other)?;
+    Ok(GuardedStream::new(stream, Some(certificate)))
+}
+
 /// Accepts peer connections on a TCP listener until `stop` is cancelled. Uses mTLS if a TLS configuration is given.
 pub fn serve_listener(
     service: impl PeerService,
     listener: tokio::net::TcpListener,
-    tls: Option<Arc<rustls::ServerConfig>>,
+    tls: Option<PeerTls>,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let acceptor = tls.map(tokio_rustls::TlsAcceptor::from);
         let connections = TaskTracker::new();
         loop {
             let accepted = tokio::select! {
@@ -88,18 +128,18 @@ pub fn serve_listener(
                 continue;
             }
             let service = service.clone();
-            let acceptor = acceptor.clone();
+            let tls = tls.clone();
             let stop = stop.clone();
             connections.spawn(async move {
-                let Some(acceptor) = acceptor else {
+                let Some(tls) = tls else {
                     return serve_connection(service, stream, stop).await;
                 };
-                match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(buffered(stream)))
-                    .await
-                {
-                    Ok(Ok(stream)) => serve_connection(service, stream, stop).await,
-                    Ok(Err(error)) => tracing::debug!(%error, "TLS handshake with a peer failed"),
-                    Err(_) => tracing::debug!("TLS handshake with a peer timed out"),
+                match accept_tls(&tls, stream).await {
+                    Ok(stream) => {
+                        let guard = stream.guard();
+                        serve_guarded(service, stream, guard, stop).await;
+                    }
+                    Err(error) => tracing::debug!(%error, "TLS handshake with a peer failed"),
                 }
             });
         }

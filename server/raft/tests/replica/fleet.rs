@@ -13,8 +13,10 @@ use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+use trireme_identity::{CertificateAuthority, ReloadableCertificate, Subject, TrustStore};
 use trireme_raft::{
-    Dial, Member, Replica, ReplicaConfig, ReplicaStatus, Storage, Timing, TlsDial, serve_listener,
+    Dial, Member, PeerTls, Replica, ReplicaConfig, ReplicaStatus, Storage, Timing, TlsDial,
+    serve_listener,
 };
 use trireme_state::{Command, Compare, Operation, RangeRequest, Reply, Txn, TxnReply};
 use trireme_testing::reserve_address;
@@ -114,7 +116,7 @@ pub struct Fleet {
     /// that start after it is set.
     pub link: Option<slow_link::SlowLink>,
     client: Arc<rustls::ClientConfig>,
-    server: Arc<rustls::ServerConfig>,
+    server: PeerTls,
 }
 
 impl Fleet {
@@ -314,37 +316,22 @@ pub async fn wait_until_closed(store: &std::path::Path) {
     closed.expect("timed out waiting for the store to close");
 }
 
-fn certificates() -> (Arc<rustls::ClientConfig>, Arc<rustls::ServerConfig>) {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let ca_key = rcgen::KeyPair::generate().unwrap();
-    let mut ca = rcgen::CertificateParams::new(Vec::new()).unwrap();
-    ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let ca_certificate = ca.self_signed(&ca_key).unwrap();
-    let issuer = rcgen::Issuer::new(ca, ca_key);
-    let key = rcgen::KeyPair::generate().unwrap();
-    let leaf = rcgen::CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
-    let leaf = leaf.signed_by(&key, &issuer).unwrap();
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(ca_certificate.der().clone()).unwrap();
+fn certificates() -> (Arc<rustls::ClientConfig>, PeerTls) {
+    let ca = CertificateAuthority::generate("peer-ca").unwrap();
+    let subject = Subject {
+        addresses: vec!["127.0.0.1".to_owned()],
+        ..Subject::default()
+    };
+    let certificate = ReloadableCertificate::new(&ca.issue(&subject).unwrap()).unwrap();
+    let trust = TrustStore::of(ca.certificate_pem()).unwrap();
 
-    let roots = Arc::new(roots);
-    let chain = vec![leaf.der().clone()];
-    let key = rustls_pki_types::PrivateKeyDer::try_from(key.serialize_der()).unwrap();
-    let client = rustls::ClientConfig::builder_with_provider(provider.clone())
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let client = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
-        .with_root_certificates(roots.clone())
-        .with_client_auth_cert(chain.clone(), key.clone_key())
-        .unwrap();
-    let verifier =
-        rustls::server::WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
-            .build()
-            .unwrap();
-    let server = rustls::ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_client_cert_verifier(verifier)
-        .with_single_cert(chain, key)
-        .unwrap();
-    (Arc::new(client), Arc::new(server))
+        .dangerous()
+        .with_custom_certificate_verifier(trust.clone())
+        .with_client_cert_resolver(certificate.clone());
+    let config = trireme_identity::server_config(trust.clone(), certificate, &[]).unwrap();
+    (Arc::new(client), PeerTls { config, trust })
 }

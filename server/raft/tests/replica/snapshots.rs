@@ -485,6 +485,8 @@ async fn a_large_store_is_transferred_during_writes_and_connection_failures() {
     let mib: u64 = std::env::var("TRIREME_SNAPSHOT_MIB").map_or(4096, |text| text.parse().unwrap());
     let timing = Timing {
         log_bytes: Timing::default().log_bytes.min(mib * MIB / 8),
+        // A scrub of this store keeps a checkpoint of its own for longer than `take_snapshot` waits.
+        scrub_ms: timing().scrub_ms,
         ..Timing::default()
     };
     let mut pair = Pair::start_with(timing.clone(), timing, mib * MIB).await;

@@ -83,6 +83,12 @@ impl Machines {
         self.successes.get(app).copied().unwrap_or(0)
     }
 
+    /// Returns how many pods of an application ran to the end, whether they succeeded or failed.
+    pub fn attempts(&self, app: &str) -> i64 {
+        let of_app = self.attempts.iter().filter(|((name, _), _)| name == app);
+        of_app.map(|(_, count)| i64::from(*count)).sum()
+    }
+
     pub(super) fn changes(&self) -> u64 {
         self.changes
     }

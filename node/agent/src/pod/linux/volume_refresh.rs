@@ -37,11 +37,11 @@ pub(crate) async fn forward_changes(
     }
 }
 
-/// Renews the service account tokens that were issued while a clock was wrong. Never returns.
-pub(crate) async fn renew_misdated_tokens(manager: Arc<PodManager>) {
+/// Renews the service account tokens that were issued while a clock was wrong, or with a previous key. Never returns.
+pub(crate) async fn renew_stale_tokens(manager: Arc<PodManager>) {
     loop {
         tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
-        for uid in manager.tokens.expire_misdated(Timestamp::now()) {
+        for uid in manager.tokens.expire_stale(Timestamp::now()) {
             manager.pods.send(&uid, PodMessage::ReferenceChanged).await;
         }
     }

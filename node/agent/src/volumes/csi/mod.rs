@@ -38,7 +38,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::task::JoinHandle;
-use trireme_client::Client;
 use trireme_model::kinds;
 use trireme_model::typed::Typed;
 use trireme_model::volumes::{digest, status_name};
@@ -80,14 +79,14 @@ pub(crate) struct Drivers {
 }
 
 impl Drivers {
-    pub fn new(client: Client) -> Self {
+    pub fn new(tokens: Tokens) -> Self {
         Drivers {
             registered: Mutex::default(),
             refreshed_infos: Mutex::default(),
             volume_locks: Mutex::default(),
             expansion_watches: Mutex::default(),
             reported: watch::Sender::default(),
-            tokens: Tokens::new(client),
+            tokens,
             started_at: Instant::now(),
         }
     }

@@ -11,6 +11,8 @@ use trireme_model::{Value, meta, mirror_pod};
 use crate::admission::BuiltinPlugin;
 use crate::admission::diff::Diff;
 use crate::admission::review::{Operation, Review};
+use crate::storage::revocation;
+use crate::storage::store::Stored;
 
 pub(super) struct NodeRestriction;
 
@@ -26,6 +28,10 @@ impl BuiltinPlugin for NodeRestriction {
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
+        if *review.kind() == *NODE && review.operation() == Operation::Create {
+            check_not_just_deleted(review)?;
+        }
+
         let node = review.identity().node().unwrap_or("");
         if *review.kind() == *NODE {
             let forbidden = forbidden_labels(&review.object, review.old);
@@ -113,6 +119,25 @@ impl BuiltinPlugin for NodeRestriction {
         }
         Ok(())
     }
+}
+
+/// Keeps a deleted node from registering again in the seconds for which its connection outlives its certificate.
+fn check_not_just_deleted(review: &mut Review<'_>) -> Result<(), Status> {
+    let name = review.name().to_owned();
+    let store = &review.context().store;
+    let key = revocation::node_epoch_key(&name);
+    let epoch = store.read(&key)?;
+    let has_joined_since = store
+        .read(&format!("{}{name}", revocation::NODE_BINDINGS))?
+        .is_some();
+
+    let is_recent = |stored: &Stored| revocation::is_recent(revocation::parse_epoch(&stored.raw));
+    if epoch.as_ref().is_some_and(is_recent) && !has_joined_since {
+        let message = "the Node was deleted, so the node must join again";
+        return Err(Status::forbidden(NODE, &name, message));
+    }
+    review.require_revision(key, epoch.map_or(0, |stored| stored.mod_revision));
+    Ok(())
 }
 
 /// Returns true if a PersistentVolume update only removes the finalizer of the local-path provisioner. That is the only

@@ -25,13 +25,7 @@ pub(crate) async fn collect_annotations<Work: Future>(work: Work) -> (Work::Outp
 /// Adds an audit annotation to the current request. Outside a REST request, writes it to the server's debug log
 /// instead.
 pub(crate) fn add_annotation(target: &Target, name: &str, value: &str) {
-    let recorded = ANNOTATIONS.try_with(|annotations| {
-        let mut annotations = annotations.borrow_mut();
-        if annotations.len() < MAX_ANNOTATIONS {
-            annotations.insert(name.to_owned(), value.to_owned());
-        }
-    });
-    if recorded.is_err() {
+    if !annotate_audit_event(name, value) {
         tracing::debug!(
             resource = target.kind.plural(),
             object = target.name,
@@ -39,4 +33,15 @@ pub(crate) fn add_annotation(target: &Target, name: &str, value: &str) {
             value
         );
     }
+}
+
+/// Adds an annotation to the audit event of the current request. Returns false if there is no such event.
+pub fn annotate_audit_event(name: &str, value: &str) -> bool {
+    let recorded = ANNOTATIONS.try_with(|annotations| {
+        let mut annotations = annotations.borrow_mut();
+        if annotations.len() < MAX_ANNOTATIONS {
+            annotations.insert(name.to_owned(), value.to_owned());
+        }
+    });
+    recorded.is_ok()
 }

@@ -22,7 +22,7 @@ pub(crate) const ID_HEADER: &str = "audit-id";
 const MAX_ID_BYTES: usize = 64;
 /// Path prefix of the gRPC service for cluster administration, which handles joins, membership changes, backups and
 /// keys.
-const CLUSTER: &str = "/trireme.v1.Cluster/";
+const CLUSTER: [&str; 2] = ["/trireme.v1.Cluster/", "/trireme.v1.Credentials/"];
 const IMPERSONATION: &str = "impersonate-";
 
 /// The client's IP address, stored in the request extensions.
@@ -173,7 +173,8 @@ pub(crate) fn begin_cluster_call<B>(
     request: &mut Request<B>,
 ) -> Option<Entry> {
     auditor.audit()?;
-    if !request.uri().path().starts_with(CLUSTER) {
+    let path = request.uri().path();
+    if !CLUSTER.iter().any(|service| path.starts_with(service)) {
         return None;
     }
     assign_id(request);

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use trireme_model::kinds::{
-    API_SERVICE, CUSTOM_RESOURCE_DEFINITION, Kind, MUTATING_WEBHOOK_CONFIGURATION, ROLE,
+    API_SERVICE, CUSTOM_RESOURCE_DEFINITION, Kind, MUTATING_WEBHOOK_CONFIGURATION, NODE, ROLE,
 };
 use trireme_model::status::Status;
 use trireme_model::{Value, complexity, meta};
@@ -14,7 +14,8 @@ use crate::admission::{Decisions, Feedback, Halt, Write};
 use crate::conversion;
 use crate::registry::Registry;
 use crate::request::offload;
-use crate::storage::store::{Stored, staging};
+use crate::storage::revocation;
+use crate::storage::store::{Stored, range_error, staging};
 
 /// The change to commit, computed from the object's current state.
 pub(crate) enum Proposal {
@@ -148,8 +149,14 @@ pub(crate) async fn guaranteed_update(
             }
             Proposal::Delete {
                 last,
-                txn: extra_txn,
-            } => (None, Some(last), extra_txn),
+                txn: mut extra_txn,
+            } => {
+                if *kind == *NODE {
+                    revocation::revoke_node(store.replica(), &write.target.name, &mut extra_txn)
+                        .map_err(range_error)?;
+                }
+                (None, Some(last), extra_txn)
+            }
         };
 
         let txn = transaction(&key, stored.mod_revision, new.clone(), extra_txn);

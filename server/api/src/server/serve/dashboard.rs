@@ -6,11 +6,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode, Uri};
+use trireme_identity::Guard;
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 
+use super::token_guard::{self, Ending};
 use super::{Port, browser};
 use crate::auth::authenticate;
+use crate::auth::token_session::TokenSession;
 use crate::endpoints::Handler;
 use crate::filters::audit;
 use crate::request::attributes::Attributes;
@@ -100,6 +103,7 @@ pub(super) async fn handle_http(
     api: &Arc<Api>,
     pages: Option<&Dashboard>,
     certificate: Option<Identity>,
+    guard: &Guard,
     mut request: Request<Bytes>,
 ) -> Result<Response<Body>, Status> {
     let pages = pages.filter(|_| matches!(*request.method(), Method::GET | Method::HEAD));
@@ -111,6 +115,8 @@ pub(super) async fn handle_http(
         browser::check_site(&request)?;
     }
     browser::take_token(request.headers_mut())?;
+    let session = TokenSession::of(&api.handler.authenticator, request.headers());
+    let session = session.filter(|_| certificate.is_none());
     let mut response =
         match pages.filter(|pages| request.uri().path().starts_with(pages.query_prefix)) {
             Some(pages) => Box::pin(handle_query(&api.handler, pages, certificate, request)).await,
@@ -119,7 +125,7 @@ pub(super) async fn handle_http(
     if is_browser {
         browser::isolate(response.headers_mut());
     }
-    Ok(response)
+    Ok(token_guard::apply(response, session, guard, Ending::Reset))
 }
 
 async fn handle_query(
