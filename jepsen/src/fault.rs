@@ -4,6 +4,7 @@
 mod clock;
 pub mod combination;
 pub mod corruption;
+mod credentials;
 pub mod disk;
 mod late_servers;
 mod link;
@@ -483,6 +484,18 @@ pub const ALL: &[Fault] = &[
         "lose a witness that is 100 ms away",
         true,
         |machines, random| witness::lose_zone(machines, random, Zone::Witness),
+    ),
+    fault(
+        "revoke",
+        "revoke a user's certificates, and kill the leader meanwhile",
+        true,
+        credentials::revoke,
+    ),
+    fault(
+        "rotate-keys",
+        "rotate the peer CA, the service account key and the root key, and kill the leader meanwhile",
+        true,
+        credentials::rotate,
     ),
 ];
 

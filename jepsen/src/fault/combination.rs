@@ -31,7 +31,7 @@ const EVENTS: [&str; 17] = [
     "lost-identity",
 ];
 /// The faults that need all servers to be healthy.
-const EXCLUSIVE: [&str; 15] = [
+const EXCLUSIVE: [&str; 17] = [
     "upgrade",
     "replace",
     "late-servers",
@@ -47,6 +47,8 @@ const EXCLUSIVE: [&str; 15] = [
     "lose-leader-site",
     "lose-follower-site",
     "lose-witness",
+    "revoke",
+    "rotate-keys",
 ];
 /// The faults that do not count as a failed server, because they affect no server, or all servers alike.
 const WITHOUT_VICTIM: [&str; 10] = [

@@ -9,63 +9,41 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use anyhow::{Context, Result};
-use trireme_network::{Cidr, run_in, topology};
+use anyhow::Result;
+use trireme_network::run_in;
+
+use crate::bridged_namespace::BridgedNamespace;
 
 const DNS_PORT: u16 = 53;
 /// Largest request that the HTTP server reads.
 const REQUEST_MAX_BYTES: usize = 16 * 1024;
 
 pub struct ExternalHost {
-    namespace: PathBuf,
-    bridge: String,
+    namespace: BridgedNamespace,
     pub address: Ipv4Addr,
     /// Number of requests served.
     pub requests: Arc<AtomicUsize>,
-    scratch: tempfile::TempDir,
 }
 
 impl ExternalHost {
     /// Starts the host at `10.87.<number>.2` with HTTP on port 80. Its DNS server resolves every name in `zone` to that
     /// address.
     pub fn start(number: u8, zone: &'static str) -> Result<Self> {
-        // scripts/with-test-directory.sh finds the bridge and the namespace by the name of the directory.
-        let bridge = format!("trmout{number}");
-        let scratch = tempfile::Builder::new()
-            .prefix(&format!("{bridge}."))
-            .tempdir_in(crate::test_directory())?;
-        let namespace = PathBuf::from(format!("/run/netns/{bridge}"));
-        let address = Ipv4Addr::new(10, 87, number, 2);
-        let gateway = Ipv4Addr::new(10, 87, number, 1);
-
-        // Remove the bridge and network namespace that an earlier, killed test run may have left behind.
-        topology::delete_link(&bridge)?;
-        topology::delete_namespace(&namespace)?;
-        topology::create_bridge(&bridge, cidr(gateway)?)?;
-        topology::create_namespace(&namespace)?;
-
+        let namespace = BridgedNamespace::create(format!("trmout{number}"), [10, 87, number])?;
+        let address = namespace.address;
         let host_fixture = Self {
             namespace,
-            bridge,
             address,
             requests: Arc::default(),
-            scratch,
         };
-        topology::connect(
-            &host_fixture.bridge,
-            &host_fixture.namespace,
-            &format!("{}v", host_fixture.bridge),
-            "eth0",
-            cidr(address)?,
-            Some(gateway),
-        )?;
 
-        let (listener, socket) = run_in(&host_fixture.namespace, || -> std::io::Result<_> {
-            Ok((
-                TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80))?,
-                UdpSocket::bind((Ipv4Addr::UNSPECIFIED, DNS_PORT))?,
-            ))
-        })??;
+        let (listener, socket) =
+            run_in(&host_fixture.namespace.path, || -> std::io::Result<_> {
+                Ok((
+                    TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80))?,
+                    UdpSocket::bind((Ipv4Addr::UNSPECIFIED, DNS_PORT))?,
+                ))
+            })??;
         let requests = host_fixture.requests.clone();
 
         // The HTTP and DNS server threads run until the test process exits. Their sockets keep the network namespace
@@ -77,33 +55,29 @@ impl ExternalHost {
 
     /// Writes a `resolv.conf` that points to this host's DNS server.
     pub fn resolv_conf(&self) -> Result<PathBuf> {
-        let path = self.scratch.path().join("resolv.conf");
+        let path = self.namespace.scratch.path().join("resolv.conf");
         std::fs::write(&path, format!("nameserver {}\n", self.address))?;
         Ok(path)
     }
 
     /// Starts a process in the network namespace of this external host. The caller must stop the process.
     pub fn spawn(&self, command: &mut Command) -> Result<Child> {
-        Ok(trireme_network::spawn_in_netns(command, &self.namespace)?)
+        Ok(trireme_network::spawn_in_netns(
+            command,
+            &self.namespace.path,
+        )?)
     }
 
     /// Returns a TCP listener on `port` in the external host's network namespace, so that a test can run its own server
     /// there.
     pub fn listen(&self, port: u16) -> Result<TcpListener> {
-        Ok(run_in(&self.namespace, || {
+        Ok(run_in(&self.namespace.path, || {
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
         })??)
     }
 
     pub fn request_count(&self) -> usize {
         self.requests.load(Ordering::SeqCst)
-    }
-}
-
-impl Drop for ExternalHost {
-    fn drop(&mut self) {
-        let _ = topology::delete_namespace(&self.namespace);
-        let _ = topology::delete_link(&self.bridge);
     }
 }
 
@@ -182,8 +156,4 @@ fn dns_response(query: &[u8], zone: &str, address: Ipv4Addr) -> Option<Vec<u8>> 
         response.extend_from_slice(&address.octets());
     }
     Some(response)
-}
-
-fn cidr(address: Ipv4Addr) -> Result<Cidr> {
-    Cidr::new(address, 24).context("24 is a valid prefix length")
 }

@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod bridged_namespace;
 pub mod certificate;
 pub mod cluster;
 pub mod drift;

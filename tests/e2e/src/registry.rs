@@ -7,29 +7,25 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use trireme_network::{Cidr, topology};
 
+use crate::bridged_namespace::BridgedNamespace;
 use crate::wait::eventually;
 
 const PORT: u16 = 5000;
 
 pub struct Registry {
     process: Child,
-    namespace: PathBuf,
-    bridge: String,
+    namespace: BridgedNamespace,
     pub address: Ipv4Addr,
-    scratch: tempfile::TempDir,
 }
 
 impl Registry {
     /// Starts an image registry that serves plain HTTP at `10.88.<number>.2`. If `user` contains a name and password,
     /// the registry requires basic authentication with them.
     pub fn start(number: u8, user: Option<(&str, &str)>) -> Result<Self> {
-        // scripts/with-test-directory.sh finds the bridge and the namespace by the name of the directory.
-        let bridge = format!("trmreg{number}");
-        let scratch = tempfile::Builder::new()
-            .prefix(&format!("{bridge}."))
-            .tempdir_in(crate::test_directory())?;
+        let namespace = BridgedNamespace::create(format!("trmreg{number}"), [10, 88, number])?;
+        let address = namespace.address;
+        let scratch = &namespace.scratch;
         let mut config = format!(
             "version: 0.1\nstorage:\n  filesystem:\n    rootdirectory: {}\nhttp:\n  addr: 0.0.0.0:{PORT}\n",
             scratch.path().join("storage").display()
@@ -45,23 +41,6 @@ impl Registry {
 
         let config_path = scratch.path().join("config.yml");
         std::fs::write(&config_path, config)?;
-        let namespace = PathBuf::from(format!("/run/netns/{bridge}"));
-        let address = Ipv4Addr::new(10, 88, number, 2);
-        let gateway = Ipv4Addr::new(10, 88, number, 1);
-
-        // Remove the bridge and network namespace that an earlier, killed test run may have left behind.
-        topology::delete_link(&bridge)?;
-        topology::delete_namespace(&namespace)?;
-        topology::create_bridge(&bridge, cidr(gateway)?)?;
-        topology::create_namespace(&namespace)?;
-        topology::connect(
-            &bridge,
-            &namespace,
-            &format!("{bridge}v"),
-            "eth0",
-            cidr(address)?,
-            Some(gateway),
-        )?;
 
         let log = std::fs::File::create(scratch.path().join("log"))?;
         let mut command = Command::new("docker-registry");
@@ -72,13 +51,11 @@ impl Registry {
             .stdout(log.try_clone()?)
             .stderr(log);
 
-        let process = trireme_network::spawn_in_netns(&mut command, &namespace)?;
+        let process = trireme_network::spawn_in_netns(&mut command, &namespace.path)?;
         let registry = Self {
             process,
             namespace,
-            bridge,
             address,
-            scratch,
         };
         eventually(
             "the registry accepts connections",
@@ -102,7 +79,7 @@ impl Registry {
     /// Writes a file to the registry fixture's temporary directory, and returns its path. The file is deleted when the
     /// fixture is dropped.
     pub fn scratch_file(&self, name: &str, text: &str) -> Result<PathBuf> {
-        let path = self.scratch.path().join(name);
+        let path = self.namespace.scratch.path().join(name);
         std::fs::write(&path, text)?;
         Ok(path)
     }
@@ -115,8 +92,16 @@ impl Registry {
         tag: &str,
         user: Option<(&str, &str)>,
     ) -> Result<String> {
-        let layout = self.scratch.path().join(format!("{repository}-{tag}"));
-        let root = self.scratch.path().join(format!("{repository}-{tag}-root"));
+        let layout = self
+            .namespace
+            .scratch
+            .path()
+            .join(format!("{repository}-{tag}"));
+        let root = self
+            .namespace
+            .scratch
+            .path()
+            .join(format!("{repository}-{tag}-root"));
         std::fs::create_dir_all(root.join("bin"))?;
         std::fs::create_dir_all(root.join("tmp"))?;
         std::fs::create_dir_all(root.join("etc"))?;
@@ -189,8 +174,6 @@ impl Drop for Registry {
         // Ignore errors, because the registry process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
-        let _ = topology::delete_namespace(&self.namespace);
-        let _ = topology::delete_link(&self.bridge);
     }
 }
 
@@ -222,8 +205,4 @@ fn htpasswd(user: &str, password: &str) -> Result<String> {
         .context("failed to run htpasswd (package apache2-utils; install it with `scripts/setup.sh test`)")?;
     ensure!(output.status.success(), "htpasswd failed");
     Ok(String::from_utf8(output.stdout)?)
-}
-
-fn cidr(address: Ipv4Addr) -> Result<Cidr> {
-    Cidr::new(address, 24).context("24 is a valid prefix length")
 }

@@ -82,9 +82,12 @@ fn cut_power_during_lag(
 ) -> Result<ActiveFault> {
     let isolation = network::isolate_group(machines, lagging)?;
     std::thread::sleep(LAG);
-    let loss = process::cut_power(machines, lost);
+    let loss = process::kill_servers(machines, lost.to_vec());
+    // There is no quorum until the isolation ends. End it before the disks are remounted, which can take seconds.
     isolation.heal(machines)?;
-    loss
+    let loss = loss?;
+    machines.disks.cut_power(lost)?;
+    Ok(loss)
 }
 
 /// Replaces a server by a witness on the same machine.

@@ -137,7 +137,7 @@ fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
         &text(&token)?,
     ])?;
     ensure!(
-        !joined && output_text.contains("a node named node-1 is running at"),
+        !joined && output_text.contains("a node named node-1 exists"),
         "{output_text}"
     );
     let admin = read_validity(&data.join("server-1/tls/admin.pem"))?;
@@ -186,7 +186,7 @@ fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
     cluster.down()
 }
 
-/// Starts and finishes a CA rotation without restarting the node, which fetches the CA bundle at each renewal.
+/// Starts and finishes a CA rotation without restarting the node.
 fn rotate_ca(data: &Path) -> Result<()> {
     let server = data.join("server-1").display().to_string();
     let node_bundle = data.join("node-1/tls/ca.pem");

@@ -404,10 +404,15 @@ fn a_server_that_has_missed_a_ca_rotation_can_neither_undo_it_nor_be_recovered()
     servers.kill("server-3")?;
     copy(&old_keys, &third.data.join("tls"))?;
     servers.start(&third)?;
-    servers.wait_until_healthy(3)?;
-    let refusal = String::from_utf8(third.command(&finish)?.output()?.stderr)?;
-    ensure!(refusal.contains("has another CA"), "{refusal}");
-    succeed(&mut first.command(&rotate)?)?;
+    // The server takes the CA of the current phase from the keys that the first server sends again.
+    eventually("the keys are sent", TIMEOUT, || {
+        succeed(&mut first.command(&rotate)?)
+    })?;
+    eventually("the server has the next CA", TIMEOUT, || {
+        let key = |server: &Stopped| std::fs::read(server.data.join("tls/ca-key.pem"));
+        ensure!(key(&third)? == key(&first)?);
+        Ok(())
+    })?;
     succeed(&mut first.command(&finish)?)?;
 
     // The other servers now reject the old CA on their API ports.

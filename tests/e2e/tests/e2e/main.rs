@@ -3,6 +3,7 @@
 //! Run them with `scripts/run-tests.sh`, which gives each test its own process and runs it as root.
 //! `.config/nextest.toml` assigns the tests to tiers, and lists those that must not run next to each other.
 
+mod access;
 mod add_ons;
 mod admission;
 mod ambient;

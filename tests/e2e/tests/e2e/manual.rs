@@ -183,7 +183,7 @@ fn run_manual(runner: &mut ManualRunner) -> Result<()> {
         // The kubeconfig from before the CA rotation must keep working until the last step of the rotation, and must be
         // rejected after that step.
         ensure!(
-            old(runner).is_ok() == (step < 2),
+            old(runner).is_ok() == (step == 0),
             "step {step}: {:?}",
             old(runner)
         );

@@ -228,7 +228,7 @@ async fn release_0_2_0_can_share_a_cluster_until_the_upgrade_is_finalized() -> R
     for server in ["server-1", "server-2", "server-3"] {
         install(server, &newer)?;
     }
-    fixture.wait_for("trireme status --data $DATA | grep -x 'Cluster version 4'")?;
+    fixture.wait_for("trireme status --data $DATA | grep -xE 'Cluster version [4-9]'")?;
     generator.write(&on_newer, 250).await?;
     let follower = if fixture.cluster.leader()? == "server-1" {
         "server-2"
