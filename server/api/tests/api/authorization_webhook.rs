@@ -116,9 +116,14 @@ async fn stream_gets_a_secret_only_after_the_webhook_has_responded() {
     let access = cluster.api.secret_access(eve());
     assert!(!access.may_get("default", "tls"));
     for expected in [true, false] {
-        let changed = tokio::time::timeout(TEST_TIMEOUT, changes.changed()).await;
-        changed.unwrap().unwrap();
-        assert_eq!(access.may_get("default", "tls"), expected);
+        // The responses for `get` and for `list` are announced separately.
+        loop {
+            let changed = tokio::time::timeout(TEST_TIMEOUT, changes.changed()).await;
+            changed.unwrap().unwrap();
+            if access.may_get("default", "tls") == expected {
+                break;
+            }
+        }
         webhook.respond_with(|_| Reply::Deny);
     }
 }
