@@ -10,12 +10,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use trireme_api::{Api, ApiConfig, ConfigError};
+use trireme_api::{Api, ApiConfig, ConfigError, ExternalPlugins};
 use trireme_server_xds::{Ads, MeshSource, Registry};
 
 pub use crate::heartbeats::{HeartbeatEndpoint, HeartbeatService};
 pub use crate::leader_tasks::{API_SERVICE_CONTROLLER, LeaderInputs, supervise_leader_tasks};
 pub use crate::peers::Peers;
+use crate::policy_admission::PolicyTargets;
 pub use crate::threads::use_single_thread;
 use crate::{compaction, mesh, workload_certs};
 
@@ -70,7 +71,13 @@ pub fn assemble(
     api.extra_grpc = api.extra_grpc.with(ads.into_service());
 
     let replica = api.replica.clone();
-    let api = Api::new(api)?;
+    let plugins = ExternalPlugins {
+        mutating: Vec::new(),
+        validating: vec![Arc::new(PolicyTargets {
+            replica: replica.clone(),
+        })],
+    };
+    let api = Api::with_admission_plugins(api, plugins)?;
     let (changed, conditions) = watch::channel(0);
     source.set_identifier(mesh::identify(&api));
     let mesh_informer = mesh::run_informer(

@@ -63,6 +63,7 @@ mod metrics;
 mod node_options;
 mod options;
 mod peers;
+mod policy_admission;
 mod recovery_guard;
 mod remount;
 mod renewal;

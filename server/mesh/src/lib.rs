@@ -49,6 +49,7 @@ mod locality;
 mod mesh;
 pub mod mtls;
 mod ownership;
+pub mod policy_gap;
 mod policy_target;
 mod proto;
 mod protocol;

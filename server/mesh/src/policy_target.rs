@@ -66,6 +66,16 @@ impl<'a> Frontends<'a> {
         }
     }
 
+    /// Returns a Service and its waypoint, or only the waypoint of a ServiceEntry.
+    pub fn of_service(view: &View, service: &'a Service) -> Frontends<'a> {
+        let ports = service.ports.iter();
+        let ports = ports.filter(|_| service.origin == Origin::Kubernetes);
+        Frontends {
+            services: ports.map(|port| (service, port)).collect(),
+            waypoints: waypoint::of_service(view, service).into_iter().collect(),
+        }
+    }
+
     /// Returns the policies in `objects` that target one of the Services or waypoints.
     pub fn policies<'o, S: Default + Targeted>(
         &self,

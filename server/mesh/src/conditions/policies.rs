@@ -11,6 +11,7 @@ use crate::authorization::{self, roles};
 use crate::gateway::api::ManagedGateway;
 use crate::mesh::Mesh;
 use crate::mesh_config::{BUILT_IN_METRICS, BUILT_IN_TRACING, Provider};
+use crate::policy_gap::{self, Gap};
 use crate::provider::ProviderService;
 use crate::service::Origin;
 use crate::telemetry::is_workload_scoped;
@@ -43,6 +44,7 @@ pub(super) fn each<T>(
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     let view = mesh.view();
     let all = [
+        gaps(view),
         each(
             "AuthorizationPolicy",
             &view.authorization_policies,
@@ -139,30 +141,22 @@ fn service_target(view: &View, key: &ObjectKey, found: &mut Findings<'_>) {
 }
 
 fn gateway_target(view: &View, key: &ObjectKey, found: &mut Findings<'_>) {
-    match ManagedGateway::lookup(view, key) {
-        None if found.kind != "Telemetry" && waypoint::is_used(view, key) => {
-            let services = view.registry.all().flat_map(|(_, services)| services);
-            for service in services.filter(|service| service.origin == Origin::ServiceEntry) {
-                if waypoint::of_service(view, service).as_ref() == Some(key) {
-                    let message = format!(
-                        "This policy is not enforced for ServiceEntry {}; use an egress gateway",
-                        service.source
-                    );
-                    found.add(Concern::Limited, "", "EgressWaypoint", message);
-                }
-            }
-        }
-        None => found.missing("Gateway with proxies, or waypoint in use", &key.name),
-        Some(gateway) if gateway.service.namespace != key.namespace => {
-            let message = format!(
-                "This policy has no effect on Gateway {}, which shares the proxies of {}; use GatewayClass \
-                 istio to give the Gateway dedicated proxies",
-                key.name, gateway.service
-            );
-            found.add(Concern::Limited, "", "SharedGateway", message);
-        }
-        Some(_) => {}
+    let is_waypoint = || found.kind != "Telemetry" && waypoint::is_used(view, key);
+    if ManagedGateway::lookup(view, key).is_none() && !is_waypoint() {
+        found.missing("Gateway with proxies, or waypoint in use", &key.name);
     }
+}
+
+fn gaps(view: &View) -> Vec<Finding> {
+    let finding = |gap: Gap| Finding {
+        kind: gap.policy_kind,
+        key: gap.policy,
+        concern: Concern::Limited,
+        code: "",
+        reason: gap.reason,
+        message: format!("This policy is not enforced for {}", gap.description),
+    };
+    policy_gap::find(view).into_iter().map(finding).collect()
 }
 
 /// Checks that the MeshConfig extension provider `name` exists and is reachable. The `uses_grpc` callback returns
@@ -297,6 +291,10 @@ fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
     let view = mesh.view();
     let spec = &object.spec;
     targets(mesh, spec, false, found);
+    for gateway in policy_gap::shared_gateways(view, object.namespace(), spec) {
+        let message = format!("This policy has no effect on {gateway}");
+        found.add(Concern::Limited, "", "SharedGateway", message);
+    }
     for reference in spec
         .tracing
         .iter()

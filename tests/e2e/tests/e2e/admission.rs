@@ -1,8 +1,6 @@
 //! End-to-end tests of admission webhooks and ValidatingAdmissionPolicy, which are registered with kubectl. The test
 //! runs a webhook server that mutates pods, rejects pods and returns warnings. It also creates a CEL policy that
-//! rejects Deployments.
-//!
-//! These tests have their own binary because no other end-to-end test serves TLS.
+//! rejects Deployments, and mesh policies that cannot be enforced.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -165,7 +163,35 @@ fn webhooks_are_reached_over_ipv6() -> Result<()> {
 
 fn check_all(cluster: &Cluster) -> Result<()> {
     check_webhooks(cluster)?;
-    check_policies(cluster, &cluster.kubectl("1.37")?)
+    let kubectl = cluster.kubectl("1.37")?;
+    check_policies(cluster, &kubectl)?;
+    check_unenforceable_mesh_policy(&kubectl)
+}
+
+/// Checks that a policy for a Gateway with shared proxies is rejected, whichever of the two is written last.
+fn check_unenforceable_mesh_policy(kubectl: &Kubectl) -> Result<()> {
+    let gateway = |name: &str| {
+        format!(
+            "{{apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {{name: {name}}},
+              spec: {{gatewayClassName: trireme, listeners: [{{name: http, port: 80, protocol: HTTP}}]}}}}"
+        )
+    };
+    let policy = |name: &str| {
+        format!(
+            "{{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {{name: {name}}},
+              spec: {{targetRefs: [{{group: gateway.networking.k8s.io, kind: Gateway, name: {name}}}]}}}}"
+        )
+    };
+    for (first, second) in [(gateway("a"), policy("a")), (policy("b"), gateway("b"))] {
+        kubectl.apply(&format!("---\n{first}"))?;
+        let error = kubectl.apply(&format!("---\n{second}")).err();
+        let error = format!("{:#}", error.context("both objects were accepted")?);
+        ensure!(
+            error.contains("would not be enforced for Gateway"),
+            "{error}"
+        );
+    }
+    Ok(())
 }
 
 fn check_webhooks(cluster: &Cluster) -> Result<()> {
