@@ -36,7 +36,7 @@ pub struct HttpConnection {
     /// The worker that serves the connection.
     pub worker: Rc<Worker>,
     /// Source and original destination of the connection.
-    pub downstream: Downstream,
+    pub downstream: Box<Downstream>,
     /// The connection's properties, such as its addresses and HTTP version, as the routing logic in
     /// `trireme_proxy_core` needs them.
     pub connection: Arc<Connection>,
@@ -73,10 +73,10 @@ impl HttpConnection {
         );
         Rc::new(HttpConnection {
             worker: self.worker.clone(),
-            downstream: Downstream {
+            downstream: Box::new(Downstream {
                 drain,
-                ..self.downstream.clone()
-            },
+                ..*self.downstream.clone()
+            }),
             connection: Arc::new(connection),
             resetting: self.resetting.clone(),
             stats: self.stats.clone(),
@@ -346,7 +346,7 @@ async fn detect_http2(
 /// Serves one connection until it ends.
 pub async fn serve(
     worker: &Rc<Worker>,
-    downstream: Downstream,
+    downstream: Box<Downstream>,
     manager: &Arc<HttpConnectionManager>,
     mut transport: Transport,
     protocol: Option<Vec<u8>>,

@@ -161,7 +161,8 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
 
     let mut transport = secured.transport;
     let protocol = secured.protocol;
-    let downstream = Downstream {
+    // The box keeps the copies that moves leave behind out of the task, which lives as long as the connection.
+    let downstream = Box::new(Downstream {
         active: active.clone(),
         drain: drain.clone(),
         peer,
@@ -175,7 +176,7 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
         server_name: inspection.server_name,
         chain: selected.name.clone(),
         id: worker.next_connection(),
-    };
+    });
     if let Some(details) = network_rbac::denial_reason(worker, selected, &downstream).await {
         tracing::debug!(peer = %downstream.peer, %destination, details, "connection denied by authorization");
         if let Filter::Tcp(proxy) = &selected.filter {
@@ -188,7 +189,7 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
         Filter::Http(manager) => {
             http::serve(worker, downstream, manager, transport, protocol).await
         }
-        Filter::Tcp(proxy) => tcp::serve(worker, downstream, proxy, transport).await,
+        Filter::Tcp(proxy) => tcp::serve(worker, *downstream, proxy, transport).await,
         Filter::Close => {
             let _ = std::future::poll_fn(|context| transport.poll_shutdown(context)).await;
         }

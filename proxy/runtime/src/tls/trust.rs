@@ -54,20 +54,22 @@ impl Trust {
         role: PeerRole,
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        let parsed = peer_cert::parse(end_entity)?;
-        if parsed.version() == X509Version::V1 || parsed.is_ca() {
+        if let Err(error) = self.verify_path(end_entity, intermediates, role, now) {
+            // webpki rejects these two kinds of certificate, which Envoy accepts.
+            let parsed = peer_cert::parse(end_entity)?;
+            if parsed.version() != X509Version::V1 && !parsed.is_ca() {
+                return Err(error.into());
+            }
             check_usage(end_entity, &parsed, role)?;
             check_validity(&parsed, now)?;
             self.verify_issuer(end_entity, &parsed)?;
-        } else {
-            self.verify_path(end_entity, intermediates, role, now)?;
         }
 
         let Some(revocations) = &self.revocations else {
             return Ok(());
         };
         let mut presented = parse_all(intermediates)?;
-        presented.insert(0, parsed);
+        presented.insert(0, peer_cert::parse(end_entity)?);
         Ok(revocations.check(&presented, &parse_all(&self.bundle)?, now)?)
     }
 

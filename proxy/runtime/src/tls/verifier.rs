@@ -14,6 +14,8 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Signatu
 use trireme_proxy_core::config::{StringMatch, StringMatcher, ValidationContext};
 use trireme_proxy_core::peer_certificate::hex;
 use webpki::RawPublicKeyEntity;
+use x509_parser::certificate::X509CertificateParser;
+use x509_parser::nom::Parser;
 
 use super::algorithms;
 use super::trust::{PeerRole, Trust};
@@ -99,7 +101,11 @@ fn san_matches(matcher: &StringMatcher, presented: &str) -> bool {
 pub(super) fn public_key<'a>(
     certificate: &'a CertificateDer<'_>,
 ) -> Result<SubjectPublicKeyInfoDer<'a>, rustls::Error> {
-    let parsed = peer_cert::parse(certificate)?;
+    // Every handshake needs the key, and the extensions are most of the cost of parsing.
+    let mut parser = X509CertificateParser::new().with_deep_parse_extensions(false);
+    let (_, parsed) = parser
+        .parse(certificate)
+        .map_err(|_| CertificateError::BadEncoding)?;
     Ok(parsed.tbs_certificate.subject_pki.raw.into())
 }
 
