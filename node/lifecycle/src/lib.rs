@@ -33,6 +33,7 @@ pub mod devices;
 pub mod env_file;
 pub mod eviction;
 pub mod l2_election;
+mod lost_progress;
 pub mod lsm;
 pub mod manifest;
 pub mod numa;
@@ -57,6 +58,7 @@ mod time;
 pub mod userns;
 
 pub use action::{Action, EventRecord, EventType, HookKind, ProbeKind};
+pub use lost_progress::runs_at_most_once;
 pub use plan::{PodPlan, decide};
 pub use report::{ImageOutcome, ProbeOutcome, Report, StartFailure};
 pub use runtime::{

@@ -3,6 +3,7 @@
 //! ```text
 //! pods/<uid>/pod.json        the Pod object as last received from the API server
 //! pods/<uid>/runtime.json    the actions started and their results
+//! pods/<uid>/started-<container>    see `start_marker`
 //! pods/<uid>/volumes/…       see `volumes`
 //! pods/<uid>/claims/<volume>.json    location of a PVC's volume: a directory or a block device
 //! pods/<uid>/mounts/<volume>.json    mount state of a CSI or network volume

@@ -4,7 +4,7 @@ use crate::host::container_id::{container_id, public_id};
 use crate::pod::backend::{ContainerStates, lost};
 use crate::pod::worker::Worker;
 use trireme_container::{ContainerError, ContainerState};
-use trireme_node_lifecycle::{Instance, Report, SandboxState, StartFailure};
+use trireme_node_lifecycle::{Instance, Report, SandboxState, StartFailure, containers};
 
 impl Worker {
     /// Reconciles the pod's checkpointed state with the containers and the sandbox that exist in the runtime.
@@ -69,6 +69,26 @@ impl Worker {
             containers = current.len(),
             "pod adopted"
         );
+    }
+
+    /// Adds what the pod's status in the API server knows beyond its checkpoint.
+    pub fn restore_from_status(&mut self) {
+        let state = &mut self.state;
+        state
+            .runtime
+            .restore_from_status(&state.pod, trireme_client::now());
+    }
+
+    /// Ends the containers that started before a power loss, and whose start neither the checkpoint nor the status has.
+    pub fn restore_from_start_markers(&mut self) {
+        for found in containers(&self.state.pod) {
+            let name = &found.container.name;
+            if let Some(attempt) = self.backend.start_in_earlier_boot(name) {
+                self.state
+                    .runtime
+                    .restore_lost_run(name, attempt, trireme_client::now());
+            }
+        }
     }
 
     fn await_start(&mut self, name: String, attempt: u32) {

@@ -63,6 +63,11 @@ pub trait PodBackend: Send {
         has_live_containers: bool,
     ) -> BoxFuture<'a, bool>;
 
+    /// Returns the attempt with which a container that runs at most once has started in an earlier boot.
+    fn start_in_earlier_boot(&self, _container: &str) -> Option<u32> {
+        None
+    }
+
     /// Waits for a start that the previous agent process began. Returns `None` if the container no longer exists.
     fn wait_for_start(
         &self,

@@ -119,10 +119,14 @@ impl Worker {
         }
 
         let mut starting_since = recovered.is_none().then(Instant::now);
-        if let Some(containers) = recovered {
-            self.confirmed = false;
-            self.adopt(&containers).await;
+        match recovered {
+            Some(containers) => {
+                self.confirmed = false;
+                self.adopt(&containers).await;
+            }
+            None => self.restore_from_status(),
         }
+        self.restore_from_start_markers();
 
         loop {
             let start = Instant::now();
@@ -254,7 +258,9 @@ impl Worker {
         }
 
         let status = newest;
+        // The status in the API server may be newer than the checkpoint.
         if let Some(writer) = &self.status
+            && self.confirmed
             && self.backend.reports_status()
         {
             writer.report(&status);
@@ -352,9 +358,15 @@ impl Worker {
     }
 
     fn handle_message(&mut self, message: PodMessage) {
+        let was_confirmed = self.confirmed;
         self.confirmed |= matches!(message, PodMessage::Pod(_) | PodMessage::Deleted);
         match message {
-            PodMessage::Pod(pod) => self.handle_pod_update(pod),
+            PodMessage::Pod(pod) => {
+                self.handle_pod_update(pod);
+                if !was_confirmed {
+                    self.restore_from_status();
+                }
+            }
             PodMessage::Deleted => self.observe(Report::Deleted),
             PodMessage::ReferenceChanged => {
                 self.observe(Report::TryAgain);

@@ -1,7 +1,8 @@
 //! Tests of recovery from a lost sandbox and from an agent restart.
 
 use super::harness::{Harness, pod};
-use crate::{ProbeKind, ProbeOutcome, Report};
+use crate::{PodRuntime, ProbeKind, ProbeOutcome, Report, runs_at_most_once};
+use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
 #[test]
@@ -78,4 +79,77 @@ fn interrupted_volume_setup_is_cleaned_up() {
     assert_eq!(harness.actions(), ["Terminate 30", "RemoveSandbox"]);
     harness.report(Report::SandboxRemoved);
     assert_eq!(harness.actions(), ["RemoveVolumes"]);
+}
+
+/// Returns a harness for the pod of `before`, with its latest status, after a power loss has left `checkpoint`.
+fn after_power_loss(before: &Harness, checkpoint: Option<&PodRuntime>) -> Harness {
+    let mut pod = before.pod.clone();
+    pod.status = Some(before.status());
+    let mut harness = Harness::new(pod);
+    if let Some(checkpoint) = checkpoint {
+        harness.runtime = checkpoint.clone();
+        harness.exited("app", 0, 137);
+        harness.report(Report::SandboxLost);
+    }
+    harness
+        .runtime
+        .restore_from_status(&harness.pod, harness.now);
+    harness
+}
+
+fn pod_with_policy(policy: &str) -> Pod {
+    pod(
+        json!({"restartPolicy": policy, "containers": [{"name": "app", "image": "x", "imagePullPolicy": "IfNotPresent"}]}),
+    )
+}
+
+#[test]
+fn a_reported_run_counts_although_the_checkpoint_lacks_it() {
+    for (policy, exit_code, phase, restarts) in [
+        ("Never", None, "Failed", 0),
+        ("Never", Some(0), "Succeeded", 0),
+        ("OnFailure", Some(0), "Succeeded", 0),
+        ("OnFailure", None, "Running", 1),
+        ("Always", None, "Running", 1),
+    ] {
+        let mut before = Harness::running(pod_with_policy(policy));
+        let stale = before.runtime.clone();
+        if let Some(exit_code) = exit_code {
+            before.exited("app", 0, exit_code);
+            before.step();
+        }
+
+        for checkpoint in [None, Some(&stale)] {
+            let mut harness = after_power_loss(&before, checkpoint);
+            harness.step();
+            if restarts > 0 {
+                harness.report(Report::VolumesReady);
+                harness.sandbox_ready("10.42.0.9");
+                harness.step();
+                harness.image_ready("app");
+                harness.settle(|_| ());
+            }
+            assert_eq!(
+                (harness.phase(), harness.restart_count("app")),
+                (phase, restarts),
+                "{policy}"
+            );
+        }
+    }
+}
+
+#[test]
+fn an_unreported_start_fails_a_pod_that_runs_at_most_once() {
+    assert!(!runs_at_most_once(&pod_with_policy("OnFailure"), "app"));
+    let mut harness = Harness::new(pod_with_policy("Never"));
+    assert!(runs_at_most_once(&harness.pod, "app"));
+
+    harness.runtime.restore_lost_run("app", 0, harness.now);
+    assert!(
+        harness
+            .actions()
+            .iter()
+            .all(|action| !action.starts_with("Start"))
+    );
+    assert_eq!(harness.phase(), "Failed");
 }

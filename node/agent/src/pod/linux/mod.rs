@@ -61,6 +61,10 @@ impl PodBackend for LinuxPod {
         self.directory.save_runtime(runtime)
     }
 
+    fn start_in_earlier_boot(&self, container: &str) -> Option<u32> {
+        crate::host::start_marker::from_earlier_boot(&self.directory, container)
+    }
+
     fn execute(&mut self, state: &mut PodState, action: Action) {
         self.http_fault.observe(&state.pod, trireme_client::now());
         execute::start_action(self, state, action);

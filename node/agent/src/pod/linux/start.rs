@@ -5,6 +5,7 @@ use super::execute::{Context, set_up_volumes};
 use crate::context::metrics;
 use crate::devices::{cdi, dra};
 use crate::host::container_id::{container_id, public_id};
+use crate::host::start_marker;
 use crate::network::services;
 use crate::pod::backend::{PodState, lost};
 use crate::pod::container;
@@ -17,7 +18,7 @@ use std::time::Duration;
 use trireme_container::{ContainerError, ContainerState, Exit, Runtime};
 use trireme_image::{Image, ImageError};
 use trireme_node_lifecycle::{
-    EventRecord, EventType, ImageOutcome, Report, StartFailure, manifest,
+    EventRecord, EventType, ImageOutcome, Report, StartFailure, manifest, runs_at_most_once,
 };
 
 /// How long a container start waits for the initial list of Services, from which the container's service environment
@@ -246,6 +247,17 @@ async fn try_start(
         edits,
     )
     .await?;
+
+    if runs_at_most_once(&context.pod, &spec.name) {
+        let directory = context.directory.clone();
+        let name = spec.name.clone();
+        let writing =
+            tokio::task::spawn_blocking(move || start_marker::write(&directory, &name, attempt));
+        let written = writing.await.unwrap_or_else(|error| Err(error.into()));
+        written.map_err(|error| {
+            StartFailure::create(format!("failed to record the start: {error}"))
+        })?;
+    }
 
     // A handler that hangs must not delay the containers of other runtimes.
     let _permit = match runtime_spec.handler {
