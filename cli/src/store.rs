@@ -38,6 +38,11 @@ enum Command {
     },
     /// Move the store, identity and keys of a stopped server aside, so that it can join or restore as a new server
     SetAside,
+    /// Undo `set-aside` on a stopped server. A server that has used the directory since is set aside
+    Reinstate {
+        /// Number of the store, as `trireme store list` shows it
+        number: u64,
+    },
 }
 
 #[derive(Args, Debug)]
@@ -59,7 +64,16 @@ pub fn run(options: Options) -> Result<()> {
         Command::Inspect(source) => inspect(data, source.set_aside),
         Command::Export { file, source } => export(data, source.set_aside, &file),
         Command::SetAside => set_server_aside(data),
+        Command::Reinstate { number } => reinstate(data, number),
     }
+}
+
+fn reinstate(data: &Path, number: u64) -> Result<()> {
+    if let Some(replaced) = set_aside::reinstate(data, number)? {
+        println!("set the current server aside as store {}", replaced.number);
+    }
+    println!("reinstated store {number}; start the server");
+    Ok(())
 }
 
 fn set_server_aside(data: &Path) -> Result<()> {
@@ -75,10 +89,13 @@ fn set_server_aside(data: &Path) -> Result<()> {
     );
     if store.size_bytes() == 0 {
         println!(
-            "The store was empty. If its disk is not mounted, move the identity and keys back, and mount it."
+            "The store was empty. If its disk is not mounted, undo this command, and mount it."
         );
     }
-    println!("Start the server with --join and a token, or restore a backup.");
+    println!(
+        "Start the server with --join and a token, or restore a backup. `trireme store reinstate {}` undoes this command.",
+        store.number
+    );
     Ok(())
 }
 

@@ -74,6 +74,10 @@ impl SetAsideStore {
         size_of(&self.path.join("db")).unwrap_or(0)
     }
 
+    fn is_whole_server(&self) -> bool {
+        self.keys.path("tls/peer-ca.pem").exists()
+    }
+
     pub(crate) fn save_record(&self) -> io::Result<()> {
         let text = serde_json::to_vec_pretty(&self.record)?;
         trireme_atomic_file::replace(&self.path.join(RECORD_FILE), &text)
@@ -176,6 +180,45 @@ pub fn move_server(data: &Path) -> Result<Option<SetAsideStore>> {
     move_entries(data, &NOT_IN_SERVER, store.keys.root())?;
     directory.remove(SETTING_ASIDE)?;
     Ok(Some(store))
+}
+
+/// Returns the newest server that was set aside with its keys, and that [`reinstate`] can therefore bring back.
+pub(crate) fn newest_server(directory: &Directory) -> Result<Option<SetAsideStore>> {
+    Ok(list(directory.root())?
+        .into_iter()
+        .rfind(SetAsideStore::is_whole_server))
+}
+
+/// Undoes [`move_server`] for the store `number`. A server that has used the directory since is set aside, and is
+/// returned. An interrupted move is completed, and [`move_server`] reverses it.
+pub fn reinstate(data: &Path, number: u64) -> Result<Option<SetAsideStore>> {
+    let directory = Directory::at(data);
+    let store = SetAsideStore::at(&directory, number);
+    let is_interrupted = directory.read(SETTING_ASIDE)? == Some(number.to_string());
+    anyhow::ensure!(
+        is_interrupted || store.is_whole_server(),
+        "{number} is no store that `trireme store set-aside` has moved together with its keys; see `trireme store list`"
+    );
+    let replaced = match is_interrupted {
+        true => None,
+        false => move_server(data)?,
+    };
+
+    directory.write(SETTING_ASIDE, &number.to_string())?;
+    std::fs::create_dir_all(&store.path)?;
+    move_entries(&store.path, &[RECORD_FILE], &directory.store())?;
+    let keys = Directory::open(store.keys.root())?;
+    std::fs::create_dir_all(directory.path("tls"))?;
+    move_entries(&keys.path("tls"), &[], &directory.path("tls"))?;
+    // The identity moves last, because earlier releases ignore the marker.
+    move_entries(keys.root(), &["tls", IDENTITY, IDENTITY_COPY], data)?;
+    move_entries(keys.root(), &["tls"], data)?;
+    directory.remove(SETTING_ASIDE)?;
+
+    // Only the record and empty directories are left.
+    std::fs::remove_dir_all(&store.path)?;
+    std::fs::remove_dir_all(keys.root())?;
+    Ok(replaced)
 }
 
 /// Deletes the oldest stores of automatic repairs, until there is enough space to refill a store of `store_bytes`.
@@ -310,6 +353,41 @@ mod tests {
         assert_eq!(numbers(&directory), [1]);
         assert!(store.size_bytes() > 0 && store.keys.path("tls/ca-key.pem").exists());
         assert!(!contains_server(data.path()));
+    }
+
+    #[test]
+    fn reinstating_swaps_the_servers_and_loses_neither() {
+        let data = tempfile::tempdir().unwrap();
+        let directory = Directory::open(data.path()).unwrap();
+        let create_server = |content: &str| {
+            let directory = Directory::open(data.path()).unwrap();
+            fill_store(&directory, content);
+            directory.write(IDENTITY, FIRST_RELEASE).unwrap();
+            directory.write("tls/peer-ca.pem", content).unwrap();
+        };
+        let assert_server = |content: &str| {
+            for file in ["store/db/CURRENT", "tls/peer-ca.pem"] {
+                assert_eq!(directory.read(file).unwrap().as_deref(), Some(content));
+            }
+            assert!(directory.path(IDENTITY).exists() && !directory.path(SETTING_ASIDE).exists());
+        };
+        create_server("survivor");
+        move_server(data.path()).unwrap();
+        create_server("empty");
+
+        assert!(reinstate(data.path(), 7).is_err());
+        assert_eq!(reinstate(data.path(), 1).unwrap().unwrap().number, 2);
+        assert_server("survivor");
+        assert_eq!(numbers(&directory), [2]);
+
+        // An interrupted move has left the marker, and has moved only the store.
+        let store = move_server(data.path()).unwrap().unwrap();
+        directory.write(SETTING_ASIDE, "3").unwrap();
+        std::fs::rename(store.path.join("db"), directory.store().join("db")).unwrap();
+        assert!(reinstate(data.path(), 3).unwrap().is_none());
+        assert_server("survivor");
+        reinstate(data.path(), 2).unwrap();
+        assert_server("empty");
     }
 
     #[test]

@@ -146,7 +146,7 @@ fn explain(refusal: Refusal, directory: &Directory) -> anyhow::Error {
     };
     match refusal {
         Refusal::Marked(Marker::InterruptedSetAside) => anyhow!(
-            "`trireme store set-aside --data {data}` was interrupted; run it again. No file was lost"
+            "`trireme store set-aside --data {data}` or `trireme store reinstate` was interrupted; run it again. No file was lost"
         ),
         Refusal::Marked(Marker::Fenced) => {
             let reason = directory.read(FENCED).ok().flatten().unwrap_or_default();
@@ -282,6 +282,22 @@ fn create_cluster(options: &ServerOptions, cidrs: &ClusterCidrs) -> Result<Ident
     };
     if let Some(address) = options.address {
         dual_stack_cidr::check_address(&cidrs.pods, address, true)?;
+    }
+
+    if let Some(store) = set_aside::newest_server(&Directory::at(&options.data))? {
+        let data = options.data.display();
+        bail!(
+            "not creating an empty cluster: a server was set aside in {data}, and may have the only copy of its cluster. \
+             Run `trireme store reinstate {} --data {data}` to bring it back, start this server with --join and a token, \
+             or restore a backup. To create a new cluster, move {} elsewhere",
+            store.number,
+            store
+                .keys
+                .root()
+                .parent()
+                .unwrap_or(store.keys.root())
+                .display()
+        );
     }
 
     let directory = Directory::open(&options.data)?;

@@ -41,5 +41,8 @@ pub(crate) const ETCD_CLUSTER_VERSION: ClusterVersion = 3;
 pub const ETCD_IMPORT_CLUSTER_VERSION: ClusterVersion = 4;
 /// The cluster version that introduces the guards of etcd commands. Earlier releases would ignore them, and diverge.
 pub const ETCD_GUARD_CLUSTER_VERSION: ClusterVersion = 4;
+/// The cluster version from which every server can use a witness. Earlier releases would transfer leadership to it, and
+/// forward requests to it.
+pub const WITNESS_CLUSTER_VERSION: ClusterVersion = 4;
 /// The cluster version that introduces revocations and key rotations. Earlier releases would not enforce them.
 pub const CREDENTIALS_CLUSTER_VERSION: ClusterVersion = 5;

@@ -32,6 +32,7 @@ mod view;
 pub use apply::{Applied, MAX_KEY_BYTES, MAX_TXN_OPERATIONS, Step, Transition, apply};
 pub use cluster_version::{
     CREDENTIALS_CLUSTER_VERSION, ClusterVersion, FIRST_CLUSTER_VERSION, MAX_CLUSTER_VERSION,
+    WITNESS_CLUSTER_VERSION,
 };
 pub use codec::CodecError;
 pub use command::{

@@ -9,12 +9,13 @@ use trireme_client::{JoinToken, NodeClaim};
 use trireme_identity::{CertificateAuthority, Subject};
 use trireme_proto::v1::{JoinReply, JoinRequest, join_request::Role};
 use trireme_raft::Member;
+use trireme_state::WITNESS_CLUSTER_VERSION;
 
 use super::{ClusterService, check_name};
 use crate::access::node_names::{self, Claim};
 use crate::access::{members, records};
 use crate::directory::TOKEN_PUBLISHED;
-use crate::secrets::{ENCRYPTION_CLUSTER_VERSION, root};
+use crate::secrets::root;
 use crate::server_certificates::{SERVER_USER_PREFIX, serving_addresses};
 use crate::token::{FoundToken, TokenRejection, TokenScope};
 use crate::{dual_stack_cidr, renewal, rotation, service_account_keys, witness};
@@ -272,11 +273,17 @@ impl ClusterService {
         })
     }
 
-    /// Rejects a witness that could read Secrets in its store, or that would take the place of another member.
+    /// Rejects a witness that a server could not use, that could read Secrets in its store, or that would take the place of
+    /// another member.
     fn check_witness_can_join(&self, request: &JoinRequest) -> Result<(), Status> {
-        let is_encrypted = self.replica.cluster_version() >= ENCRYPTION_CLUSTER_VERSION
-            && self.keyring.encryption_status()?.outdated == 0;
-        if !is_encrypted {
+        let version = self.replica.cluster_version();
+        if version < WITNESS_CLUSTER_VERSION {
+            return Err(Status::unavailable(format!(
+                "a witness needs cluster version {WITNESS_CLUSTER_VERSION}, but the cluster has version {version}: upgrade \
+                 all servers and finalize the upgrade; `trireme status` shows what blocks that"
+            )));
+        }
+        if self.keyring.encryption_status()?.outdated > 0 {
             return Err(Status::unavailable(
                 "a witness can join only when all Secrets are encrypted; see `trireme secrets status`",
             ));
