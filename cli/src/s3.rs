@@ -5,9 +5,9 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
-use trireme_daemon::backup::{Addressing, Bucket, BucketOptions, TransferOptions};
+use trireme_daemon::backup::{Addressing, Bucket, BucketOptions, Encryption, TransferOptions};
 use trireme_secret::Secret;
 
 const DEFAULT_REGION: &str = "us-east-1";
@@ -16,6 +16,14 @@ const DEFAULT_REGION: &str = "us-east-1";
 enum AddressingFlag {
     Path,
     VirtualHost,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum EncryptionFlag {
+    #[value(name = "AES256")]
+    Aes256,
+    #[value(name = "aws:kms")]
+    Kms,
 }
 
 #[derive(Args, Debug)]
@@ -43,6 +51,12 @@ pub struct S3Flags {
     /// CA bundle for the S3 server's certificate
     #[arg(long, value_name = "FILE")]
     s3_ca_file: Option<PathBuf>,
+    /// Server-side encryption of uploads [default: that of the bucket]
+    #[arg(long, value_name = "ALGORITHM", value_enum, ignore_case = true)]
+    s3_sse: Option<EncryptionFlag>,
+    /// KMS key for the server-side encryption; implies --s3-sse aws:kms
+    #[arg(long, value_name = "KEY")]
+    s3_sse_kms_key_id: Option<String>,
     /// ID of the access key
     #[arg(
         long,
@@ -84,6 +98,15 @@ impl S3Flags {
             None => format!("s3.{}.amazonaws.com", self.s3_region),
         };
 
+        let encryption = match (self.s3_sse, self.s3_sse_kms_key_id) {
+            (None, None) => None,
+            (Some(EncryptionFlag::Aes256), None) => Some(Encryption::Aes256),
+            (Some(EncryptionFlag::Aes256), Some(_)) => {
+                bail!("--s3-sse-kms-key-id requires --s3-sse aws:kms")
+            }
+            (_, key_id) => Some(Encryption::Kms { key_id }),
+        };
+
         let bucket = Bucket::new(BucketOptions {
             endpoint,
             addressing: match self.s3_addressing {
@@ -97,6 +120,7 @@ impl S3Flags {
             secret_key,
             session_token: self.s3_session_token.filter(|token| !token.is_empty()),
             ca: self.s3_ca_file.as_deref().map(read_file).transpose()?,
+            encryption,
             transfer: TransferOptions::default(),
         })?;
         Ok(Some(bucket))
@@ -135,6 +159,8 @@ impl S3Flags {
             ),
             ("--s3-region", is_explicit(region.as_deref(), "AWS_REGION")),
             ("--s3-ca-file", self.s3_ca_file.is_some()),
+            ("--s3-sse", self.s3_sse.is_some()),
+            ("--s3-sse-kms-key-id", self.s3_sse_kms_key_id.is_some()),
             (
                 "--s3-access-key",
                 is_explicit(self.s3_access_key.as_deref(), "AWS_ACCESS_KEY_ID"),

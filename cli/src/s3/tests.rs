@@ -37,6 +37,8 @@ fn a_setting_without_a_bucket_is_an_error() {
         ("--s3-addressing", "virtual-host"),
         ("--s3-region", "test-1"),
         ("--s3-ca-file", "ca.pem"),
+        ("--s3-sse", "AES256"),
+        ("--s3-sse-kms-key-id", "key"),
         ("--s3-access-key", "id"),
         ("--s3-secret-key", "secret"),
         ("--s3-session-token", "token"),
@@ -95,6 +97,7 @@ impl Minio {
             secret_key: PASSWORD.into(),
             session_token: None,
             ca: None,
+            encryption: None,
             transfer,
         };
         let bucket = Bucket::new(options).unwrap();

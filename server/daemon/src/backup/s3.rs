@@ -1,7 +1,8 @@
 //! The S3 operations that backups need: list, upload, download and delete.
 //!
 //! A success status proves nothing, because a proxy or a gateway may have answered in the server's place. An upload
-//! therefore succeeds only after the object has been read back, and a listing only if it is complete and well formed.
+//! therefore succeeds only after the object has been read back, and a listing only if it is complete and well formed. If the
+//! key may not read objects, the bucket's checksum of the upload and its listing verify the object instead.
 
 mod address;
 mod error;
@@ -32,6 +33,7 @@ use list::Object;
 use signature::Signer;
 use transport::{Request, Transport};
 use trireme_secret::Secret;
+pub use upload::Encryption;
 use upload::Uploader;
 
 /// S3's limit for the size of an object.
@@ -58,6 +60,8 @@ pub struct BucketOptions {
     pub session_token: Option<Secret>,
     /// The CA bundle for the server's certificate, in PEM.
     pub ca: Option<Vec<u8>>,
+    /// The server-side encryption of uploads, instead of the bucket's default.
+    pub encryption: Option<Encryption>,
     pub transfer: TransferOptions,
 }
 
@@ -91,6 +95,7 @@ pub struct Bucket {
     /// The folder, followed by a slash. It is empty for the top level of the bucket.
     key_prefix: String,
     transfer: TransferOptions,
+    encryption: Option<Encryption>,
     transport: Arc<Transport>,
 }
 
@@ -122,6 +127,7 @@ impl Bucket {
             name: options.name,
             key_prefix: key_prefix(&options.folder),
             transfer: options.transfer,
+            encryption: options.encryption,
             transport: Arc::new(transport),
         })
     }
@@ -131,7 +137,7 @@ impl Bucket {
         Box::pin(list::list(&self.transport, &self.key_prefix, start))
     }
 
-    /// Uploads `file` as the new object `name`, and reads the object back to verify it. If the object differs from the
+    /// Uploads `file` as the new object `name`, and verifies it. If the object differs from the
     /// file, it is deleted, so that it cannot be mistaken for a valid backup.
     pub fn upload<'a>(
         &'a self,
@@ -140,9 +146,7 @@ impl Bucket {
     ) -> BoxFuture<'a, Result<(), S3Error>> {
         Box::pin(async move {
             let uploader = self.uploader(file, name).await?;
-            uploader.send().await?;
-
-            let verified = uploader.verify().await;
+            let verified = self.send_and_verify(&uploader, name).await;
             if matches!(verified, Err(S3Error::Mismatch { .. }))
                 && let Err(error) = self.delete(name).await
             {
@@ -159,8 +163,21 @@ impl Bucket {
         match uploader.verify().await {
             Err(error @ (S3Error::Mismatch { .. } | S3Error::NotStored { .. })) => {
                 tracing::warn!(%error, name, "uploading a backup again");
-                uploader.send().await?;
-                uploader.verify().await
+                self.send_and_verify(&uploader, name).await
+            }
+            // Only the response to an upload has the checksum.
+            Err(error) if error.is_read_denied() => self.send_and_verify(&uploader, name).await,
+            result => result,
+        }
+    }
+
+    async fn send_and_verify(&self, uploader: &Uploader<'_>, name: &str) -> Result<(), S3Error> {
+        let receipt = uploader.send().await?;
+        match uploader.verify().await {
+            Err(error) if error.is_read_denied() => {
+                let listed = self.list(name).await?;
+                let object = listed.iter().find(|object| object.name == name);
+                uploader.verify_receipt(receipt, object)
             }
             result => result,
         }
@@ -193,7 +210,15 @@ impl Bucket {
     }
 
     async fn uploader(&self, file: &Path, name: &str) -> Result<Uploader<'_>, S3Error> {
-        Uploader::open(&self.transport, self.transfer, file, self.key(name)).await
+        let encryption = self.encryption.as_ref();
+        Uploader::open(
+            &self.transport,
+            self.transfer,
+            encryption,
+            file,
+            self.key(name),
+        )
+        .await
     }
 
     fn key(&self, name: &str) -> String {

@@ -66,6 +66,11 @@ pub enum S3Error {
     Mismatch { key: String },
     #[error("verification failed: the object {key} cannot be read back: {cause}")]
     Unreadable { key: String, cause: Box<S3Error> },
+    #[error(
+        "verification failed: the object {key} may not be read, and the S3 server returned no SHA-256 checksum for it; \
+         grant s3:GetObject"
+    )]
+    NoChecksum { key: String },
     #[error("failed to access the local copy of the backup: {0}")]
     LocalFile(io::Error),
 }
@@ -80,6 +85,11 @@ impl S3Error {
             }
             _ => false,
         }
+    }
+
+    /// Returns true if a verification failed because the key may not read the object.
+    pub(super) fn is_read_denied(&self) -> bool {
+        matches!(self, S3Error::Unreadable { cause, .. } if cause.code() == Some("AccessDenied"))
     }
 
     /// Returns the code of S3's error document, if there is one.

@@ -75,6 +75,8 @@ pub struct State {
     pub objects: BTreeMap<String, Vec<u8>>,
     /// The parts of the multipart upload in progress, by number.
     pub parts: Option<BTreeMap<u32, Vec<u8>>>,
+    /// The number of the operation that last wrote each object.
+    written_at: BTreeMap<String, usize>,
     /// The operations so far, including the current one.
     operations: Vec<Operation>,
 }
@@ -95,6 +97,7 @@ impl State {
                 None => Response::error(404, "NoSuchKey"),
             },
             Operation::Put => {
+                self.written_at.insert(key.clone(), self.operations.len());
                 self.objects.insert(key, request.body.clone());
                 Response::new(200, "")
             }
@@ -138,7 +141,11 @@ impl State {
         let mut page = String::new();
         for (key, content) in remaining.by_ref().take(PAGE_OBJECTS) {
             let size = content.len();
-            page += &format!("<Contents><Key>{key}</Key><Size>{size}</Size></Contents>");
+            let second = self.written_at.get(key).copied().unwrap_or(0);
+            let time = jiff::Timestamp::from_second(second.try_into().unwrap()).unwrap();
+            page += &format!(
+                "<Contents><Key>{key}</Key><Size>{size}</Size><LastModified>{time}</LastModified></Contents>"
+            );
         }
         if let Some((key, _)) = remaining.next() {
             page += "<IsTruncated>true</IsTruncated>";
@@ -184,7 +191,11 @@ impl MockServer {
     }
 
     pub fn bucket(&self) -> Bucket {
-        let options = BucketOptions {
+        Bucket::new(self.options()).unwrap()
+    }
+
+    pub fn options(&self) -> BucketOptions {
+        BucketOptions {
             endpoint: format!("http://{}", self.address),
             addressing: Addressing::Path,
             region: "us-east-1".to_owned(),
@@ -194,13 +205,13 @@ impl MockServer {
             secret_key: "secret".into(),
             session_token: None,
             ca: None,
+            encryption: None,
             transfer: TransferOptions {
                 multipart_threshold_bytes: PART_BYTES as u64,
                 part_bytes: PART_BYTES as u64,
                 initial_backoff: Duration::from_millis(1),
             },
-        };
-        Bucket::new(options).unwrap()
+        }
     }
 }
 

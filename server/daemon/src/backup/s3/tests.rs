@@ -1,8 +1,12 @@
 //! Tests of the client against servers and proxies that misbehave. The CLI's tests run the client against MinIO.
 
-use super::S3Error;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use sha2::{Digest, Sha256};
+
 use super::mock::{MockServer, Operation, PART_BYTES, Response, State};
 use super::transport::MAX_ATTEMPTS;
+use super::{Bucket, Encryption, S3Error};
 
 const NAME: &str = "x.backup";
 const SINGLE_BYTES: usize = PART_BYTES;
@@ -106,8 +110,77 @@ async fn an_object_that_cannot_be_read_fails_verification_and_is_kept() {
     let server = answering(Operation::Get, || Response::error(403, "AccessDenied"));
     let error = upload(&server, SINGLE_BYTES).await.unwrap_err();
 
-    assert!(matches!(error, S3Error::Unreadable { .. }), "{error}");
+    assert!(matches!(error, S3Error::NoChecksum { .. }), "{error}");
     assert!(server.state().objects.contains_key(NAME));
+}
+
+/// Starts a server that denies reads, and reports the checksum of what it stores after `alter` has changed that.
+fn write_only(alter: fn(&mut State)) -> MockServer {
+    MockServer::start(move |state, request| {
+        let response = state.handle(request);
+        alter(state);
+        let stored = state.objects.get(NAME).unwrap_or(&request.body);
+        match request.operation {
+            Operation::Get => Response::error(403, "AccessDenied"),
+            Operation::Put => response.with_header(
+                "x-amz-checksum-sha256",
+                &STANDARD.encode(Sha256::digest(stored)),
+            ),
+            Operation::CompleteMultipart => {
+                let parts: Vec<u8> = stored.chunks(PART_BYTES).flat_map(Sha256::digest).collect();
+                let checksum = STANDARD.encode(Sha256::digest(parts));
+                let result = format!(
+                    "<CompleteMultipartUploadResult><ChecksumSHA256>{checksum}-3</ChecksumSHA256></CompleteMultipartUploadResult>"
+                );
+                Response::new(200, result)
+            }
+            _ => response,
+        }
+    })
+}
+
+#[tokio::test]
+async fn a_key_that_may_not_read_relies_on_the_checksum_and_the_listing() {
+    for size_bytes in [SINGLE_BYTES, MULTIPART_BYTES] {
+        upload(&write_only(|_| ()), size_bytes).await.unwrap();
+
+        let corrupting =
+            write_only(|state| state.objects.values_mut().for_each(|object| object[10] = 0));
+        let error = upload(&corrupting, size_bytes).await.unwrap_err();
+        assert!(matches!(error, S3Error::Mismatch { .. }), "{error}");
+
+        let forgetting = write_only(|state| state.objects.clear());
+        let error = upload(&forgetting, size_bytes).await.unwrap_err();
+        assert!(matches!(error, S3Error::NotStored { .. }), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn only_the_request_that_creates_an_object_has_the_encryption_headers() {
+    let server = MockServer::start(|state, request| {
+        let header = |name: &str| request.headers.get(name).map(String::as_str);
+        let found = header("x-amz-server-side-encryption")
+            .zip(header("x-amz-server-side-encryption-aws-kms-key-id"));
+        let creates = matches!(
+            request.operation,
+            Operation::Put | Operation::CreateMultipart
+        );
+        match found == creates.then_some(("aws:kms", "key")) {
+            true => state.handle(request),
+            false => Response::error(403, "AccessDenied"),
+        }
+    });
+    let mut options = server.options();
+    options.encryption = Some(Encryption::Kms {
+        key_id: Some("key".to_owned()),
+    });
+    let bucket = Bucket::new(options).unwrap();
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for size_bytes in [SINGLE_BYTES, MULTIPART_BYTES] {
+        std::fs::write(&file, content(size_bytes)).unwrap();
+        bucket.upload(file.path(), NAME).await.unwrap();
+    }
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Uploads a file with `PutObject` or as a multipart upload, and verifies the object by reading it back.
+//! Uploads a file with `PutObject` or as a multipart upload, and verifies the object.
 
 use std::io;
 use std::ops::Range;
@@ -12,12 +12,14 @@ use trireme_http::Upload;
 
 use super::TransferOptions;
 use super::error::S3Error;
+use super::list::Object;
 use super::signature::Header;
 use super::transport::{Body, Reply, Request, Sha256Digest, Transport};
 use super::xml;
 
 /// S3's limit for the number of parts in a multipart upload.
 const MAX_PARTS: u64 = 10_000;
+const CHECKSUM_HEADER: &str = "x-amz-checksum-sha256";
 const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 
 /// Whether requests have `x-amz-checksum-*` headers. A bucket with Object Lock requires them, and some S3-compatible
@@ -28,10 +30,63 @@ enum ChecksumHeaders {
     Omit,
 }
 
+/// S3's server-side encryption of an object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Encryption {
+    /// SSE-S3, with keys that S3 manages.
+    Aes256,
+    /// SSE-KMS, with the named key or the account's default key.
+    Kms { key_id: Option<String> },
+}
+
+impl Encryption {
+    fn headers(&self) -> Vec<Header> {
+        let algorithm = |name| Header::new("x-amz-server-side-encryption", name);
+        match self {
+            Encryption::Aes256 => vec![algorithm("AES256")],
+            Encryption::Kms { key_id } => {
+                let key = |id| Header::new("x-amz-server-side-encryption-aws-kms-key-id", id);
+                let mut headers = vec![algorithm("aws:kms")];
+                headers.extend(key_id.as_deref().map(key));
+                headers
+            }
+        }
+    }
+}
+
+/// What the checksum in the response to an upload says about the object.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Receipt {
+    Matches,
+    Differs,
+    NoChecksum,
+}
+
+impl Receipt {
+    /// The checksum of a multipart upload can end with a dash and the number of parts.
+    fn of(checksum: Option<&str>, expected: Sha256Digest) -> Receipt {
+        match checksum.and_then(|checksum| checksum.split('-').next()) {
+            None => Receipt::NoChecksum,
+            Some(checksum) if checksum == STANDARD.encode(expected) => Receipt::Matches,
+            Some(_) => Receipt::Differs,
+        }
+    }
+}
+
+/// The parts of a multipart upload that have been sent.
+#[derive(Default)]
+struct Parts {
+    /// The `Part` elements for `CompleteMultipartUpload`.
+    elements: String,
+    /// The hash of the parts' hashes, which is S3's checksum of the object.
+    checksum: Sha256,
+}
+
 /// The upload of one file as one object.
 pub(super) struct Uploader<'a> {
     transport: &'a Transport,
     options: TransferOptions,
+    encryption_headers: Vec<Header>,
     key: String,
     content: Upload,
     digest: Sha256Digest,
@@ -41,6 +96,7 @@ impl<'a> Uploader<'a> {
     pub async fn open(
         transport: &'a Transport,
         options: TransferOptions,
+        encryption: Option<&Encryption>,
         file: &Path,
         key: String,
     ) -> Result<Uploader<'a>, S3Error> {
@@ -49,14 +105,15 @@ impl<'a> Uploader<'a> {
         Ok(Uploader {
             transport,
             options,
+            encryption_headers: encryption.map(Encryption::headers).unwrap_or_default(),
             key,
             content,
             digest,
         })
     }
 
-    /// Sends the file. Only [`Uploader::verify`] shows whether the bucket has stored it.
-    pub async fn send(&self) -> Result<(), S3Error> {
+    /// Sends the file. Only a verification shows whether the bucket has stored it.
+    pub async fn send(&self) -> Result<Receipt, S3Error> {
         match self.send_with(ChecksumHeaders::Send).await {
             Err(error) if may_reject_checksum_headers(&error) => {
                 tracing::debug!(%error, "repeating an upload without checksum headers");
@@ -90,10 +147,26 @@ impl<'a> Uploader<'a> {
         }
     }
 
-    async fn send_with(&self, checksums: ChecksumHeaders) -> Result<(), S3Error> {
+    /// Verifies an object that may not be read, by the receipt of its upload and its entry in the bucket's listing.
+    pub fn verify_receipt(&self, receipt: Receipt, listed: Option<&Object>) -> Result<(), S3Error> {
+        let key = self.key.clone();
+        let Some(listed) = listed else {
+            return Err(S3Error::NotStored { key });
+        };
+        match receipt {
+            _ if listed.size_bytes != self.content.size_bytes => Err(S3Error::Mismatch { key }),
+            Receipt::Matches => Ok(()),
+            Receipt::Differs => Err(S3Error::Mismatch { key }),
+            Receipt::NoChecksum => Err(S3Error::NoChecksum { key }),
+        }
+    }
+
+    async fn send_with(&self, checksums: ChecksumHeaders) -> Result<Receipt, S3Error> {
         if self.content.size_bytes <= self.options.multipart_threshold_bytes {
-            let request = self.put_request(&self.content, self.digest, checksums);
-            return self.transport.call(&request).await.map(drop);
+            let mut request = self.put_request(&self.content, self.digest, checksums);
+            request.headers.extend_from_slice(&self.encryption_headers);
+            let reply = self.transport.call(&request).await?;
+            return Ok(Receipt::of(reply.header(CHECKSUM_HEADER), self.digest));
         }
 
         let upload_id = self.create_multipart(checksums).await?;
@@ -113,7 +186,7 @@ impl<'a> Uploader<'a> {
         let mut request = Request::new(Method::PUT, &self.key);
         request.body = Body::File { content, digest };
         if checksums == ChecksumHeaders::Send {
-            let checksum = Header::new("x-amz-checksum-sha256", &STANDARD.encode(digest));
+            let checksum = Header::new(CHECKSUM_HEADER, &STANDARD.encode(digest));
             request.headers.push(checksum);
         }
         request
@@ -123,6 +196,7 @@ impl<'a> Uploader<'a> {
     async fn create_multipart(&self, checksums: ChecksumHeaders) -> Result<String, S3Error> {
         let mut request = Request::new(Method::POST, &self.key);
         request.query.push(("uploads", ""));
+        request.headers.extend_from_slice(&self.encryption_headers);
         if checksums == ChecksumHeaders::Send {
             let algorithm = Header::new("x-amz-checksum-algorithm", "SHA256");
             request.headers.push(algorithm);
@@ -133,25 +207,29 @@ impl<'a> Uploader<'a> {
     }
 
     /// Sends all parts, and completes the multipart upload.
-    async fn send_parts(&self, upload_id: &str, checksums: ChecksumHeaders) -> Result<(), S3Error> {
+    async fn send_parts(
+        &self,
+        upload_id: &str,
+        checksums: ChecksumHeaders,
+    ) -> Result<Receipt, S3Error> {
         let ranges = part_ranges(self.content.size_bytes, self.options.part_bytes);
-        let mut parts = String::new();
+        let mut parts = Parts::default();
         for (index, range) in ranges.into_iter().enumerate() {
-            parts += &self
-                .send_part(upload_id, index + 1, range, checksums)
+            self.send_part(upload_id, index + 1, range, checksums, &mut parts)
                 .await?;
         }
-        self.complete_multipart(upload_id, &parts).await
+        self.complete_multipart(upload_id, parts).await
     }
 
-    /// Sends one part, and returns its `Part` element for `CompleteMultipartUpload`.
+    /// Sends one part, and adds it to `parts`.
     async fn send_part(
         &self,
         upload_id: &str,
         number: usize,
         range: Range<u64>,
         checksums: ChecksumHeaders,
-    ) -> Result<String, S3Error> {
+        parts: &mut Parts,
+    ) -> Result<(), S3Error> {
         let content = self.content.part(range);
         let digest = hash(&content).await?;
         let number = number.to_string();
@@ -172,14 +250,16 @@ impl<'a> Uploader<'a> {
             }
             ChecksumHeaders::Omit => String::new(),
         };
-        Ok(format!(
-            "<Part>{checksum}<ETag>{etag}</ETag><PartNumber>{number}</PartNumber></Part>"
-        ))
+        parts.elements +=
+            &format!("<Part>{checksum}<ETag>{etag}</ETag><PartNumber>{number}</PartNumber></Part>");
+        parts.checksum.update(digest);
+        Ok(())
     }
 
-    async fn complete_multipart(&self, upload_id: &str, parts: &str) -> Result<(), S3Error> {
+    async fn complete_multipart(&self, upload_id: &str, parts: Parts) -> Result<Receipt, S3Error> {
         let document = format!(
-            "<CompleteMultipartUpload xmlns=\"{NAMESPACE}\">{parts}</CompleteMultipartUpload>"
+            "<CompleteMultipartUpload xmlns=\"{NAMESPACE}\">{}</CompleteMultipartUpload>",
+            parts.elements
         );
         let mut request = Request::new(Method::POST, &self.key);
         request.query.push(("uploadId", upload_id));
@@ -187,13 +267,13 @@ impl<'a> Uploader<'a> {
 
         let reply = match self.transport.call(&request).await {
             // An attempt whose response was lost may have completed the upload. Verification shows whether it did.
-            Err(error) if error.code() == Some("NoSuchUpload") => return Ok(()),
+            Err(error) if error.code() == Some("NoSuchUpload") => return Ok(Receipt::NoChecksum),
             result => result?,
         };
-        match xml::parse(&reply.body, "CompleteMultipartUploadResult") {
-            Some(_) => Ok(()),
-            None => Err(reply.unexpected("the result of a multipart upload")),
-        }
+        let result = xml::parse(&reply.body, "CompleteMultipartUploadResult")
+            .ok_or_else(|| reply.unexpected("the result of a multipart upload"))?;
+        let checksum = xml::child_text(result.root_element(), "ChecksumSHA256");
+        Ok(Receipt::of(checksum, parts.checksum.finalize().into()))
     }
 
     /// Discards the parts of a failed upload, which the bucket would otherwise keep without listing them.
