@@ -9,13 +9,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 use tokio_util::sync::CancellationToken;
 use trireme_api::{Audit, AuditLog};
 use trireme_rules::audit::Policy;
 
+use crate::store_space::StoreSpace;
 use rotation::RotatingFile;
 pub use rotation::Rotation;
 
@@ -25,6 +26,8 @@ const MAX_QUEUED_BYTES: usize = 32 << 20;
 const BATCH_BYTES: usize = 64 << 10;
 /// Interval between checks of the policy file for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// A busy server writes a few MiB between two checks of the free space.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a server waits at shutdown for queued lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -89,7 +92,9 @@ impl AuditLog for Queue {
 }
 
 /// Writes lines until all senders are dropped.
-fn write(mut file: RotatingFile, lines: &Receiver<Vec<u8>>, shared: &Shared) {
+fn write(mut file: RotatingFile, space: &StoreSpace, lines: &Receiver<Vec<u8>>, shared: &Shared) {
+    let mut next_space_check = Instant::now();
+    let mut shortage = None;
     while let Ok(mut batch) = lines.recv() {
         let mut count = 1;
         while batch.len() < BATCH_BYTES
@@ -98,9 +103,17 @@ fn write(mut file: RotatingFile, lines: &Receiver<Vec<u8>>, shared: &Shared) {
             batch.extend_from_slice(&next);
             count += 1;
         }
-        match file.write(&batch) {
-            Ok(()) => shared.record_success(),
-            Err(error) => shared.record_loss(count, &error.to_string()),
+        if next_space_check <= Instant::now() {
+            shortage = space.check(file.path()).err();
+            next_space_check = Instant::now() + SPACE_CHECK_INTERVAL;
+        }
+
+        match &shortage {
+            Some(error) => shared.record_loss(count, &error.to_string()),
+            None => match file.write(&batch) {
+                Ok(()) => shared.record_success(),
+                Err(error) => shared.record_loss(count, &error.to_string()),
+            },
         }
         shared
             .queued_bytes
@@ -119,7 +132,11 @@ impl AuditBackend {
     ///
     /// # Errors
     /// Returns an error if the policy is invalid or the file cannot be opened.
-    pub fn start(options: &AuditOptions, shutdown: CancellationToken) -> Result<AuditBackend> {
+    pub fn start(
+        options: &AuditOptions,
+        space: StoreSpace,
+        shutdown: CancellationToken,
+    ) -> Result<AuditBackend> {
         let mut text = String::new();
         let policy = match &options.policy {
             None => Policy::standard(),
@@ -142,7 +159,7 @@ impl AuditBackend {
         let writing = shared.clone();
         std::thread::Builder::new()
             .name("audit".to_owned())
-            .spawn(move || write(file, &receiver, &writing))
+            .spawn(move || write(file, &space, &receiver, &writing))
             .context("failed to start the audit log thread")?;
 
         let queue = Queue {
@@ -218,6 +235,30 @@ async fn reload_policy(
 mod tests {
     use super::*;
 
+    fn unlimited() -> StoreSpace {
+        StoreSpace::of(PathBuf::new())
+    }
+
+    #[test]
+    fn lines_are_dropped_before_they_take_the_space_of_the_store() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("audit.log");
+        let file = RotatingFile::open(&path, Rotation::default()).unwrap();
+        let (sender, lines) = channel();
+        sender.send(b"line\n".to_vec()).unwrap();
+        drop(sender);
+
+        let shared = Shared::default();
+        write(
+            file,
+            &StoreSpace::exhausted(directory.path()),
+            &lines,
+            &shared,
+        );
+        assert_eq!(shared.lost.load(Ordering::Relaxed), 1);
+        assert_eq!(std::fs::read(&path).unwrap(), b"");
+    }
+
     fn options(log: PathBuf) -> AuditOptions {
         AuditOptions {
             log,
@@ -236,7 +277,7 @@ mod tests {
             policy: Some(path),
             ..options(directory.path().join("audit.log"))
         };
-        let error = AuditBackend::start(&options, CancellationToken::new());
+        let error = AuditBackend::start(&options, unlimited(), CancellationToken::new());
         let error = format!("{:#}", error.err().unwrap());
         assert!(error.contains("rules[0].level: Unsupported value: \"All\""));
     }
@@ -257,7 +298,7 @@ mod tests {
         }
         assert!(shared.queued_bytes.load(Ordering::Relaxed) > 0);
         drop(queue);
-        write(file, &receiver, &shared);
+        write(file, &unlimited(), &receiver, &shared);
         assert_eq!(shared.queued_bytes.load(Ordering::Relaxed), 0);
         let expected: String = (0..1000).map(|n| format!("{n}\n")).collect();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), expected);
@@ -289,7 +330,7 @@ mod tests {
         queue.write(b"one\n".to_vec());
         queue.write(b"two\n".to_vec());
         drop(queue);
-        write(file, &receiver, &shared);
+        write(file, &unlimited(), &receiver, &shared);
         assert_eq!(shared.lost.load(Ordering::Relaxed), 2);
         assert_eq!(shared.queued_bytes.load(Ordering::Relaxed), 0);
     }

@@ -18,8 +18,9 @@ mod stream;
 
 pub use file::{Backup, Header};
 pub use restore::{Restore, restore};
-pub use s3::{Addressing, Bucket, BucketOptions, S3Error, TransferOptions};
+pub use s3::{Addressing, Bucket, BucketOptions, Encryption, S3Error, TransferOptions};
 pub use schedule::Schedule;
+pub(crate) use schedule::{BackupTime, Series};
 pub(crate) use stream::{BackupStream, send};
 
 use std::io::{self, Write};

@@ -8,6 +8,7 @@ use trireme_identity::Validity;
 use trireme_metrics::MetricType::{Counter, Gauge};
 use trireme_metrics::{Encoder, Labels};
 
+use crate::backup::BackupTime;
 use crate::credentials::Credentials;
 
 /// The sources of the daemon's metrics. They are all in memory, so a scrape succeeds even if the disk hangs.
@@ -16,7 +17,7 @@ pub struct DaemonMetrics {
     pub repairs: u64,
     pub backup_interval: Option<Duration>,
     /// The time of this server's newest scheduled backup.
-    pub last_backup: watch::Receiver<Option<SystemTime>>,
+    pub last_backup: watch::Receiver<Option<BackupTime>>,
     pub credentials: Arc<Credentials>,
 }
 
@@ -46,7 +47,7 @@ impl DaemonMetrics {
                 "trireme_backup_last_success_timestamp_seconds",
                 Gauge,
                 "Unix time of this server's newest scheduled backup, or 0 if there is none.",
-                last_backup.map_or(0, unix_seconds),
+                last_backup.map_or(0, |time| unix_seconds(time.wall_clock())),
             ),
         ] {
             encoder

@@ -1,6 +1,7 @@
 //! Audit log file with size-based rotation, as in kube-apiserver: `audit.log` is renamed to
 //! `audit-2026-01-31T12-00-00.000.log`.
 
+use std::cmp::Reverse;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -48,6 +49,10 @@ impl RotatingFile {
             lines.file()?;
         }
         Ok(lines)
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     fn is_stdout(&self) -> bool {
@@ -142,8 +147,9 @@ impl RotatingFile {
             }
         }
 
-        // Sort by time, newest first.
-        rotated.sort_by(|one, other| other.cmp(one));
+        // Sort newest first. A name from the future stems from another clock, and is older than the file just rotated.
+        let now = Timestamp::now().strftime(TIME_FORMAT).to_string();
+        rotated.sort_by_key(|time| Reverse((*time <= now, time.clone())));
         let Rotation {
             max_files,
             max_days,
@@ -175,6 +181,23 @@ mod tests {
         let mut names: Vec<String> = names.collect();
         names.sort();
         names
+    }
+
+    #[test]
+    fn a_file_from_a_wrong_clock_does_not_displace_newer_ones() {
+        let directory = tempfile::tempdir().unwrap();
+        let future = directory.path().join("audit-2999-01-31T12-00-00.000.log");
+        std::fs::write(&future, "").unwrap();
+        let rotation = Rotation {
+            max_bytes: 1,
+            max_files: 1,
+            max_days: 0,
+        };
+        let mut file = RotatingFile::open(&directory.path().join("audit.log"), rotation).unwrap();
+        file.write(b"one\n").unwrap();
+        file.write(b"two\n").unwrap();
+        assert_eq!(names(directory.path()).len(), 2);
+        assert!(!future.exists());
     }
 
     #[test]

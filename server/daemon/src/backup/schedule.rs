@@ -1,21 +1,26 @@
 //! Scheduled backups and their retention.
 
+#[cfg(test)]
+mod tests;
+
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context;
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use trireme_raft::Replica;
 
 use super::KeySource;
 use super::{Backup, Bucket, Header};
 use crate::directory::Identity;
+use crate::store_space::StoreSpace;
 
 const EXTENSION: &str = ".backup";
 /// Format of the time in a file name.
@@ -26,6 +31,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 /// Maximum number of file names tried for one backup. A file name consists of the server name and the time in seconds,
 /// so names can collide if another cluster writes to the same directory and has a server with the same name.
 const MAX_NAME_ATTEMPTS: i64 = 60;
+/// The free space is checked at this interval, and after this much of a backup. Both are small beside the store's reserve.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const SPACE_CHECK_BYTES: usize = 8 << 20;
+/// A larger difference between the wall clock and the monotonic clock means that the wall clock was set.
+const MAX_CLOCK_DRIFT: Duration = Duration::from_secs(60);
 
 /// Settings for scheduled backups. Every server writes its own backups, so that a backup is still available if only one
 /// server survives.
@@ -41,57 +51,30 @@ pub struct Schedule {
     pub without_key: bool,
 }
 
-impl Schedule {
-    /// Writes backups until shutdown, and publishes the time of the newest one to `last_backup`.
-    pub(crate) async fn run(
-        self,
-        replica: Arc<Replica>,
-        identity: Identity,
-        cluster_id: String,
-        keys: KeySource,
-        last_backup: watch::Sender<Option<SystemTime>>,
-        shutdown: CancellationToken,
-    ) {
-        let series = Series {
-            schedule: self.clone(),
-            server: identity.name.clone(),
-            cluster_id,
-        };
+/// The time of a backup, which stays correct when the wall clock is corrected.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BackupTime {
+    wall_clock: SystemTime,
+    monotonic: Instant,
+}
 
-        // With a bucket, a backup counts once it is verified there. An outage of the bucket must not affect the local
-        // series.
-        let (last_backup, _uploads) = match self.bucket.clone() {
-            Some(bucket) => {
-                let (written, receiver) = watch::channel(None);
-                let task =
-                    tokio::spawn(series.clone().keep_uploading(bucket, receiver, last_backup));
-                (
-                    written,
-                    Some(tokio_util::task::AbortOnDropHandle::new(task)),
-                )
-            }
-            None => (last_backup, None),
-        };
-        last_backup.send_replace(series.newest_time());
+impl BackupTime {
+    /// Returns `None` for a time in the future, which stems from a wrong clock.
+    fn at(wall_clock: SystemTime) -> Option<BackupTime> {
+        let age = SystemTime::now().duration_since(wall_clock).ok()?;
+        Some(BackupTime {
+            wall_clock,
+            monotonic: Instant::now().checked_sub(age)?,
+        })
+    }
 
-        let mut delay = series.time_until_next();
-        loop {
-            tokio::select! {
-                () = tokio::time::sleep(delay) => {}
-                () = shutdown.cancelled() => return,
-            }
-            delay = match write_backup(&series, &replica, &identity, &keys).await {
-                Ok(path) => {
-                    tracing::info!(file = %path.display(), "wrote a scheduled backup");
-                    last_backup.send_replace(Some(SystemTime::now()));
-                    self.interval
-                }
-                Err(error) => {
-                    let directory = self.directory.display();
-                    tracing::error!(%error, %directory, "failed to write a scheduled backup; retrying");
-                    self.interval.min(RETRY_INTERVAL)
-                }
-            };
+    /// Returns the time by the current wall clock.
+    pub fn wall_clock(self) -> SystemTime {
+        let corrected = SystemTime::now() - self.monotonic.elapsed();
+        let step = corrected.duration_since(self.wall_clock);
+        match step.unwrap_or_else(|error| error.duration()) > MAX_CLOCK_DRIFT {
+            true => corrected,
+            false => self.wall_clock,
         }
     }
 }
@@ -117,18 +100,112 @@ async fn write_backup(
 
 /// The scheduled backups of one server of one cluster. Other servers and clusters may share the directory.
 #[derive(Clone)]
-struct Series {
-    schedule: Schedule,
-    server: String,
-    cluster_id: String,
+pub(crate) struct Series {
+    pub schedule: Schedule,
+    pub server: String,
+    pub cluster_id: String,
+    pub store_space: StoreSpace,
+}
+
+/// Writes a backup, and makes room for the store after every [`SPACE_CHECK_BYTES`].
+struct SpaceGuard<'a> {
+    series: &'a Series,
+    out: &'a mut dyn Write,
+    unchecked_bytes: usize,
+}
+
+impl Write for SpaceGuard<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.unchecked_bytes >= SPACE_CHECK_BYTES {
+            self.series.make_room()?;
+            self.unchecked_bytes = 0;
+        }
+        let written = self.out.write(bytes)?;
+        self.unchecked_bytes += written;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
 }
 
 impl Series {
+    /// Writes backups until shutdown, and publishes the time of the newest one to `last_backup`.
+    pub async fn run(
+        self,
+        replica: Arc<Replica>,
+        identity: Identity,
+        keys: KeySource,
+        last_backup: watch::Sender<Option<BackupTime>>,
+        shutdown: CancellationToken,
+    ) {
+        // With a bucket, a backup counts once it is verified there. An outage of the bucket must not affect the local
+        // series.
+        let (last_backup, _uploads) = match self.schedule.bucket.clone() {
+            Some(bucket) => {
+                let (written, receiver) = watch::channel(None);
+                let task = tokio::spawn(self.clone().keep_uploading(bucket, receiver, last_backup));
+                (written, Some(AbortOnDropHandle::new(task)))
+            }
+            None => (last_backup, None),
+        };
+        last_backup.send_replace(self.newest_time());
+        let _room = AbortOnDropHandle::new(tokio::spawn(self.clone().keep_making_room()));
+
+        let interval = self.schedule.interval;
+        let mut delay = self.time_until_next();
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep(delay) => {}
+                () = shutdown.cancelled() => return,
+            }
+            delay = match write_backup(&self, &replica, &identity, &keys).await {
+                Ok(path) => {
+                    tracing::info!(file = %path.display(), "wrote a scheduled backup");
+                    last_backup.send_replace(BackupTime::at(SystemTime::now()));
+                    interval
+                }
+                Err(error) => {
+                    let directory = self.schedule.directory.display();
+                    tracing::error!(%error, %directory, "failed to write a scheduled backup; retrying");
+                    interval.min(RETRY_INTERVAL)
+                }
+            };
+        }
+    }
+
+    /// Frees space as the store grows between two backups.
+    async fn keep_making_room(self) {
+        loop {
+            tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
+            let series = self.clone();
+            // A shortage that remains is reported by the next backup.
+            let _ = tokio::task::spawn_blocking(move || series.make_room()).await;
+        }
+    }
+
+    /// Deletes the oldest backups while the store needs their space. The newest one always stays.
+    fn make_room(&self) -> io::Result<()> {
+        while let Err(shortage) = self.store_space.check(&self.schedule.directory) {
+            let [oldest, _, ..] = &self.list()?[..] else {
+                return Err(shortage);
+            };
+            tracing::warn!(file = %oldest.display(), "deleting a backup early, because the store needs its space");
+            // The periodic check and a backup in progress can both choose the same file.
+            std::fs::remove_file(oldest).or_else(|error| match error.kind() {
+                ErrorKind::NotFound => Ok(()),
+                _ => Err(error),
+            })?;
+        }
+        Ok(())
+    }
+
     async fn keep_uploading(
         self,
         bucket: Bucket,
-        mut written: watch::Receiver<Option<SystemTime>>,
-        uploaded: watch::Sender<Option<SystemTime>>,
+        mut written: watch::Receiver<Option<BackupTime>>,
+        uploaded: watch::Sender<Option<BackupTime>>,
     ) {
         while written.changed().await.is_ok() {
             let Some(time) = *written.borrow_and_update() else {
@@ -179,6 +256,8 @@ impl Series {
                     .strip_prefix(&folder)
                     .is_some_and(|file| self.is_own_name(file))
         });
+        // The bucket's clock orders the uploads, because the names depend on this machine's.
+        older.sort_by_key(|object| object.modified.parse::<Timestamp>().ok());
         for object in older.iter().rev().skip(self.schedule.keep - 1) {
             if let Err(error) = bucket.delete(&object.name).await {
                 tracing::warn!(%error, "failed to delete old backups from the bucket");
@@ -197,17 +276,24 @@ impl Series {
         time().is_some_and(|time| time.len() == TIME_BYTES && !time.contains('-'))
     }
 
-    /// Writes a backup and verifies it. Older backups are deleted only after the verification succeeds.
+    /// Writes a backup and verifies it. Older backups are deleted only after the verification succeeds, unless the store
+    /// needs their space.
     fn add(
         &self,
         now: Timestamp,
         write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<PathBuf> {
         std::fs::create_dir_all(&self.schedule.directory)?;
+        self.make_room()?;
         let path = self.reserve(now)?;
-        if let Err(error) =
-            trireme_atomic_file::replace_with(&path, write).and_then(|()| Backup::open(&path))
-        {
+        let written = trireme_atomic_file::replace_with(&path, |out| {
+            write(&mut SpaceGuard {
+                series: self,
+                out,
+                unchecked_bytes: 0,
+            })
+        });
+        if let Err(error) = written.and_then(|()| Backup::open(&path)) {
             std::fs::remove_file(&path).ok();
             return Err(error);
         }
@@ -224,8 +310,7 @@ impl Series {
     /// which `trireme_atomic_file::replace_with` will later write.
     fn reserve(&self, now: Timestamp) -> io::Result<PathBuf> {
         for seconds in 0..MAX_NAME_ATTEMPTS {
-            let time = (now + SignedDuration::from_secs(seconds)).strftime(TIME_FORMAT);
-            let name = format!("{}-{time}{EXTENSION}", self.server);
+            let name = self.file_name(now + SignedDuration::from_secs(seconds));
             let path = self.schedule.directory.join(&name);
             let temporary = path.with_file_name(name + trireme_atomic_file::TEMP_SUFFIX);
             let mut options = OpenOptions::new();
@@ -243,7 +328,7 @@ impl Series {
     }
 
     /// Deletes this server's oldest backups, so that only the configured number remain. `written` is the backup that
-    /// was just created. It is never deleted, even if it sorts as the oldest because the clock was set back.
+    /// was just created. It is never deleted.
     fn prune(&self, written: &Path) -> io::Result<()> {
         let mut older = self.list()?;
         older.retain(|path| path != written);
@@ -251,212 +336,46 @@ impl Series {
         older.iter().try_for_each(std::fs::remove_file)
     }
 
-    /// Returns the modification time of the newest backup file.
-    fn newest_time(&self) -> Option<SystemTime> {
+    /// Returns the modification time of the newest backup file, unless that is in the future.
+    fn newest_time(&self) -> Option<BackupTime> {
         let newest = self.list().ok()?.pop()?;
-        std::fs::metadata(newest).ok()?.modified().ok()
+        BackupTime::at(std::fs::metadata(newest).ok()?.modified().ok()?)
     }
 
     /// Returns the time until the next backup. It is counted from the newest backup file, so that a restart does not
     /// cause an additional backup.
     fn time_until_next(&self) -> Duration {
-        let Some(written) = self.newest_time() else {
-            return Duration::ZERO;
-        };
-        // If the clock was set back, the file's modification time is in the future. Treat the file's age as zero, so
-        // that the wait is at most one interval.
-        let age = SystemTime::now()
-            .duration_since(written)
-            .unwrap_or(Duration::ZERO);
-        self.schedule.interval.saturating_sub(age)
+        let age = self.newest_time().map(|time| time.monotonic.elapsed());
+        age.map_or(Duration::ZERO, |age| {
+            self.schedule.interval.saturating_sub(age)
+        })
     }
 
     /// Returns the paths of this server's scheduled backups, oldest first. Files whose header has another cluster's ID
     /// are excluded.
+    ///
+    /// The revision gives the order, because no clock affects it. At equal revisions, a name from the future is older.
     fn list(&self) -> io::Result<Vec<PathBuf>> {
-        let mut paths = Vec::new();
+        let latest_name =
+            self.file_name(Timestamp::now() + SignedDuration::from_secs(MAX_NAME_ATTEMPTS));
+        let mut backups = Vec::new();
         for entry in std::fs::read_dir(&self.schedule.directory)? {
             let entry = entry?;
-            let file = entry.file_name();
             let path = entry.path();
-            if file.to_str().is_some_and(|name| self.is_own_name(name))
+            if let Some(name) = entry.file_name().to_str()
+                && self.is_own_name(name)
                 && path.is_file()
-                && Header::read(&path).is_ok_and(|header| header.scheduled_by == self.cluster_id)
+                && let Ok(header) = Header::read(&path)
+                && header.scheduled_by == self.cluster_id
             {
-                paths.push(path);
+                backups.push((header.revision, *name <= *latest_name, path));
             }
         }
-        paths.sort();
-        Ok(paths)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::backup::s3::mock::{MockServer, Operation, Response, State};
-
-    fn series(directory: &Path, server: &str, cluster_id: &str) -> Series {
-        Series {
-            schedule: Schedule {
-                bucket: None,
-                directory: directory.to_owned(),
-                interval: Duration::from_secs(3600),
-                keep: 2,
-                without_key: false,
-            },
-            server: server.to_owned(),
-            cluster_id: cluster_id.to_owned(),
-        }
+        backups.sort();
+        Ok(backups.into_iter().map(|(_, _, path)| path).collect())
     }
 
-    fn at(hour: i64) -> Timestamp {
-        Timestamp::from_second(hour * 3600).unwrap()
-    }
-
-    fn add(series: &Series, hour: i64) -> PathBuf {
-        let header = json!({
-            "taken": "", "server": series.server, "revision": 1, "level": 1, "program": "", "cluster_cidr": "",
-            "service_cidr": "", "cluster_domain": "", "cluster_dns": "", "scheduled_by": series.cluster_id,
-        });
-        let header = serde_json::from_value(header).unwrap();
-        let write =
-            |out: &mut dyn Write| super::super::file::write(&header, std::iter::empty(), out);
-        series.add(at(hour), write).unwrap()
-    }
-
-    #[test]
-    fn retention_deletes_only_the_backups_of_this_server_and_cluster() {
-        let directory = tempfile::tempdir().unwrap();
-        let local = series(directory.path(), "s1", "ours");
-        let notes = directory.path().join("s1-19690101T000000Z.backup");
-        std::fs::write(&notes, "not a backup").unwrap();
-        let foreign = [
-            add(&series(directory.path(), "s1", "theirs"), 1),
-            add(&series(directory.path(), "s1", ""), 0),
-            add(&series(directory.path(), "s1-a", "ours"), 1),
-            notes,
-        ];
-        assert_eq!(local.time_until_next(), Duration::ZERO);
-        // Write three backups. The first has the same server name and time as a backup of another cluster in the same
-        // directory, which must be neither overwritten nor deleted.
-        let written = [1, 2, 3].map(|hour| add(&local, hour));
-        assert_eq!(local.list().unwrap(), written[1..]);
-        assert!(foreign.iter().all(|path| path.exists()));
-        assert_eq!(Header::read(&foreign[0]).unwrap().scheduled_by, "theirs");
-        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 6);
-        assert!(local.time_until_next() > Duration::ZERO);
-    }
-
-    #[test]
-    fn the_new_backup_survives_a_clock_that_was_set_back() {
-        let directory = tempfile::tempdir().unwrap();
-        let local = series(directory.path(), "s1", "ours");
-        let [_, newest, written] = [8, 9, 1].map(|hour| add(&local, hour));
-        assert_eq!(local.list().unwrap(), [written, newest]);
-    }
-
-    #[test]
-    fn a_failed_backup_is_an_error_and_deletes_nothing() {
-        let directory = tempfile::tempdir().unwrap();
-        let local = series(directory.path(), "s1", "ours");
-        let written = [1, 2].map(|hour| add(&local, hour));
-        let full = |_: &mut dyn Write| Err(ErrorKind::StorageFull.into());
-        assert!(local.add(at(3), full).is_err());
-        let truncated = |out: &mut dyn Write| out.write_all(b"trireme backup 1\n");
-        assert!(local.add(at(4), truncated).is_err());
-        assert_eq!(local.list().unwrap(), written);
-        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2);
-    }
-
-    fn key(hour: i64) -> String {
-        format!("ours/s1-{}{EXTENSION}", at(hour).strftime(TIME_FORMAT))
-    }
-
-    fn put(server: &MockServer, key: &str, content: &[u8]) {
-        let mut state = server.state();
-        state.objects.insert(key.to_owned(), content.to_vec());
-    }
-
-    fn keys(server: &MockServer) -> Vec<String> {
-        server.state().objects.keys().cloned().collect()
-    }
-
-    #[tokio::test]
-    async fn retention_deletes_only_the_oldest_uploads_of_this_server() {
-        let directory = tempfile::tempdir().unwrap();
-        let local = series(directory.path(), "s1", "ours");
-        let server = MockServer::start(State::handle);
-        let foreign = key(1).replace("s1", "s2");
-        for key in [key(1), key(2), key(3), foreign.clone()] {
-            put(&server, &key, b"older");
-        }
-
-        add(&local, 4);
-        local.upload_newest(&server.bucket()).await.unwrap();
-        assert_eq!(keys(&server), [key(3), key(4), foreign]);
-    }
-
-    #[tokio::test]
-    async fn an_unverified_upload_deletes_nothing_even_when_it_is_retried() {
-        let directory = tempfile::tempdir().unwrap();
-        let local = series(directory.path(), "s1", "ours");
-        let server = MockServer::start(|state, request| match request.operation {
-            Operation::Get => Response::error(403, "AccessDenied"),
-            _ => state.handle(request),
-        });
-        put(&server, &key(1), b"older");
-        put(&server, &key(2), b"older");
-
-        add(&local, 3);
-        for _ in 0..2 {
-            assert!(local.upload_newest(&server.bucket()).await.is_err());
-            assert_eq!(server.state().count(Operation::Delete), 0);
-        }
-    }
-
-    #[tokio::test]
-    async fn an_existing_upload_is_replaced_only_if_it_is_damaged() {
-        let directory = tempfile::tempdir().unwrap();
-        let local = series(directory.path(), "s1", "ours");
-        let server = MockServer::start(State::handle);
-        let content = std::fs::read(add(&local, 1)).unwrap();
-        put(&server, &key(1), &content[..10]);
-
-        for _ in 0..2 {
-            local.upload_newest(&server.bucket()).await.unwrap();
-            assert_eq!(server.state().objects[&key(1)], content);
-            assert_eq!(server.state().count(Operation::Put), 1);
-        }
-    }
-
-    #[tokio::test]
-    async fn an_existing_upload_survives_a_proxy_that_alters_downloads() {
-        let directory = tempfile::tempdir().unwrap();
-        let local = series(directory.path(), "s1", "ours");
-        let server = MockServer::start(|state, request| match request.operation {
-            Operation::Get => Response::new(200, "<html>Sign in</html>"),
-            _ => state.handle(request),
-        });
-        let content = std::fs::read(add(&local, 1)).unwrap();
-        put(&server, &key(1), &content);
-
-        assert!(local.upload_newest(&server.bucket()).await.is_err());
-        assert_eq!(server.state().objects[&key(1)], content);
-    }
-
-    #[tokio::test]
-    async fn a_damaged_local_file_is_not_uploaded() {
-        let directory = tempfile::tempdir().unwrap();
-        let local = series(directory.path(), "s1", "ours");
-        let server = MockServer::start(State::handle);
-        let path = add(&local, 1);
-        let content = std::fs::read(&path).unwrap();
-        std::fs::write(&path, &content[..content.len() - 1]).unwrap();
-
-        assert!(local.upload_newest(&server.bucket()).await.is_err());
-        assert!(keys(&server).is_empty());
+    fn file_name(&self, time: Timestamp) -> String {
+        format!("{}-{}{EXTENSION}", self.server, time.strftime(TIME_FORMAT))
     }
 }
