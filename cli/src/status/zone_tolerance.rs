@@ -1,4 +1,4 @@
-//! Zone tolerance: whether the servers keep a quorum and an API when all servers of one zone fail.
+//! Zone tolerance: whether the healthy servers keep a quorum and an API when all servers of one zone fail.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,7 @@ impl ZoneTolerance {
         let is_critical = |zone: &&String| {
             let remaining: Vec<_> = with_zone
                 .iter()
-                .filter(|server| server.zone != **zone)
+                .filter(|server| server.zone != **zone && server.healthy)
                 .collect();
             let has_quorum = 2 * remaining.len() > with_zone.len();
             let has_api = remaining.iter().any(|server| !server.witness);
@@ -65,12 +65,14 @@ impl ZoneTolerance {
 mod tests {
     use super::*;
 
-    /// Returns the text for servers with these zones. The zone `w` holds witnesses.
+    /// Returns the text for servers with these zones. The zone `w` holds witnesses, and an unhealthy server's zone
+    /// ends with `!`.
     fn text(zones: &[&str]) -> Option<String> {
         let servers = zones.iter().enumerate().map(|(index, zone)| Server {
             name: format!("s{index}"),
-            zone: (*zone).to_owned(),
-            witness: *zone == "w",
+            zone: zone.trim_end_matches('!').to_owned(),
+            witness: zone.starts_with('w'),
+            healthy: !zone.ends_with('!'),
             ..Server::default()
         });
         let servers: Vec<Server> = servers.collect();
@@ -83,6 +85,14 @@ mod tests {
         for (zones, expected) in [
             (&["a", "b", "w"][..], tolerant),
             (&["a", "a", "b", "b", "w"], tolerant),
+            (
+                &["a", "b", "w!"],
+                "Does not tolerate the loss of zone a or b",
+            ),
+            (
+                &["a", "a!", "b", "b", "w"],
+                "Does not tolerate the loss of zone b",
+            ),
             (&["a", "a", "b"], "Does not tolerate the loss of zone a"),
             (
                 &["a", "a", "b", "w"],

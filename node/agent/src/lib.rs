@@ -81,7 +81,6 @@ pub use images::builtin::proxy_image;
 pub use network::cni::remove_cni_attachments;
 pub use network::data_plane::{claim_data_plane, standby::standby_main};
 pub use network::loadbalancer::virtual_ip::VirtualIp;
-pub use node::reachability::REACHABLE_SERVERS_ANNOTATION;
 use tokio_util::sync::CancellationToken;
 pub use trireme_node_lifecycle::{numa, sysctl};
 

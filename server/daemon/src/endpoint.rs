@@ -19,6 +19,11 @@ pub(crate) const NAMES_FILE: &str = "tls/additional-names";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a server keeps the virtual IP while it is not ready, so that an election does not move the address.
 const UNREADY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for another server to take over a released virtual IP.
+const TAKEOVER_TIME: Duration = Duration::from_secs(3);
+/// A server that still runs this long after it has released the virtual IP can take it again. It exceeds the time that
+/// systemd takes to stop the server.
+const RELEASE_PERIOD: Duration = Duration::from_secs(300);
 
 /// The addresses at which clients reach the API, whichever server is available.
 #[derive(Clone, Debug, Default)]
@@ -29,6 +34,8 @@ pub struct StableEndpoint {
     pub tls_sans: Vec<String>,
     /// Receives the server's state while it can serve the virtual IP.
     pub health: watch::Sender<Option<HealthyServer>>,
+    /// The time at which the server gave up the virtual IP before a reboot.
+    pub released_at: watch::Sender<Option<Instant>>,
 }
 
 impl StableEndpoint {
@@ -41,11 +48,27 @@ impl StableEndpoint {
         names
     }
 
+    fn time_since_release(&self) -> Option<Duration> {
+        let elapsed = self.released_at.borrow().map(|time| time.elapsed());
+        elapsed.filter(|elapsed| *elapsed < RELEASE_PERIOD)
+    }
+
+    /// Stops announcing the virtual IP. Returns true once another server has had the time to take it over.
+    pub(crate) fn release_virtual_ip(&self) -> bool {
+        let elapsed = self.time_since_release();
+        if elapsed.is_none() {
+            self.released_at.send_replace(Some(Instant::now()));
+        }
+        self.virtual_ip.is_none() || elapsed >= Some(TAKEOVER_TIME)
+    }
+
     /// Keeps [`StableEndpoint::health`] up to date. Returns at once if there is no virtual IP, and otherwise never.
     pub(crate) async fn report_health(self, replica: Arc<Replica>, identity: Identity) {
         let mut ready_at = Instant::now();
         while self.virtual_ip.is_some() {
-            if replica.health().is_ready() {
+            if self.time_since_release().is_some() {
+                self.health.send_replace(None);
+            } else if replica.health().is_ready() {
                 ready_at = Instant::now();
                 self.health.send_replace(describe(&replica, &identity));
             } else if ready_at.elapsed() > UNREADY_TIMEOUT {

@@ -1,5 +1,7 @@
 //! The `Status` method of `trireme.v1.Cluster`: collects the health verdict of every server.
 
+mod links;
+
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -121,7 +123,12 @@ impl StatusCollector<'_> {
                 !own_ids.contains(id) && status.ids_of_server(**id).first() == Some(*id)
             };
             let others = status.members.keys().filter(is_listed);
-            servers.extend(join_all(others.map(|id| self.peer_status(&status, *id))).await);
+            let (others, broken_links) = tokio::join!(
+                join_all(others.map(|id| self.peer_status(&status, *id))),
+                links::probe(self.replica, status.members.keys().copied()),
+            );
+            servers.extend(others);
+            links::confirm_and_mark(self.replica, broken_links, &mut servers).await;
             servers.sort_by(|one, other| name(one).cmp(name(other)));
         }
         StatusReply {

@@ -19,8 +19,10 @@ use trireme_raft::{Dial, Member, RemoteMembership, Replica};
 use crate::access::revocation_list::{self, Follower};
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::directory::{Directory, Identity, port_of};
+use crate::endpoint::StableEndpoint;
 use crate::listener::listen;
 use crate::options::ServerOptions;
+use crate::peer_query;
 use crate::repair::{self, Damage, RepairRecord, known_members};
 use crate::replica::{OpenReplica, PeerTransport, stop_after_remount};
 use crate::rotation::witness::WitnessRotator;
@@ -79,6 +81,7 @@ pub async fn run(
         replica.clone(),
     ));
     report_status(options, directory, &identity, &replica);
+    peer_query::serve(&replica, options.maintenance, StableEndpoint::default());
 
     let revocations = Follower {
         directory: directory.clone(),

@@ -77,7 +77,7 @@ pub use membership::remote::RemoteMembership;
 pub use reads::watch::{Watch, WatchBatch};
 pub use replica::Replica;
 pub use replica::config::{ReplicaConfig, Storage};
-pub use replica::service::{Details, RaftService};
+pub use replica::service::{Details, QueryHandler, RaftService};
 pub use storage::encryption_at_rest::Encryption;
 pub use transport::dial::{Dial, NoDial, PeerStream, TcpDial, TlsDial};
 pub use transport::listener::{PeerService, PeerTls, serve_connection, serve_listener};

@@ -393,6 +393,19 @@ impl Replica {
         let _ = self.service.details.set(details);
     }
 
+    /// Sets the handler of [`query`](Self::query). Only the first call has an effect.
+    pub fn set_query_handler(&self, handler: service::QueryHandler) {
+        let _ = self.service.query_handler.set(handler);
+    }
+
+    /// Sends a query to a member, which can be this server. The caller must apply a timeout.
+    pub fn query(&self, id: u64, query: Bytes) -> BoxFuture<'_, Result<Bytes, tonic::Status>> {
+        match id == self.node.id {
+            true => Box::pin(self.service.handle_query(query)),
+            false => Box::pin(self.health.query_peer(id, query)),
+        }
+    }
+
     /// Returns the details of another member, which it provides on its Raft port. The caller must apply a timeout.
     pub fn peer_details(&self, id: u64) -> BoxFuture<'_, Result<Bytes, tonic::Status>> {
         Box::pin(self.health.peer_details(id))

@@ -12,6 +12,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use trireme_client::Error;
 use trireme_identity::CertificateId;
+use trireme_model::daemon::ORDER_PATH;
 use trireme_model::kinds;
 
 const MASTERS: &str = "system:masters";
@@ -53,6 +54,7 @@ impl Access {
     fn of(method: &Method, path: &str) -> Access {
         let (verb, subresources): (_, &[_]) =
             match (path.split('/').nth(1), read_subresources(path)) {
+                _ if path.starts_with(ORDER_PATH) => ("create", &["maintenance"]),
                 _ if method != Method::GET => ("create", &["proxy"]),
                 (Some("logs"), _) => ("get", &["log"]),
                 (Some("containerLogs"), _) => ("get", &["proxy"]),

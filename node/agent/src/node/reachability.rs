@@ -13,12 +13,10 @@ use serde_json::json;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use trireme_client::PatchType;
+use trireme_model::daemon::REACHABLE_SERVERS_ANNOTATION;
 use trireme_model::kinds;
 
 use crate::context::NodeContext;
-
-/// The Node annotation that lists the reachable servers, separated by commas. It is present only if they are a minority.
-pub const REACHABLE_SERVERS_ANNOTATION: &str = "trireme.dev/reachable-servers";
 
 /// Interval between probes. The shorter interval applies while only a minority is reachable.
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 use tonic::{Code, Status};
-use trireme_proto::raft::{CompareRequest, DescribeRequest};
+use trireme_proto::raft::{CompareRequest, DescribeRequest, Payload};
 
 use crate::consensus::node::RaftNode;
 use crate::consensus::quorum_health::QuorumHealth;
@@ -125,6 +125,18 @@ impl HealthMonitor {
         let description = client.describe(DescribeRequest::default()).await;
         let failed = |status: Status| Status::new(status.code(), describe::status(&status));
         Ok(description.map_err(failed)?.into_inner().details)
+    }
+
+    pub async fn query_peer(&self, id: u64, data: Bytes) -> Result<Bytes, Status> {
+        let member = self.node.member(id);
+        let member = member.ok_or_else(|| Status::not_found("the server is not a member"))?;
+        let mut client = self.links.get(id, &member, Purpose::Log).client();
+        let query = Payload {
+            data,
+            ..Payload::default()
+        };
+        let failed = |status: Status| Status::new(status.code(), describe::status(&status));
+        Ok(client.query(query).await.map_err(failed)?.into_inner().data)
     }
 
     /// Performs a linearizable read for the health verdict. If the read fails or is cancelled, it remains due, so the

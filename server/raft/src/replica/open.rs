@@ -399,6 +399,7 @@ async fn start(config: ReplicaConfig, store: Store) -> Result<Replica, OpenError
         versions: versions.clone(),
         membership: membership.clone(),
         details: OnceLock::new(),
+        query_handler: OnceLock::new(),
     });
     Ok(Replica {
         node,

@@ -4,7 +4,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{BoxStream, StreamExt};
 use openraft::raft::TransferLeaderRequest;
 use tonic::{Request, Response, Status, Streaming};
@@ -36,6 +36,10 @@ use crate::writes::propose::Proposer;
 /// Returns the data that a server adds to its description. This crate does not interpret it.
 pub type Details = Box<dyn Fn() -> Bytes + Send + Sync>;
 
+/// Responds to the queries of other members. This crate interprets neither a query nor its response.
+pub type QueryHandler =
+    Box<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, Status>> + Send + Sync>;
+
 /// The Raft service of one replica. Mount it only on a listener that is restricted to peers.
 pub struct RaftService {
     pub(super) guard: RequestGuard,
@@ -52,9 +56,15 @@ pub struct RaftService {
     pub(super) versions: Arc<ClusterVersions>,
     pub(super) membership: Arc<MembershipChanges>,
     pub(super) details: OnceLock<Details>,
+    pub(super) query_handler: OnceLock<QueryHandler>,
 }
 
 impl RaftService {
+    pub(super) async fn handle_query(&self, query: Bytes) -> Result<Bytes, Status> {
+        let handler = self.query_handler.get();
+        handler.ok_or_else(|| Status::unavailable("the server is starting"))?(query).await
+    }
+
     pub(super) fn server(self: Arc<Self>) -> RaftServer<RaftService> {
         RaftServer::from_arc(self)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -179,6 +189,15 @@ impl Raft for RaftService {
                 .map(|details| details())
                 .unwrap_or_default(),
             ..self.versions.description()
+        }))
+    }
+
+    async fn query(&self, request: Request<Payload>) -> RpcResult {
+        self.guard.check_headers(&request)?;
+        self.guard.check_implemented()?;
+        Ok(Response::new(Payload {
+            data: self.handle_query(request.into_inner().data).await?,
+            ..Payload::default()
         }))
     }
 

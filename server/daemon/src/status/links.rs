@@ -1,0 +1,155 @@
+//! Finds the broken links between servers that are healthy on their own.
+//!
+//! Two followers that cannot reach each other notice nothing until the leader fails. The status therefore marks one end of
+//! each broken link as unhealthy. The remaining servers all reach each other, so any quorum of them can elect a leader.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+use trireme_proto::v1::ServerStatus;
+use trireme_raft::{Member, Replica, Role};
+
+use crate::peer_query::{self, Query};
+
+/// A connection that one server cannot open to another's Raft port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BrokenLink {
+    from: u64,
+    to: u64,
+}
+
+/// Asks the members `ids` which members they cannot reach. One that does not respond is reported by the others.
+pub async fn probe(replica: &Replica, ids: impl IntoIterator<Item = u64>) -> BTreeSet<BrokenLink> {
+    let queries = ids.into_iter().map(async |from| {
+        let unreachable =
+            peer_query::send::<Vec<u64>>(replica, from, &Query::UnreachableMembers).await;
+        let unreachable = unreachable.unwrap_or_default().into_iter();
+        unreachable.map(move |to| BrokenLink { from, to })
+    });
+    join_all(queries).await.into_iter().flatten().collect()
+}
+
+fn id(status: &ServerStatus) -> u64 {
+    status.server.as_ref().map_or(0, |server| server.id)
+}
+
+fn retain_between_healthy(links: &mut BTreeSet<BrokenLink>, servers: &[ServerStatus]) {
+    let is_healthy = |wanted| {
+        servers
+            .iter()
+            .any(|server| id(server) == wanted && server.healthy)
+    };
+    links.retain(|link| is_healthy(link.from) && is_healthy(link.to));
+}
+
+/// Probes the suspected links again, because a busy server can miss one ping, and marks the servers.
+pub async fn confirm_and_mark(
+    replica: &Replica,
+    mut suspected: BTreeSet<BrokenLink>,
+    servers: &mut [ServerStatus],
+) {
+    retain_between_healthy(&mut suspected, servers);
+    let senders: BTreeSet<u64> = suspected.iter().map(|link| link.from).collect();
+    let confirmed = &probe(replica, senders).await & &suspected;
+    mark(confirmed, servers);
+}
+
+fn mark(mut links: BTreeSet<BrokenLink>, servers: &mut [ServerStatus]) {
+    loop {
+        retain_between_healthy(&mut links, servers);
+        let links_of = |server: u64| {
+            links
+                .iter()
+                .filter(move |link| link.from == server || link.to == server)
+        };
+        // Blame the server with the most broken links, and rather a witness or a follower than the leader.
+        let blame = |status: &&mut ServerStatus| {
+            let is_witness = status
+                .server
+                .as_ref()
+                .is_some_and(|server| server.api_address == Member::WITNESS);
+            (
+                links_of(id(status)).count(),
+                is_witness,
+                status.role != Role::Leader.as_str(),
+            )
+        };
+        let Some(blamed) = servers
+            .iter_mut()
+            .max_by_key(blame)
+            .map(|status| id(status))
+        else {
+            return;
+        };
+        let Some(link) = links_of(blamed).next() else {
+            return;
+        };
+
+        let name = |wanted| {
+            let mut all = servers.iter().filter_map(|status| status.server.as_ref());
+            all.find(|server| server.id == wanted)
+                .map_or("", |server| &server.name)
+        };
+        let message = format!(
+            "{} cannot reach the Raft port of {}",
+            name(link.from),
+            name(link.to)
+        );
+        for status in servers.iter_mut().filter(|status| id(status) == blamed) {
+            status.healthy = false;
+            status.message.clone_from(&message);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trireme_proto::v1::Server;
+
+    use super::*;
+
+    fn healthy_servers(count: u64) -> Vec<ServerStatus> {
+        let status = |id| ServerStatus {
+            server: Some(Server {
+                id,
+                name: format!("s{id}"),
+                ..Server::default()
+            }),
+            role: if id == 1 { "leader" } else { "follower" }.to_owned(),
+            healthy: true,
+            ..ServerStatus::default()
+        };
+        (1..=count).map(status).collect()
+    }
+
+    #[test]
+    fn the_healthy_servers_reach_each_other_whichever_links_are_broken() {
+        let pairs = (1..=4).flat_map(|from| (1..=4).map(move |to| BrokenLink { from, to }));
+        let all: Vec<BrokenLink> = pairs.filter(|link| link.from != link.to).collect();
+        for bits in 0..1_u32 << all.len() {
+            let broken = all
+                .iter()
+                .enumerate()
+                .filter(|(index, _)| bits >> index & 1 == 1);
+            let mut broken: BTreeSet<BrokenLink> = broken.map(|(_, link)| *link).collect();
+            let mut servers = healthy_servers(4);
+            mark(broken.clone(), &mut servers);
+
+            let marked = servers.iter().filter(|server| !server.healthy).count();
+            assert!(marked <= broken.len(), "{broken:?}");
+            retain_between_healthy(&mut broken, &servers);
+            assert_eq!(broken, BTreeSet::new());
+        }
+    }
+
+    #[test]
+    fn a_follower_is_blamed_for_its_link_to_the_leader() {
+        let mut servers = healthy_servers(3);
+        mark([BrokenLink { from: 1, to: 2 }].into(), &mut servers);
+        let messages: Vec<&str> = servers
+            .iter()
+            .map(|server| server.message.as_str())
+            .collect();
+        assert_eq!(messages, ["", "s1 cannot reach the Raft port of s2", ""]);
+    }
+}
