@@ -12,6 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "trireme/v1/mesh.proto",
         "trireme/v2/objects.proto",
         "trireme/raft/keys.proto",
+        "trireme/raft/maintenance.proto",
         "trireme/raft/membership.proto",
         "trireme/raft/raft.proto",
     ];

@@ -1,6 +1,6 @@
 //! `trireme explain`: explains scheduling and mesh routing decisions.
 
-mod cluster;
+pub mod cluster;
 mod manifests;
 mod nodes;
 mod pod;

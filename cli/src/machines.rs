@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use http::{Method, StatusCode};
 use http_body_util::Full;
-use serde_json::Value;
+use trireme_model::daemon::ProcessStatus;
 
 use crate::connect::Connection;
 use crate::rest::RestClient;
@@ -81,27 +81,8 @@ impl Machine {
         let body = self
             .request(connection, Method::GET, "/maintenance/status")
             .await?;
-        let status: Value = serde_json::from_str(&body)?;
-
-        let text = |field: &str| status[field].as_str().map(str::to_owned);
-        Ok(ProcessStatus {
-            running_version: text("version").unwrap_or_default(),
-            installed_version: text("installed"),
-            start_time: text("started").unwrap_or_default(),
-            current_time: text("time").unwrap_or_default(),
-        })
+        Ok(serde_json::from_str(&body)?)
     }
-}
-
-/// The status that a server or a node agent reports about its own process.
-pub struct ProcessStatus {
-    pub running_version: String,
-    /// The version of the binary on disk, if that has replaced the running one.
-    pub installed_version: Option<String>,
-    /// The time at which the process started, in RFC 3339 format.
-    pub start_time: String,
-    /// The time of the machine's clock, in RFC 3339 format.
-    pub current_time: String,
 }
 
 /// Sends a request to the first of `servers` that accepts a connection, and returns the response's body.

@@ -56,9 +56,11 @@ mod node;
 mod node_record;
 mod notify;
 mod output;
+mod reboot;
 #[cfg(test)]
 mod reference;
 mod rest;
+mod rollout;
 mod s3;
 mod secrets;
 mod server;
@@ -104,8 +106,10 @@ enum Command {
     Status(status::Options),
     /// Check that this machine, or a running cluster, meets the requirements
     Check(check::Options),
-    /// Restart the servers and nodes on which a new package is installed, one at a time
+    /// Restart the servers and nodes on which a new package is installed
     Upgrade(upgrade::Options),
+    /// Drain and reboot machines without an outage, now or in a maintenance window
+    Reboot(reboot::Options),
     /// Collect versions, configuration, status, logs and metrics into an archive
     SupportBundle(support_bundle::Options),
     /// Serve a web dashboard of the cluster and its traffic
@@ -368,6 +372,7 @@ async fn dispatch(command: Command, shutdown: CancellationToken) -> Result<()> {
         Command::Node(options) => node::run(options, shutdown).await,
         Command::Check(options) => check::run(options, shutdown).await,
         Command::Upgrade(options) => upgrade::run(options).await,
+        Command::Reboot(options) => reboot::run(options).await,
         Command::SupportBundle(options) => support_bundle::run(options).await,
         Command::Leave(options) => leave::run(options).await,
         Command::Up(options) => up::run(options, shutdown).await,

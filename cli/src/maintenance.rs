@@ -1,4 +1,6 @@
-//! Serves `/maintenance/` for the server or node agent in this process: its status, its recent log, and restarts.
+//! Serves `/maintenance/` for the server or node agent in this process: its status, its recent log, restarts and reboots.
+
+pub mod reboot;
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -14,7 +16,7 @@ use clap::{Arg, ArgMatches};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Map, Value, json};
-use trireme_model::daemon::Maintenance;
+use trireme_model::daemon::{Maintenance, ProcessStatus};
 
 const MAX_LOG_BYTES: usize = 256 << 10;
 /// Time for the response to a restart request to reach the client.
@@ -102,18 +104,24 @@ pub fn serve(request: Maintenance) -> io::Result<Value> {
             process.request_restart()?;
             Ok(json!({}))
         }
+        Maintenance::Order(order) => {
+            reboot::follow(&order)?;
+            Ok(json!({}))
+        }
     }
 }
 
 impl Process {
     fn status(&self) -> io::Result<Value> {
-        Ok(json!({
-            "version": crate::version::display(),
-            "installed": self.installed_version()?,
-            "flags": self.flags,
-            "started": self.started.to_string(),
-            "time": jiff::Timestamp::now().to_string(),
-        }))
+        let mut status = json!(ProcessStatus {
+            version: crate::version::display().to_owned(),
+            installed: self.installed_version()?,
+            started: self.started.to_string(),
+            time: jiff::Timestamp::now().to_string(),
+            reboot: reboot::status().ok(),
+        });
+        status["flags"] = self.flags.clone().into();
+        Ok(status)
     }
 
     /// Restarts the process if another binary has been installed.
@@ -163,6 +171,10 @@ pub fn restart() {
     }
 }
 
+fn is_systemd_service() -> bool {
+    std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == Pid::this().to_string())
+}
+
 /// Starts the installed binary, if the process has shut down because of a restart request.
 pub fn restart_if_requested() -> io::Result<()> {
     let Some(process) = PROCESS.get() else {
@@ -173,7 +185,7 @@ pub fn restart_if_requested() -> io::Result<()> {
     }
 
     // Let systemd do it, so that changes to the unit take effect too.
-    if std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == Pid::this().to_string()) {
+    if is_systemd_service() {
         std::process::exit(RESTART_EXIT_CODE);
     }
     Err(Command::new(&process.program)

@@ -113,6 +113,8 @@ pub struct Options {
     runtimes: extensions::RuntimeFlags,
     #[command(flatten)]
     managers: extensions::ManagerFlags,
+    #[command(flatten)]
+    reboot: crate::maintenance::reboot::RebootFlags,
 }
 
 impl Options {
@@ -256,6 +258,7 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
     config.max_pods = options.max_pods;
     config.shutdown_grace_period = Duration::from_secs(options.shutdown_grace_seconds);
     config.conntrack_max_per_core = options.conntrack_max_per_core;
+    options.reboot.install();
     config.maintenance = Some(crate::maintenance::serve);
     if let Err(error) = std::fs::read(&options.resolv_conf) {
         let path = options.resolv_conf.display();

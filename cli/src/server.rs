@@ -167,6 +167,8 @@ pub struct Options {
     audit: Audit,
     #[command(flatten)]
     s3: crate::s3::S3Flags,
+    #[command(flatten)]
+    reboot: crate::maintenance::reboot::RebootFlags,
 }
 
 pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
@@ -181,6 +183,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         bail!("--address is required: the IP address at which other machines reach this server");
     }
 
+    options.reboot.install();
     let timing = options.timing()?;
     let nodes = options.node_options()?;
     let authorization = options.authorization.source()?;

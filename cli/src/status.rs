@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde_json::Value;
 use trireme_client::{Client, ListOptions};
 use trireme_daemon::Member;
+use trireme_daemon::decision::maintenance::State as PlanState;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
 
@@ -48,6 +49,9 @@ pub struct Options {
     /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
+    /// Exit with 1 unless all servers are healthy, all nodes are ready, and no reboot or upgrade has stopped
+    #[arg(long)]
+    fail_if_unhealthy: bool,
 }
 
 /// The JSON output of `trireme status`. Scripts rely on its field names.
@@ -74,6 +78,43 @@ pub struct Status {
     /// The reason why the nodes and workloads could not be listed although the cluster has a leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub list_error: Option<String>,
+    /// The rolling reboot or upgrade that is running or has stopped.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub maintenance: Option<Maintenance>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Maintenance {
+    pub stopped: bool,
+    pub message: String,
+}
+
+impl Status {
+    /// Returns the first reason why the cluster is not known to be healthy.
+    fn problem(&self) -> Option<String> {
+        if let Some(server) = self.servers.iter().find(|server| !server.healthy) {
+            return Some(format!(
+                "server {} is unhealthy: {}",
+                server.name, server.message
+            ));
+        }
+        if !self.led
+            || self
+                .forbidden
+                .iter()
+                .any(|resource| resource == kinds::NODE.plural())
+        {
+            return Some("the health of the nodes is unknown".to_owned());
+        }
+        if let Some(node) = self.nodes.iter().find(|node| !node.ready) {
+            return Some(format!("node {} is not ready", node.name));
+        }
+        let stopped = self
+            .maintenance
+            .as_ref()
+            .filter(|maintenance| maintenance.stopped);
+        stopped.map(|maintenance| maintenance.message.clone())
+    }
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -126,7 +167,11 @@ pub struct Workload {
 
 pub async fn run(options: Options) -> Result<()> {
     let connection = options.cluster.connect()?;
-    let status = collect_status(&connection.client()?, connection.up.as_ref()).await?;
+    let client = connection.client()?;
+    let mut status = collect_status(&client, connection.up.as_ref()).await?;
+    if status.majority && status.led {
+        status.maintenance = unfinished_maintenance(&client).await;
+    }
     match options.output {
         Format::Json => println!("{}", serde_json::to_string_pretty(&status)?),
         Format::Text => print!("{}", text(&status)),
@@ -134,10 +179,22 @@ pub async fn run(options: Options) -> Result<()> {
     if !status.split_brain.is_empty() {
         bail!(split_brain::advice(&status.split_brain));
     }
-    if let Some(error) = status.list_error {
+    if let Some(error) = &status.list_error {
         bail!("failed to list the nodes and workloads: {error}");
     }
+    if let Some(problem) = status.problem().filter(|_| options.fail_if_unhealthy) {
+        bail!(problem);
+    }
     Ok(())
+}
+
+/// Returns `None` also for a server whose release has no rolling maintenance.
+async fn unfinished_maintenance(client: &Client) -> Option<Maintenance> {
+    let plan = crate::rollout::state(client).await.ok()?.plan?;
+    (!plan.is_finished()).then(|| Maintenance {
+        stopped: matches!(plan.state, PlanState::Stopped { .. }),
+        message: plan.summary(),
+    })
 }
 
 pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<Status> {
@@ -190,6 +247,7 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
         level: ClusterVersion::of(&cluster),
         forbidden: Vec::new(),
         list_error: None,
+        maintenance: None,
     };
     if !status.majority {
         // Without quorum, no objects can be read.
@@ -276,7 +334,7 @@ async fn nodes(
                 .unwrap_or_default()
                 .to_owned(),
             reachable_servers: node["metadata"]["annotations"]
-                [trireme_agent::REACHABLE_SERVERS_ANNOTATION]
+                [trireme_model::daemon::REACHABLE_SERVERS_ANNOTATION]
                 .as_str()
                 .map(|addresses| addresses.split(',').count()),
             name,
@@ -461,8 +519,12 @@ pub fn text(status: &Status) -> String {
     };
     let zones = status.zone_tolerance.as_ref();
     let zones = zones.map_or_else(String::new, |zones| format!("{}\n", zones.text()));
+    let maintenance = status.maintenance.as_ref();
+    let maintenance = maintenance.map_or_else(String::new, |maintenance| {
+        format!("{}\n", maintenance.message)
+    });
     format!(
-        "{}\n{}\n{}\n{omitted}{}\n{zones}{}\n",
+        "{}\n{}\n{}\n{omitted}{maintenance}{}\n{zones}{}\n",
         table(&headings, &servers),
         table(
             &["NODE", "ADDRESS", "PID", "HEALTH", "PODS", "VERSION"],

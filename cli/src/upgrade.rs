@@ -1,6 +1,7 @@
-//! `trireme upgrade`: restarts the servers and nodes on which a new program is installed, one at a time.
+//! `trireme upgrade`: restarts the servers and nodes on which a new program is installed.
 //!
-//! The command keeps no state. Each machine reports whether it still has to restart, so running it again resumes it.
+//! The leader runs the restarts as a maintenance plan. While a server's release cannot do that, the command restarts the
+//! machines itself. Each machine reports whether it still has to restart, so running the command again resumes it.
 
 use std::time::Duration;
 
@@ -10,9 +11,15 @@ use futures_util::{StreamExt, stream};
 use http::Method;
 use tokio::time::Instant;
 use trireme_client::Client;
+use trireme_daemon::decision::maintenance::{
+    self, Operation, Phase, Plan, Process, Settings, State, Statuses,
+};
+use trireme_daemon::maintenance::Change;
+use trireme_model::daemon::ProcessStatus;
 
 use crate::connect::{ClusterFlags, Connection};
-use crate::machines::{CONCURRENCY, Machine, ProcessStatus};
+use crate::machines::{CONCURRENCY, Machine};
+use crate::rollout;
 use crate::status::{Status, collect_status};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,6 +31,12 @@ pub struct Options {
     /// Check the cluster and print the steps, but restart nothing
     #[arg(long)]
     dry_run: bool,
+    /// Restart no further machine
+    #[arg(long, conflicts_with = "dry_run")]
+    cancel: bool,
+    /// Number of nodes that can restart at once [default: a tenth of the nodes, and at least 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    max_parallel_nodes: Option<u32>,
     /// Nodes to leave out, such as ones that are switched off, comma-separated
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     skip_nodes: Vec<String>,
@@ -43,7 +56,9 @@ struct Upgrade {
 
 /// A machine that has to restart.
 struct Step {
-    machine: Machine,
+    process: Process,
+    /// `None` for a witness, which only the leader can restart.
+    machine: Option<Machine>,
     old_version: String,
     new_version: String,
 }
@@ -56,46 +71,84 @@ struct TargetVersion {
 
 pub async fn run(options: Options) -> Result<()> {
     let connection = options.cluster.connect()?;
-    let is_dry_run = options.dry_run;
     let upgrade = Upgrade {
         client: connection.client()?,
         connection,
         options,
     };
+    if upgrade.options.cancel {
+        return rollout::cancel(&upgrade.client).await;
+    }
+    upgrade.take_over().await?;
 
     let steps = upgrade.plan().await.context("nothing was restarted")?;
+    if upgrade.options.dry_run && !steps.is_empty() {
+        (0..steps.len()).for_each(|index| print_step(&steps, index));
+        return Ok(());
+    }
     for (index, step) in steps.iter().enumerate() {
-        let machine = &step.machine;
-        println!(
-            "[{}/{}] {machine}: {} -> {}",
-            index + 1,
-            steps.len(),
-            step.old_version,
-            step.new_version
-        );
-        if !is_dry_run {
-            upgrade.restart(machine).await.with_context(|| {
-                format!("the upgrade stopped at {machine} (fix the cause, and run the command again to resume)")
-            })?;
+        if upgrade.can_leader_continue().await {
+            upgrade.continue_on_leader(&steps, index).await?;
+            break;
         }
+        let Some(machine) = &step.machine else {
+            println!("{} has no API, so restart it yourself", step.process);
+            continue;
+        };
+        print_step(&steps, index);
+        upgrade
+            .restart(machine)
+            .await
+            .with_context(|| stopped_at(machine))?;
     }
-
-    if steps.is_empty() || !is_dry_run {
-        println!("All machines run their installed program.");
-    }
+    println!("All machines run their installed program.");
     Ok(())
 }
 
+fn stopped_at(place: impl std::fmt::Display) -> String {
+    format!("the upgrade stopped at {place} (fix the cause, and run the command again to resume)")
+}
+
+fn print_step(steps: &[Step], index: usize) {
+    let step = &steps[index];
+    println!(
+        "[{}/{}] {}: {} -> {}",
+        index + 1,
+        steps.len(),
+        step.process,
+        step.old_version,
+        step.new_version
+    );
+}
+
 impl Upgrade {
+    /// Waits for an upgrade that the leader is running, and cancels one that has stopped.
+    async fn take_over(&self) -> Result<()> {
+        let plan = rollout::state(&self.client)
+            .await
+            .ok()
+            .and_then(|state| state.plan);
+        let Some(plan) = plan.filter(|plan| !plan.is_finished() && !self.options.dry_run) else {
+            return Ok(());
+        };
+        ensure!(
+            plan.operation == Operation::Upgrade,
+            "nothing was restarted: {}",
+            plan.summary()
+        );
+        if plan.state == State::Running {
+            println!("{}", plan.summary());
+            let plan = rollout::follow(&self.client, plan, |_, _, _| ()).await?;
+            return check_done(&plan);
+        }
+        rollout::change(&self.client, &Change::Cancel)
+            .await
+            .map(drop)
+    }
+
     /// Returns the machines that have to restart, in order. Fails if the installed versions are inconsistent.
     async fn plan(&self) -> Result<Vec<Step>> {
         let cluster = self.require_healthy_cluster().await?;
-        for witness in cluster.servers.iter().filter(|server| server.witness) {
-            println!(
-                "witness/{} runs {}; it has no API, so restart it yourself after its upgrade",
-                witness.name, witness.program
-            );
-        }
         let machines = Machine::all(&cluster);
         let mut statuses = stream::iter(machines)
             .map(async |machine| (machine.status(&self.connection).await, machine))
@@ -109,17 +162,85 @@ impl Upgrade {
                 version: version_after_restart(&status).to_owned(),
                 first_server: machine.to_string(),
             });
-            check_version(&machine, &status, target)?;
+            let process = match &machine {
+                Machine::Server { name, .. } => Process::Server(name.clone()),
+                Machine::Node { name } => Process::Node(name.clone()),
+            };
+            steps.extend(step_for(process, Some(machine), status, target)?);
+        }
 
-            if let Some(new_version) = status.installed_version {
-                steps.push(Step {
-                    machine,
-                    old_version: status.running_version,
-                    new_version,
-                });
+        let target = target.context("the cluster has no server with an API")?;
+        let witnesses = self.witness_steps(&cluster, &target).await?;
+        let first_node = steps.partition_point(|step| step.process.is_server());
+        steps.splice(first_node..first_node, witnesses);
+        Ok(steps)
+    }
+
+    async fn witness_steps(&self, cluster: &Status, target: &TargetVersion) -> Result<Vec<Step>> {
+        let mut statuses: Statuses = rollout::server_statuses(&self.client)
+            .await
+            .unwrap_or_default();
+        let mut steps = Vec::new();
+        for witness in cluster.servers.iter().filter(|server| server.witness) {
+            let process = Process::Server(witness.name.clone());
+            match statuses.remove(&process) {
+                Some(Ok(status)) => steps.extend(step_for(process, None, status, target)?),
+                _ => println!(
+                    "witness/{} runs {}; this command cannot restart it, so do that yourself after its upgrade",
+                    witness.name, witness.program
+                ),
             }
         }
         Ok(steps)
+    }
+
+    /// Returns true if the user may start a plan, and whichever server leads can run it.
+    async fn can_leader_continue(&self) -> bool {
+        let statuses = rollout::server_statuses(&self.client)
+            .await
+            .unwrap_or_default();
+        let cluster = self.client.cluster_status().await.unwrap_or_default();
+        let servers = cluster
+            .servers
+            .into_iter()
+            .filter_map(|status| status.server);
+        let mut with_api = servers
+            .filter(|server| server.api_address != trireme_daemon::Member::WITNESS)
+            .peekable();
+        with_api.peek().is_some()
+            && with_api.all(|server| {
+                statuses
+                    .get(&Process::Server(server.name))
+                    .is_some_and(Result::is_ok)
+            })
+    }
+
+    /// Has the leader take the steps from `first` on.
+    async fn continue_on_leader(&self, steps: &[Step], first: usize) -> Result<()> {
+        let settings = Settings {
+            max_parallel_nodes: self.options.max_parallel_nodes,
+            settle_seconds: self.options.settle_seconds,
+            timeout_seconds: self.options.timeout_seconds,
+            drain_timeout_seconds: 0,
+            force: false,
+        };
+        let machines = steps[first..]
+            .iter()
+            .map(|step| maintenance::Machine::new(vec![step.process.clone()]));
+        let plan = Plan::new(
+            rand::random(),
+            Operation::Upgrade,
+            settings,
+            machines.collect(),
+        );
+        rollout::change(&self.client, &Change::Start(plan.clone())).await?;
+
+        let following = rollout::follow(&self.client, plan, |index, previous, _| {
+            if previous == Phase::Pending {
+                print_step(steps, first + index);
+            }
+        });
+        check_done(&following.await?)
     }
 
     /// Restarts a machine, and waits until the cluster has been healthy for `--settle-seconds`.
@@ -151,13 +272,10 @@ impl Upgrade {
         last_start_time: &mut Option<String>,
     ) -> Result<()> {
         let status = machine.status(&self.connection).await?;
-        ensure!(
-            status.installed_version.is_none(),
-            "it still runs the old program"
-        );
+        ensure!(status.installed.is_none(), "it still runs the old program");
 
-        let is_same_process = last_start_time.as_ref() == Some(&status.start_time);
-        *last_start_time = Some(status.start_time);
+        let is_same_process = last_start_time.as_ref() == Some(&status.started);
+        *last_start_time = Some(status.started);
         ensure!(is_same_process, "it keeps restarting");
 
         self.require_healthy_cluster().await?;
@@ -187,26 +305,41 @@ impl Upgrade {
     }
 }
 
-fn version_after_restart(status: &ProcessStatus) -> &str {
-    let installed = status.installed_version.as_deref();
-    installed.unwrap_or(&status.running_version)
+fn check_done(plan: &Plan) -> Result<()> {
+    match &plan.state {
+        State::Done => Ok(()),
+        State::Stopped { reason } => bail!(stopped_at(reason)),
+        _ => bail!(plan.summary()),
+    }
 }
 
-/// Fails if a machine would not run the target version after the upgrade. The exception is a node without a new
-/// package, which is only reported: nodes can stay behind, but none may get ahead of the servers.
-fn check_version(machine: &Machine, status: &ProcessStatus, target: &TargetVersion) -> Result<()> {
-    let version = version_after_restart(status);
-    if version == target.version {
-        return Ok(());
-    }
+fn version_after_restart(status: &ProcessStatus) -> &str {
+    status.installed.as_deref().unwrap_or(&status.version)
+}
 
-    let stays_behind = !machine.is_server() && status.installed_version.is_none();
-    ensure!(
-        stays_behind,
-        "{machine} has {version} installed, but {} has {}; install the same package",
-        target.first_server,
-        target.version
-    );
-    println!("{machine} stays at {version}: the new package is not installed there");
-    Ok(())
+/// Returns the restart that a process needs. Fails if it would not run the target version after the upgrade. The exception
+/// is a node or a witness without a new package, which is only reported: they can stay behind, but not get ahead.
+fn step_for(
+    process: Process,
+    machine: Option<Machine>,
+    status: ProcessStatus,
+    target: &TargetVersion,
+) -> Result<Option<Step>> {
+    let version = version_after_restart(&status);
+    if version != target.version {
+        let has_api = machine.as_ref().is_some_and(Machine::is_server);
+        ensure!(
+            !has_api && status.installed.is_none(),
+            "{process} has {version} installed, but {} has {}; install the same package",
+            target.first_server,
+            target.version
+        );
+        println!("{process} stays at {version}: the new package is not installed there");
+    }
+    Ok(status.installed.map(|new_version| Step {
+        process,
+        machine,
+        old_version: status.version,
+        new_version,
+    }))
 }

@@ -99,7 +99,7 @@ async fn check_clock(connection: &Connection, machine: &Machine) -> Result<Strin
     let response_time = Timestamp::now();
 
     // A correct clock shows a time between the request and the response.
-    let machine_time: Timestamp = status.current_time.parse()?;
+    let machine_time: Timestamp = status.time.parse()?;
     let behind = request_time.duration_since(machine_time);
     let ahead = machine_time.duration_since(response_time);
     let skew = behind.max(ahead);

@@ -13,6 +13,7 @@ use trireme_api::{ApiConfig, GrpcServices, Limits};
 use trireme_dashboard::{Dashboard, SharedView};
 use trireme_identity::{NodeVerifier, OptionalClientAuth, server_config};
 use trireme_proto::raft::keys_server::KeysServer;
+use trireme_proto::raft::maintenance_server::MaintenanceServer;
 use trireme_proto::raft::membership_server::MembershipServer;
 use trireme_proto::v1::cluster_server::ClusterServer;
 use trireme_proto::v1::credentials_server::CredentialsServer;
@@ -27,7 +28,7 @@ use crate::access::revocation_list::Follower;
 use crate::assembly::{Assembly, AssemblyInputs, assemble};
 use crate::audit::AuditBackend;
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
-use crate::backup::KeySource;
+use crate::backup::{KeySource, Series};
 use crate::cluster::ClusterService;
 use crate::credentials::Credentials;
 use crate::credentials_service::CredentialsService;
@@ -39,6 +40,8 @@ use crate::heartbeats::{HeartbeatEndpoint, HeartbeatService};
 use crate::keys_service::KeysService;
 use crate::leader_tasks::{LeaderInputs, supervise_leader_tasks};
 use crate::listener::{LISTEN_BACKLOG, bind, listen};
+use crate::maintenance::controller::{Controller, Observer};
+use crate::maintenance::service::MaintenanceService;
 use crate::membership::{MembershipChanges, MembershipMonitor, MembershipService, become_member};
 use crate::mesh_service::MeshService;
 use crate::metrics::DaemonMetrics;
@@ -50,9 +53,10 @@ use crate::rotation::Rotator;
 use crate::secrets::{Keyring, root};
 use crate::startup::{fence, load_or_create_identity};
 use crate::status::LocalStatus;
+use crate::store_space::StoreSpace;
 use crate::token::TokenIndex;
 use crate::{
-    access_tasks, authentication, authorization, clone_check, dual_stack_cidr,
+    access_tasks, authentication, authorization, clone_check, dual_stack_cidr, peer_query,
     service_account_keys, token,
 };
 
@@ -81,8 +85,10 @@ pub async fn run(
     let stop = CancellationToken::new();
 
     // Start auditing first, so that an invalid policy is rejected before anything else happens.
+    let store_space = StoreSpace::of(Directory::at(&options.data).store());
     let audit_backend = options.audit.as_ref();
-    let audit_backend = audit_backend.map(|audit| AuditBackend::start(audit, stop.clone()));
+    let audit_backend =
+        audit_backend.map(|audit| AuditBackend::start(audit, store_space.clone(), stop.clone()));
     let audit_backend = audit_backend.transpose()?;
 
     let cidrs = ClusterCidrs::read(
@@ -129,6 +135,8 @@ pub async fn run(
         directory.clone(),
         replica.clone(),
     ));
+
+    peer_query::serve(&replica, options.maintenance, options.endpoint.clone());
 
     let revocations = Follower {
         directory: directory.clone(),
@@ -228,6 +236,10 @@ pub async fn run(
             rotator: rotator.clone(),
             published: published_trust,
             shutdown: stop.clone(),
+        }))
+        .with(MaintenanceServer::new(MaintenanceService {
+            replica: replica.clone(),
+            cluster: transport.cluster.clone(),
         }))
         .with(MembershipServer::new(membership))
         .with(MeshServer::new(mesh_service));
@@ -332,10 +344,15 @@ pub async fn run(
             keyring: keyring.clone(),
             without_key: schedule.without_key,
         };
-        let backups = schedule.run(
+        let series = Series {
+            schedule,
+            server: identity.name.clone(),
+            cluster_id,
+            store_space,
+        };
+        let backups = series.run(
             replica.clone(),
             identity.clone(),
-            cluster_id,
             keys,
             last_backup,
             stop.clone(),
@@ -343,6 +360,16 @@ pub async fn run(
         tokio::spawn(backups);
     }
     tokio::spawn(keyring.run_reencryption(replica.clone(), stop.clone()));
+
+    let observer = Observer {
+        replica: replica.clone(),
+        api: api.clone(),
+        client: rotator.client.clone(),
+    };
+    let maintenance = Controller::new(observer, transport.cluster.clone()).run();
+    let _maintenance = AbortOnDropHandle::new(tokio::spawn(
+        shutdown.clone().run_until_cancelled_owned(maintenance),
+    ));
 
     let ca_source = credentials.clone();
     let leader_inputs = LeaderInputs {

@@ -13,6 +13,7 @@ use hyper::upgrade::OnUpgrade;
 use serde_json::json;
 
 use trireme_model::Value;
+use trireme_model::daemon::ORDER_PATH;
 use trireme_model::kinds::{ENDPOINT_SLICE, NODE, POD};
 use trireme_model::status::Status;
 
@@ -25,6 +26,7 @@ use crate::egress::node_client::{self, DIAL_TIMEOUT, Duplex, NodeClient};
 use crate::egress::{Egress, link_rewrite};
 use crate::registry::subresource;
 use crate::registry::verb::Caller;
+use crate::request::identity::MASTERS;
 use crate::request::pretty;
 use crate::request::respond::{self, Body};
 use crate::request::route::Target;
@@ -53,6 +55,15 @@ pub(crate) async fn connect(
     let (_, rest) = split(request.uri().path());
     if rest.is_empty() && verb == "get" {
         return redirect(&request);
+    }
+    // The node would see only this server's identity.
+    if target.kind == *NODE
+        && rest.starts_with(ORDER_PATH)
+        && !caller.identity.groups.iter().any(|group| group == MASTERS)
+    {
+        return Err(Status::forbidden_path(
+            "use `trireme reboot` to reboot a node",
+        ));
     }
     let options = json!({ "path": rest });
     let warnings = subresource::connect(caller, target, options).await?;

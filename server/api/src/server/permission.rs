@@ -37,6 +37,8 @@ pub enum Permission<'a> {
     ListCredentials,
     RecordCredential,
     RevokeCredential,
+    /// Permission to reboot and restart machines.
+    Maintain,
     /// Permission to report heartbeats on behalf of any node. Followers pass them on to the leader.
     RelayHeartbeats,
     MeshStatus,
@@ -60,6 +62,7 @@ impl<'a> Permission<'a> {
             Permission::ListCredentials => ("list", "credentials"),
             Permission::RecordCredential => ("create", "credentials"),
             Permission::RevokeCredential => ("delete", "credentials"),
+            Permission::Maintain => ("update", "maintenances"),
             Permission::RelayHeartbeats => ("create", "heartbeats"),
             Permission::MeshStatus => ("get", "proxies"),
             Permission::ExplainRoute { .. } => ("get", "routes"),

@@ -20,9 +20,13 @@ use crate::request::route::{self, RequestInfo};
 pub(crate) const ID_HEADER: &str = "audit-id";
 /// Maximum length of an audit ID that a client supplies. Longer IDs are truncated, as in kube-apiserver.
 const MAX_ID_BYTES: usize = 64;
-/// Path prefix of the gRPC service for cluster administration, which handles joins, membership changes, backups and
-/// keys.
-const CLUSTER: [&str; 2] = ["/trireme.v1.Cluster/", "/trireme.v1.Credentials/"];
+/// Path prefixes of the gRPC methods for cluster administration: joins, membership changes, backups, keys and
+/// maintenance.
+const CLUSTER: [&str; 3] = [
+    "/trireme.v1.Cluster/",
+    "/trireme.v1.Credentials/",
+    "/trireme.raft.Maintenance/Change",
+];
 const IMPERSONATION: &str = "impersonate-";
 
 /// The client's IP address, stored in the request extensions.
