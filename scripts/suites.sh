@@ -49,7 +49,7 @@ ETCD_TESTS=$(e2e etcd)
 CLIENT_TESTS=$(e2e client_libraries grpc)
 KERNEL_TESTS=$(e2e kernel)
 LARGE_CLUSTER_TESTS=$(e2e large_cluster)
-MANUAL_TESTS=$(e2e manual racks)
+MANUAL_TESTS=$(e2e maintenance manual racks)
 
 # Usage: ignored_tests FILTER [NEXTEST_OPTION...]
 # Runs the ignored tests that match, one at a time, because most of them load the whole machine.

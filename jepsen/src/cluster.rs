@@ -61,7 +61,8 @@ impl Machines {
         };
         let server_names = names("server", servers);
         let node_names = names("node", nodes);
-        let disks = Disks::mount(scratch.path(), &server_names)?;
+        let disks =
+            Disks::mount(scratch.path(), &server_names)?.with_nodes(scratch.path(), &node_names)?;
         let environment = [
             ("TRIREME_HISTORY_SECONDS", HISTORY_RETENTION_SECONDS),
             ("TRIREME_RAISE_SECONDS", UPGRADE_FINALIZE_SECONDS),

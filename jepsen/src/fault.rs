@@ -12,6 +12,7 @@ mod machine;
 mod network;
 mod node;
 mod process;
+mod reboot;
 mod store_file;
 
 use std::time::Duration;
@@ -191,6 +192,12 @@ pub const ALL: &[Fault] = &[
     )
     // Keep the node down for 25 seconds, which is long enough for its pods to be rescheduled.
     .with_duration(25),
+    fault(
+        "node-power-loss",
+        "cut the power of a node that has just started a pod; the node loses its unsynced writes",
+        true,
+        node::power_loss,
+    ),
     fault(
         "cut-off-node",
         "partition one node from all other machines; its pods keep running",
@@ -497,6 +504,14 @@ pub const ALL: &[Fault] = &[
         true,
         credentials::rotate,
     ),
+    fault(
+        "reboot",
+        "take all servers through `trireme reboot`",
+        true,
+        reboot::servers,
+    )
+    // The reboots have already happened when the injection ends.
+    .with_duration(2),
 ];
 
 impl Fault {

@@ -20,6 +20,7 @@
 
 pub mod api;
 mod authentication;
+mod claims;
 pub mod cluster;
 pub mod fault;
 pub mod history;

@@ -17,9 +17,9 @@ use crate::api::{Client, Server};
 use crate::cluster::Machines;
 use crate::fault::{Fault, combination};
 use crate::history::{Event, Recorder, Type};
-use crate::intact;
 use crate::invariants::{self, Baseline, Monitor};
 use crate::workload::{self, Verdict, Worker, Workload};
+use crate::{claims, intact};
 
 /// `WARMUP` is how long the workloads run before the fault is injected. `COOLDOWN` is how long they keep running after
 /// the fault is healed.
@@ -286,6 +286,11 @@ pub fn with_faults(
         }
 
         let damage = std::mem::take(&mut active_fault.damage);
+        // A machine event and a damaged file are judged by how the cluster responds to them alone.
+        let may_inflict_loss = monitor.is_none() && damage.is_empty();
+        let verdict = claims::check(runtime, machines, &servers, may_inflict_loss);
+        checks.push(without_history(claims::NAME, verdict));
+
         if let Err(error) = active_fault.heal(machines) {
             // Healing a machine event depends on the cluster's response, so its failure is a finding.
             let Some(monitor) = monitor else {

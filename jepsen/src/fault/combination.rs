@@ -31,7 +31,8 @@ const EVENTS: [&str; 17] = [
     "lost-identity",
 ];
 /// The faults that need all servers to be healthy.
-const EXCLUSIVE: [&str; 17] = [
+const EXCLUSIVE: [&str; 18] = [
+    "reboot",
     "upgrade",
     "replace",
     "late-servers",
@@ -51,7 +52,7 @@ const EXCLUSIVE: [&str; 17] = [
     "rotate-keys",
 ];
 /// The faults that do not count as a failed server, because they affect no server, or all servers alike.
-const WITHOUT_VICTIM: [&str; 10] = [
+const WITHOUT_VICTIM: [&str; 11] = [
     "none",
     "clone",
     "kill-all",
@@ -61,6 +62,7 @@ const WITHOUT_VICTIM: [&str; 10] = [
     "kill-agent",
     "host-drift",
     "lose-node",
+    "node-power-loss",
     "cut-off-node",
 ];
 

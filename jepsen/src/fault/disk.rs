@@ -1,4 +1,4 @@
-//! Disk faults. Each server stores its data on its own loop-mounted file system, which can be filled, frozen or shut
+//! Disk faults. Each machine stores its data on its own loop-mounted file system, which can be filled, frozen or shut
 //! down without flushing.
 
 use std::fs::File;
@@ -22,6 +22,8 @@ use crate::cluster::Machines;
 /// Size of the loop-mounted file system of each test server. It fits the Raft log of one test run plus the free space
 /// that a server keeps in reserve. The image file is sparse.
 const SIZE: &str = "1G";
+/// A node evicts its pods when less than 1 GiB is free.
+const NODE_SIZE: &str = "3G";
 const FROZEN_MS: std::ops::Range<u64> = 20..300;
 const THAWED_MS: std::ops::Range<u64> = 10..100;
 
@@ -79,12 +81,20 @@ pub(super) fn run(command: &mut Command) -> Result<()> {
 impl Disks {
     /// Mounts a file system for each server at the path where `trireme up` stores its data.
     pub fn mount(scratch: &Path, servers: &[String]) -> Result<Self> {
-        let mut disks = Disks(Vec::new());
-        for server in servers {
-            let image = scratch.join(format!("{server}.disk"));
-            let path = scratch.join("cluster").join(server);
+        Disks(Vec::new()).with(scratch, servers, SIZE)
+    }
+
+    /// Mounts a file system for each node too.
+    pub(crate) fn with_nodes(self, scratch: &Path, nodes: &[String]) -> Result<Self> {
+        self.with(scratch, nodes, NODE_SIZE)
+    }
+
+    fn with(mut self, scratch: &Path, machines: &[String], size: &str) -> Result<Self> {
+        for machine in machines {
+            let image = scratch.join(format!("{machine}.disk"));
+            let path = scratch.join("cluster").join(machine);
             std::fs::create_dir_all(&path)?;
-            run(Command::new("truncate").args(["--size", SIZE]).arg(&image))?;
+            run(Command::new("truncate").args(["--size", size]).arg(&image))?;
             run(Command::new("mkfs.ext4")
                 .args(["-q", "-m", "0"])
                 .arg(&image))?;
@@ -93,9 +103,9 @@ impl Disks {
                 mount_point: path,
             };
             disk.mount()?;
-            disks.0.push(disk);
+            self.0.push(disk);
         }
-        Ok(disks)
+        Ok(self)
     }
 
     fn disk(&self, server: &str) -> Result<&Disk> {

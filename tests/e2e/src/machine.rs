@@ -330,6 +330,31 @@ impl Rack {
         self.power_on(name)
     }
 
+    /// Powers on the machines that have shut down for a reboot of their own, and returns their names.
+    pub fn finish_reboots(&mut self) -> Result<Vec<String>> {
+        /// systemd-nspawn exits with this code when its container reboots.
+        const REBOOT_EXIT_CODE: i32 = 133;
+
+        let mut names = Vec::new();
+        for machine in &mut self.machines {
+            let exit = machine
+                .running
+                .as_mut()
+                .map(|running| running.nspawn.try_wait());
+            if let Some(status) = exit.transpose()?.flatten() {
+                machine.running = None;
+                ensure!(
+                    status.code() == Some(REBOOT_EXIT_CODE),
+                    "{} ended with {status}",
+                    machine.name
+                );
+                names.push(machine.name.clone());
+            }
+        }
+        names.iter().try_for_each(|name| self.power_on(name))?;
+        Ok(names)
+    }
+
     /// Runs a shell script on a machine and returns its stdout. Fails if any command fails.
     pub fn run(&mut self, name: &str, script: &str) -> Result<String> {
         let machine = self.machine(name)?;

@@ -41,6 +41,7 @@ mod kernel;
 mod large_cluster;
 mod load_balancers;
 mod machine_events;
+mod maintenance;
 mod manual;
 mod metrics_reference;
 mod nesting;

@@ -317,8 +317,16 @@ fn check_recovery_procedures(runner: &mut ManualRunner, page: &Page) -> Result<(
     runner.rack.power_on("s3")?;
     run(runner, "Replace a server", 3)?;
     runner.rack.run("s1", "trireme member remove s2")?;
+    runner.rack.run(
+        "s2",
+        "sed -i 's/^OPTIONS=\"/&--zone b /' /etc/default/trireme-server",
+    )?;
     run(runner, "Rejoin a server", 3)?;
-    run(runner, "Rename a machine", 3)?;
+    let status = runner.rack.run("s1", "trireme status --output json")?;
+    ensure!(status.contains(r#""zone": "b""#), "{status}");
+
+    runner.run_blocks(&page.section("Rename a machine")?)?;
+    rejoin(runner, page, "s3", "server")?;
     run(runner, "Change a server's address", 3)?;
     eventually(
         "the membership has the new name and address",
@@ -333,9 +341,16 @@ fn check_recovery_procedures(runner: &mut ManualRunner, page: &Page) -> Result<(
         },
     )?;
 
+    check_witness_rejoins(runner, page)?;
+
     runner.rack.cut_power("s2")?;
     runner.rack.cut_power("s3")?;
     run(runner, "Recover from quorum loss", 1)?;
+    let undo = "systemctl stop trireme-server; trireme store set-aside; \
+        trireme server --bootstrap --address 192.0.2.11 2>&1 | grep 'trireme store reinstate 1'; \
+        trireme store reinstate 1; systemctl start trireme-server";
+    runner.rack.run("s1", undo)?;
+    runner.wait_until_healthy("the reinstated server has its node", 1)?;
     let copy = "systemctl stop trireme-server; cp -a /var/lib/trireme/server /var/lib/trireme/copy; \
         systemctl start trireme-server";
     runner.rack.run("s1", copy)?;
@@ -343,6 +358,33 @@ fn check_recovery_procedures(runner: &mut ManualRunner, page: &Page) -> Result<(
     run(runner, "Stores that were set aside", 1)?;
     run(runner, "Recover from a damaged store", 1)?;
     run(runner, "Restore a backup", 1)
+}
+
+/// Runs the procedure "Rejoin a server" on `machine`, with a token for `role`.
+fn rejoin(runner: &mut ManualRunner, page: &Page, machine: &str, role: &str) -> Result<()> {
+    let mut blocks = page.section("Rejoin a server")?;
+    blocks[0].script = blocks[0]
+        .script
+        .replace("--for server", &format!("--for {role}"));
+    blocks[1].machines = vec![machine.to_owned()];
+    runner.run_blocks(&blocks)?;
+    runner.wait_until_healthy(&format!("{machine} has rejoined"), 3)
+}
+
+/// Makes s3 a witness, and checks that it is still one without keys after it has rejoined.
+fn check_witness_rejoins(runner: &mut ManualRunner, page: &Page) -> Result<()> {
+    runner.rack.run(
+        "s3",
+        "sed -i 's/^OPTIONS=\"/&--witness /' /etc/default/trireme-server",
+    )?;
+    for _ in 0..2 {
+        runner.rack.run("s1", "trireme member remove rack-b-1")?;
+        rejoin(runner, page, "s3", "witness")?;
+        runner
+            .rack
+            .run("s3", "test ! -e /var/lib/trireme/server/tls/ca-key.pem")?;
+    }
+    Ok(())
 }
 
 fn check_upgrade_command(runner: &mut ManualRunner, page: &Page) -> Result<()> {
