@@ -115,10 +115,7 @@ async fn start(connection: &Connection, client: &Client, options: &Options) -> R
         .plan
         .filter(|plan| !plan.is_finished())
     {
-        bail!(
-            "{}. Continue it with `trireme reboot --resume`, or end it with `trireme reboot --cancel`",
-            plan.summary()
-        );
+        bail!(plan.summary_with_advice());
     }
 
     let selection = match options.machines.is_empty() {
@@ -128,11 +125,6 @@ async fn start(connection: &Connection, client: &Client, options: &Options) -> R
     };
     let settings = options.settings.settings();
     let report = preflight::check(connection, client, selection, settings.force).await?;
-    if report.machines.is_empty() {
-        println!("No machine requires a reboot.");
-        return Ok(());
-    }
-
     let count = report.machines.len();
     for (index, machine) in report
         .machines
@@ -154,6 +146,10 @@ async fn start(connection: &Connection, client: &Client, options: &Options) -> R
         report.obstacles.is_empty(),
         "nothing was changed: fix the errors, or name only the other machines"
     );
+    if report.machines.is_empty() {
+        println!("No machine requires a reboot.");
+        return Ok(());
+    }
     if options.dry_run {
         return Ok(());
     }
@@ -181,10 +177,7 @@ async fn follow(client: &Client, change: &Change) -> Result<()> {
     let plan = plan.await?;
     match plan.state {
         State::Done => println!("{}", plan.summary()),
-        State::Stopped { .. } => bail!(
-            "{}. Fix the cause and run `trireme reboot --resume`, or run `trireme reboot --cancel`",
-            plan.summary()
-        ),
+        State::Stopped { .. } => bail!(plan.summary_with_advice()),
         _ => bail!(plan.summary()),
     }
     Ok(())
@@ -219,6 +212,9 @@ async fn print_status(client: &Client) -> Result<()> {
 
 fn print_schedule(schedule: Option<&Schedule>) {
     match schedule {
+        Some(schedule) if schedule.settings.force => {
+            println!("Maintenance window: {} UTC, with --force", schedule.window)
+        }
         Some(schedule) => println!("Maintenance window: {} UTC", schedule.window),
         None => println!("No maintenance window"),
     }

@@ -208,6 +208,10 @@ async fn check_drains(
         namespace.services.extend(Service::read(&object));
     }
 
+    let pinned_owners = pinned_owners(client).await?;
+    let owner =
+        |pod: &Pod, field: &str| meta::controller_of(objects[pod.uid.as_str()])?[field].as_str();
+
     let by_node = workloads.by_node();
     for machine in &report.machines {
         let pods: Vec<&Pod> = machine
@@ -220,11 +224,15 @@ async fn check_drains(
         let mut movable = None;
         let forecast = drain::forecast(&workloads, &pods, force, |pod| {
             let simulate = || {
-                let replaced = pods.iter().filter(|pod| pod.fate == Fate::Replaced);
+                let is_pinned =
+                    |pod: &Pod| owner(pod, "uid").is_some_and(|uid| pinned_owners.contains(uid));
+                let replaced = pods
+                    .iter()
+                    .filter(|pod| pod.fate == Fate::Replaced && !is_pinned(pod));
                 let replaced = replaced.map(|pod| objects[pod.uid.as_str()]);
                 movable_pods(
                     view.clone(),
-                    machine.nodes().map(|name| nodes[name]),
+                    &Vec::from_iter(machine.nodes().map(|name| nodes[name])),
                     replaced,
                 )
             };
@@ -235,6 +243,18 @@ async fn check_drains(
         });
         movable.transpose()?;
 
+        for pod in pods.iter().filter(|pod| !pod.is_terminating) {
+            let consequence = match pod.fate {
+                Fate::Lost if force => "has no controller, and would be deleted",
+                _ if owner(pod, "kind") == Some("Job") => {
+                    "would be evicted, which its Job counts as a failure"
+                }
+                _ => continue,
+            };
+            report
+                .warnings
+                .push(format!("pod {} on {machine} {consequence}", pod.key()));
+        }
         for obstacle in forecast.obstacles {
             report.obstacles.push(format!(
                 "the drain of {machine} would never finish: {obstacle}"
@@ -249,14 +269,33 @@ async fn check_drains(
     Ok(())
 }
 
+/// Returns the UIDs of the controllers whose pod templates name a node, and thereby bypass the scheduler.
+async fn pinned_owners(client: &Client) -> Result<BTreeSet<String>> {
+    let mut uids = BTreeSet::new();
+    for kind in [
+        kinds::REPLICA_SET,
+        kinds::REPLICATION_CONTROLLER,
+        kinds::STATEFUL_SET,
+        kinds::JOB,
+    ] {
+        for owner in list(client, kind).await? {
+            let node = owner["spec"]["template"]["spec"]["nodeName"].as_str();
+            if node.is_some_and(|node| !node.is_empty()) {
+                uids.insert(meta::uid(&owner).to_owned());
+            }
+        }
+    }
+    Ok(uids)
+}
+
 /// Cordons `nodes` in the scheduler's what-if simulation, and returns those of `pods` that it places elsewhere.
 fn movable_pods<'a>(
     mut view: View,
-    nodes: impl Iterator<Item = &'a Value>,
+    nodes: &[&Value],
     pods: impl Iterator<Item = &'a Value>,
 ) -> Result<BTreeSet<String>> {
     for node in nodes {
-        let mut cordoned = node.clone();
+        let mut cordoned = (*node).clone();
         cordoned["spec"]["unschedulable"] = true.into();
         view.update(kinds::NODE, Change::Upsert(cordoned))?;
     }
@@ -275,8 +314,9 @@ fn movable_pods<'a>(
         trireme_rules::OBJECT_RULES,
     )?;
     let pods = outcomes.into_iter().flat_map(|outcome| outcome.pods);
+    let is_elsewhere = |name: &String| nodes.iter().all(|node| meta::name(node) != name);
     Ok(pods
-        .filter(|pod| pod.node.is_some())
+        .filter(|pod| pod.node.as_ref().is_some_and(is_elsewhere))
         .map(|pod| pod.pod)
         .collect())
 }

@@ -101,11 +101,13 @@ pub enum Phase {
     Restarting,
     Settling,
     Done,
+    /// The plan was cancelled after the machine had been told to go down.
+    Unchecked,
 }
 
 impl Phase {
     pub fn is_active(self) -> bool {
-        !matches!(self, Phase::Pending | Phase::Done)
+        !matches!(self, Phase::Pending | Phase::Done | Phase::Unchecked)
     }
 
     pub fn name(self) -> &'static str {
@@ -116,6 +118,7 @@ impl Phase {
             Phase::Restarting => "restarting",
             Phase::Settling => "settling",
             Phase::Done => "done",
+            Phase::Unchecked => "restarted, not checked",
         }
     }
 }
@@ -360,6 +363,24 @@ impl Plan {
             State::Cancelled => format!("`{command}` was cancelled: {progress}"),
             State::Done => format!("`{command}` has finished: {progress}"),
         }
+    }
+
+    /// Returns the summary of an unfinished plan, and what the operator can do about it.
+    pub fn summary_with_advice(&self) -> String {
+        let command = self.operation.command();
+        let advice = match (&self.state, self.operation) {
+            (State::Cancelled, _) => {
+                "Wait until its machines have gone down or are uncordoned".to_owned()
+            }
+            (State::Running, _) => format!("Wait for it, or run `{command} --cancel`"),
+            (_, Operation::Reboot) => {
+                format!("Fix the cause and run `{command} --resume`, or run `{command} --cancel`")
+            }
+            (_, Operation::Upgrade) => {
+                format!("Fix the cause and run `{command}`, or run `{command} --cancel`")
+            }
+        };
+        format!("{}. {advice}", self.summary())
     }
 
     /// Returns the indexes of the active machines, followed by those of the machines that are next.

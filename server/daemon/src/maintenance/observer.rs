@@ -220,7 +220,7 @@ impl Observer {
         Ok(workloads)
     }
 
-    /// Adds the budgets, and the Services of the pods to evict with all their pods.
+    /// Adds the budgets, and the Services of the draining machines with all their pods.
     async fn complete_namespace(
         &self,
         name: &str,
@@ -241,7 +241,7 @@ impl Observer {
                 continue;
             };
             let is_affected = |pod: &Pod| {
-                pod.may_be_evicted() && draining.contains(&pod.node) && service.selects(pod)
+                !pod.is_terminating && draining.contains(&pod.node) && service.selects(pod)
             };
             if !namespace.pods.values().any(is_affected) {
                 continue;

@@ -83,11 +83,7 @@ fn apply(state: &mut MaintenanceState, change: Change) -> Result<(), String> {
                     && (plan.operation == Operation::Reboot || plan.state == State::Running)
             });
             if let Some(plan) = blocking {
-                let command = plan.operation.command();
-                return Err(format!(
-                    "{}. Wait for it, or run `{command} --cancel`",
-                    plan.summary()
-                ));
+                return Err(plan.summary_with_advice());
             }
             if state.plan.as_ref().is_none_or(|plan| plan.id != next.id) {
                 state.plan = Some(next);

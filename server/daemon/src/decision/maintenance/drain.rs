@@ -6,8 +6,6 @@ use serde_json::Value;
 use trireme_model::selector::LabelSelector;
 use trireme_model::{meta, mirror_pod};
 
-const UNSCHEDULABLE_TAINT: &str = "node.kubernetes.io/unschedulable";
-
 /// What a drain does with a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
@@ -30,8 +28,6 @@ pub struct Pod {
     pub fate: Fate,
     pub is_ready: bool,
     pub is_terminating: bool,
-    /// True if the pod's replacement can be scheduled to the same, cordoned node.
-    pub ignores_cordon: bool,
 }
 
 impl Pod {
@@ -50,11 +46,6 @@ impl Pod {
         let is_terminating = meta::deletion_timestamp(object).is_some();
         let is_ready = items(&object["status"]["conditions"])
             .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
-        let ignores_cordon = items(&object["spec"]["tolerations"]).any(|toleration| {
-            let field = |name: &str| toleration[name].as_str().unwrap_or_default();
-            ["", UNSCHEDULABLE_TAINT].contains(&field("key"))
-                && ["", "NoSchedule"].contains(&field("effect"))
-        });
         Some(Pod {
             namespace: meta::namespace(object).to_owned(),
             name: meta::name(object).to_owned(),
@@ -67,11 +58,10 @@ impl Pod {
             fate,
             is_ready: is_ready && !is_terminating,
             is_terminating,
-            ignores_cordon,
         })
     }
 
-    pub fn may_be_evicted(&self) -> bool {
+    fn may_be_evicted(&self) -> bool {
         self.fate != Fate::Stays && !self.is_terminating
     }
 
@@ -194,7 +184,7 @@ pub struct Round<'a> {
 /// The rules of one machine's drain.
 #[derive(Clone, Copy)]
 pub struct Rules<'a> {
-    /// The pods that were on the machine when the drain began. A later one that ignores the cordon stays.
+    /// The pods that were on the machine when the drain began. A later one has ignored the cordon, and stays.
     pub first_pods: &'a BTreeSet<String>,
     pub evicts_lost_pods: bool,
     pub evicts_last_ready_pods: bool,
@@ -215,10 +205,15 @@ impl<'a> Round<'a> {
         &self.workloads.namespaces[&pod.namespace]
     }
 
-    /// Accounts for the pods that have stayed on a machine that is past its drain.
-    pub fn take_down(&mut self, pods: &[&'a Pod]) {
+    /// Keeps all Services from relying on these pods.
+    pub fn mark_going_down(&mut self, pods: &[&'a Pod]) {
+        self.going_down
+            .extend(pods.iter().map(|pod| pod.uid.as_str()));
+    }
+
+    /// Keeps later machines from the budgets of the pods that stay on a machine.
+    pub fn claim_for_staying(&mut self, pods: &[&'a Pod]) {
         for pod in pods {
-            self.going_down.insert(&pod.uid);
             self.claim_budgets(pod);
         }
     }
@@ -242,10 +237,9 @@ impl<'a> Round<'a> {
 
     /// Chooses the evictions of one machine. Returns what its drain waits for, unless it is complete.
     pub fn drain(&mut self, pods: &[&'a Pod], rules: Rules<'_>) -> Result<(), String> {
-        let stays = |pod: &&Pod| {
-            pod.fate == Fate::Stays || pod.ignores_cordon && !rules.first_pods.contains(&pod.uid)
-        };
+        let stays = |pod: &&Pod| pod.fate == Fate::Stays || !rules.first_pods.contains(&pod.uid);
         let (staying, leaving): (Vec<&Pod>, Vec<&Pod>) = pods.iter().copied().partition(stays);
+        self.mark_going_down(&staying);
 
         let mut obstacles = Vec::new();
         let mut used: BTreeMap<(&str, &str), usize> = BTreeMap::new();
@@ -266,11 +260,15 @@ impl<'a> Round<'a> {
                 .iter()
                 .map(|pod| format!("pod {} has not terminated", pod.key())),
         );
-        let ready_to_stay = staying.iter().filter(|pod| pod.is_ready);
-        obstacles.extend(ready_to_stay.filter_map(|pod| self.use_budgets(pod, &mut used).err()));
+        for pod in staying.iter().filter(|pod| pod.is_ready) {
+            obstacles.extend(self.use_budgets(pod, &mut used).err());
+            if !rules.evicts_last_ready_pods {
+                obstacles.extend(self.check_services_elsewhere(pod, pods).err());
+            }
+        }
 
         self.claim(&leaving);
-        self.take_down(&staying);
+        self.claim_for_staying(&staying);
         obstacles.into_iter().next().map_or(Ok(()), Err)
     }
 
@@ -297,32 +295,60 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
+    /// Fails if a Service of a pod that stays on its machine has pods on other machines, and none of them is ready.
+    fn check_services_elsewhere(&self, pod: &'a Pod, local: &[&Pod]) -> Result<(), String> {
+        let namespace = self.namespace(pod);
+        for service in namespace.services_of(pod) {
+            let selected = namespace
+                .pods
+                .values()
+                .filter(|other| service.selects(other));
+            if self.lacks_ready_pod(selected.filter(|other| is_elsewhere(other, local))) {
+                return Err(needed_by(service, pod));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if there are `pods`, and none of them stays ready.
+    fn lacks_ready_pod(&self, pods: impl Iterator<Item = &'a Pod>) -> bool {
+        let mut pods = pods.peekable();
+        pods.peek().is_some()
+            && !pods.any(|pod| pod.is_ready && !self.going_down.contains(pod.uid.as_str()))
+    }
+
     fn check_eviction(&self, pod: &'a Pod, rules: Rules<'_>) -> Result<(), String> {
         if pod.fate == Fate::Lost && !rules.evicts_lost_pods {
             return Err(no_controller(pod));
         }
         let namespace = self.namespace(pod);
         for service in namespace.services_of(pod).filter(|_| pod.is_ready) {
-            let mut others = namespace
+            let others = namespace
                 .pods
                 .values()
                 .filter(|other| other.uid != pod.uid && service.selects(other));
-            let is_last_ready = others.clone().next().is_some()
-                && !others
-                    .any(|other| other.is_ready && !self.going_down.contains(other.uid.as_str()));
+            let is_last_ready = self.lacks_ready_pod(others);
             let is_claimed = self
                 .claimed_services
                 .contains(&(pod.namespace.as_str(), service.name.as_str()));
             if is_claimed || is_last_ready && !rules.evicts_last_ready_pods {
-                return Err(format!(
-                    "Service {} needs pod {} until another of its pods is ready",
-                    service.name,
-                    pod.key()
-                ));
+                return Err(needed_by(service, pod));
             }
         }
         Ok(())
     }
+}
+
+fn is_elsewhere(pod: &Pod, local: &[&Pod]) -> bool {
+    local.iter().all(|own| own.node != pod.node)
+}
+
+fn needed_by(service: &Service, pod: &Pod) -> String {
+    format!(
+        "Service {} needs pod {} until another of its pods is ready",
+        service.name,
+        pod.key()
+    )
 }
 
 fn no_controller(pod: &Pod) -> String {
@@ -393,9 +419,12 @@ pub fn forecast(
             // Several pods can move one after the other.
             if local.len() == 1 || local.iter().any(|pod| is_stuck(pod)) {
                 forecast.outages.push(format!("{name}/{}", service.name));
-                if all.count() > 1 && local.iter().any(|pod| pod.fate != Fate::Stays) && !force {
+                let is_evicted = local.iter().any(|pod| pod.fate != Fate::Stays);
+                let waits = all.clone().any(|pod| is_elsewhere(pod, &pods))
+                    || is_evicted && all.count() > 1;
+                if waits && !force {
                     forecast.obstacles.push(format!(
-                        "no other pod of Service {name}/{} would become ready before the last is evicted; use --force",
+                        "no other pod of Service {name}/{} would become ready before the last goes down; use --force",
                         service.name
                     ));
                 }

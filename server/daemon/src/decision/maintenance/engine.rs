@@ -16,6 +16,8 @@ use super::{
 
 /// How long a forced drain waits for another pod of a Service to become ready.
 const FORCE_DELAY: Duration = Duration::from_secs(120);
+/// How long a cancelled plan waits for a machine that has accepted the order to reboot.
+const SHUTDOWN_DELAY: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Debug, Default)]
 pub struct NodeState {
@@ -103,7 +105,16 @@ impl Engine {
         self.timers
             .retain(|index, timer| current.contains(index) && timer.attempt == plan.attempt);
         let pods = observed.workloads.by_node();
+        let pods_of = |machine: &Machine| -> Vec<&Pod> {
+            let of_nodes = machine.nodes().filter_map(|node| pods.get(node));
+            of_nodes.flatten().copied().collect()
+        };
         let mut round = Round::new(&observed.workloads);
+        for machine in current.iter().map(|index| &plan.machines[*index]) {
+            if matches!(machine.phase, Phase::Restarting | Phase::Settling) {
+                round.mark_going_down(&pods_of(machine));
+            }
+        }
         let mut actions = Vec::new();
         let may_begin = !plan.is_automatic || observed.is_window_open;
 
@@ -131,12 +142,7 @@ impl Engine {
                 settings: plan.settings,
                 state: &plan.state,
                 machine: machine.clone(),
-                pods: machine
-                    .nodes()
-                    .filter_map(|node| pods.get(node))
-                    .flatten()
-                    .copied()
-                    .collect(),
+                pods: pods_of(machine),
                 observed,
                 round: &mut round,
                 timer,
@@ -201,6 +207,12 @@ impl Step<'_, '_> {
             }
             Phase::Pending if *self.state != State::Running => Ok(phase),
             Phase::Pending => self.begin(),
+            Phase::RunningHook
+                if matches!(self.state, State::Stopped { .. })
+                    && self.progress() == Ok(RebootProgress::RunningHook) =>
+            {
+                waiting("the hook has not finished")
+            }
             Phase::Draining | Phase::RunningHook if *self.state != State::Running => {
                 self.release(Phase::Pending)
             }
@@ -208,7 +220,7 @@ impl Step<'_, '_> {
             Phase::RunningHook => self.run_hook(),
             Phase::Restarting => self.restart(),
             Phase::Settling => self.settle(),
-            Phase::Done => Ok(phase),
+            Phase::Done | Phase::Unchecked => Ok(phase),
         };
 
         let timeout_seconds = match phase {
@@ -347,7 +359,7 @@ impl Step<'_, '_> {
     }
 
     fn run_hook(&mut self) -> Result<Phase, Hold> {
-        // The machine holds its budgets from here on. The evictions cover a pod that has arrived since the drain.
+        // The pods that are still here stay, so their budgets and Services must allow their loss.
         let rules = Rules {
             first_pods: &BTreeSet::new(),
             evicts_lost_pods: self.settings.force,
@@ -386,7 +398,7 @@ impl Step<'_, '_> {
     }
 
     fn restart(&mut self) -> Result<Phase, Hold> {
-        self.round.take_down(&self.pods);
+        self.round.claim_for_staying(&self.pods);
         if self.has_restarted() {
             return Ok(Phase::Settling);
         }
@@ -395,13 +407,14 @@ impl Step<'_, '_> {
             (State::Running, _)
             | (State::Stopped { .. }, Ok(RebootProgress::Rebooting) | Err(_)) => false,
             // A server that is about to go down still looks healthy to the next plan.
-            (State::Cancelled, Ok(RebootProgress::Rebooting)) => {
-                self.elapsed().as_secs() >= self.settings.timeout_seconds.into()
-            }
+            (State::Cancelled, Ok(RebootProgress::Rebooting)) => self.elapsed() >= SHUTDOWN_DELAY,
             _ => true,
         };
         if is_abandoned {
-            return self.release(Phase::Pending);
+            return self.release(match progress {
+                Ok(RebootProgress::Rebooting) | Err(_) => Phase::Unchecked,
+                Ok(_) => Phase::Pending,
+            });
         }
 
         match (self.operation, progress?) {
@@ -423,9 +436,9 @@ impl Step<'_, '_> {
     }
 
     fn settle(&mut self) -> Result<Phase, Hold> {
-        self.round.take_down(&self.pods);
+        self.round.claim_for_staying(&self.pods);
         if *self.state == State::Cancelled {
-            return self.release(Phase::Done);
+            return self.release(Phase::Unchecked);
         }
         let before = self.timer.healthy.take();
         let starts = self.check_returned()?;

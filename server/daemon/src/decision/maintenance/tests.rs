@@ -25,6 +25,8 @@ const SETTINGS: Settings = Settings {
 const QUORUM_APPS: [&str; 2] = ["a", "b"];
 /// This application has two pods that can run anywhere, a Service, and no budget.
 const WEB: &str = "web";
+/// This application is a DaemonSet on two nodes, with a Service.
+const AGENT: &str = "agent";
 
 #[derive(Default)]
 struct Host {
@@ -76,7 +78,6 @@ fn pod(app: &str, name: &str, node: &str) -> Pod {
         fate: Fate::Replaced,
         is_ready: true,
         is_terminating: false,
-        ignores_cordon: false,
     }
 }
 
@@ -122,7 +123,12 @@ impl Model {
         };
         let hosts: Vec<Host> = (0..3 + nodes).map(host).collect();
         let mut pods = Vec::new();
-        for (app, count) in [(QUORUM_APPS[0], 3), (QUORUM_APPS[1], 3), (WEB, 2)] {
+        for (app, count) in [
+            (QUORUM_APPS[0], 3),
+            (QUORUM_APPS[1], 3),
+            (WEB, 2),
+            (AGENT, 2),
+        ] {
             for index in rand::seq::index::sample(&mut random, nodes, count) {
                 pods.push(ModelPod {
                     app,
@@ -202,7 +208,13 @@ impl Model {
         for (index, model) in self.pods.iter().enumerate() {
             let node = model.host.map_or("", |host| &self.hosts[host].name);
             observed.workloads.add_pod(Pod {
-                is_ready: self.is_ready(model),
+                fate: if model.app == AGENT {
+                    Fate::Stays
+                } else {
+                    Fate::Replaced
+                },
+                // A machine that is down cannot report that its pods are.
+                is_ready: self.is_ready(model) || model.host.is_some_and(|host| !self.is_up(host)),
                 is_terminating: model.gone_at.is_some(),
                 ..pod(model.app, &format!("{index}-{}", model.generation), node)
             });
@@ -211,7 +223,7 @@ impl Model {
         namespace.budgets = QUORUM_APPS
             .map(|app| budget(app, self.ready_pods(app).saturating_sub(2)))
             .into();
-        namespace.services = vec![service(WEB)];
+        namespace.services = vec![service(WEB), service(AGENT)];
         observed
     }
 
@@ -255,11 +267,11 @@ impl Model {
                     (host.boot(), &RebootProgress::Prepared)
                 );
                 assert!(host.node.is_cordoned || !host.is_node);
-                assert!(
-                    self.pods.iter().all(|pod| pod.host != Some(index)),
-                    "the machine has pods"
-                );
                 let downtime = self.random.random_range(2..200);
+                for pod in self.pods.iter_mut().filter(|pod| pod.host == Some(index)) {
+                    assert_eq!(pod.app, AGENT, "the machine has pods");
+                    pod.ready_at = self.now + downtime + self.random.random_range(1..100);
+                }
                 self.take_down(index, downtime);
             }
             _ => {
@@ -354,7 +366,7 @@ impl Model {
 
             assert!(
                 QUORUM_APPS.iter().all(|app| self.ready_pods(app) >= 2)
-                    && self.ready_pods(WEB) >= 1
+                    && [WEB, AGENT].iter().all(|app| self.ready_pods(app) >= 1)
             );
             let down = (0..self.hosts.len())
                 .filter(|index| !self.is_up(*index))
