@@ -353,7 +353,12 @@ fn has_quorum(servers: &[Server]) -> bool {
         return false;
     }
     let voters = servers.iter().filter(|server| server.role != "learner");
-    let reachable = voters.clone().filter(|server| server.pid.is_some());
+    let reachable = voters.clone().filter(|server| {
+        server.pid.is_some()
+            || server
+                .message
+                .contains(trireme_daemon::ONLY_RAFT_PORT_RESPONDS)
+    });
     2 * reachable.count() > voters.count()
 }
 

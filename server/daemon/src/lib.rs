@@ -106,6 +106,7 @@ pub use remount::Remounted;
 pub use repair::RestartToRepair;
 pub use rotation::Key as RotatedKey;
 pub use server::run;
+pub use status::ONLY_RAFT_PORT_RESPONDS;
 pub use threads::STACK_BYTES;
 pub use trireme_api::{ETCD_USER_PREFIX, validate_authorization_config};
 pub use trireme_proto::raft::MembershipView;

@@ -19,6 +19,8 @@ use crate::endpoint::StableEndpoint;
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of other queries. It exceeds that of a ping, so that a server can report a peer that does not respond.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1300);
+/// Requests are padded beyond a jumbo frame, so that a link that drops large packets counts as broken.
+const MIN_REQUEST_BYTES: usize = 10 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Query {
@@ -76,7 +78,8 @@ pub async fn send<T: DeserializeOwned>(
         Query::Ping => PING_TIMEOUT,
         _ => QUERY_TIMEOUT,
     };
-    let request = serde_json::to_vec(query).map_err(invalid)?;
+    let mut request = serde_json::to_vec(query).map_err(invalid)?;
+    request.resize(request.len().max(MIN_REQUEST_BYTES), b' ');
     let response = tokio::time::timeout(timeout, replica.query(id, request.into())).await;
     let response = response.map_err(|_| Status::deadline_exceeded("timed out"))??;
     serde_json::from_slice(&response).map_err(invalid)

@@ -21,6 +21,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long to wait for another server's status before also querying its Raft port. A running server usually responds
 /// sooner, which saves the query.
 const RAFT_QUERY_DELAY: Duration = Duration::from_millis(250);
+/// Part of the health message of a server that cannot be asked for its status, but counts towards the quorum.
+pub const ONLY_RAFT_PORT_RESPONDS: &str = "its Raft port responds, but its API port does not";
 
 /// The reason that a server's own status is not available. The message becomes the server's health message.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +31,8 @@ enum Unavailable {
     RequestFailed(tonic::Status),
     #[error("unreachable: timed out")]
     TimedOut,
+    #[error("unreachable: {ONLY_RAFT_PORT_RESPONDS}")]
+    ApiPortClosed,
     #[error("unreachable: a server with another ID responds at this address")]
     WrongServer,
     #[error("the store is damaged: waiting for the other servers to confirm a quorum")]
@@ -162,13 +166,17 @@ impl StatusCollector<'_> {
             tokio::time::sleep(RAFT_QUERY_DELAY).await;
             self.replica.peer_state(id).await
         };
-        let mut reported = tokio::select! {
-            fetched = fetching => match fetched {
-                Ok(Ok(reported)) => reported,
-                Ok(Err(error)) => return Err(Unavailable::RequestFailed(error)),
-                Err(_) => return Err(Unavailable::TimedOut),
-            },
+        let fetched = tokio::select! {
+            fetched = fetching => fetched,
             PeerState::Damaged = raft_port => return Err(Unavailable::Damaged),
+        };
+        let mut reported = match fetched {
+            Ok(Ok(reported)) => reported,
+            _ if !member.is_witness() && self.is_running(id).await => {
+                return Err(Unavailable::ApiPortClosed);
+            }
+            Ok(Err(error)) => return Err(Unavailable::RequestFailed(error)),
+            Err(_) => return Err(Unavailable::TimedOut),
         };
         if reported
             .server
@@ -186,6 +194,11 @@ impl StatusCollector<'_> {
             reported.message = message;
         }
         Ok(reported)
+    }
+
+    async fn is_running(&self, id: u64) -> bool {
+        let state = tokio::time::timeout(RAFT_QUERY_DELAY, self.replica.peer_state(id)).await;
+        state == Ok(PeerState::Running)
     }
 
     /// Queries another server's status: on its API port, or on its Raft port if it is a witness.
