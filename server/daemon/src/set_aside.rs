@@ -23,7 +23,16 @@ use crate::secrets::root;
 
 const RECORD_FILE: &str = "record.json";
 /// The entries of the data directory that stay when the server is set aside.
-const NOT_IN_SERVER: [&str; 5] = [SET_ASIDE, SETTING_ASIDE, "store", "backups", "lost+found"];
+const NOT_IN_SERVER: [&str; 6] = [
+    SET_ASIDE,
+    SETTING_ASIDE,
+    PARTIAL_MARKER,
+    "store",
+    "backups",
+    "lost+found",
+];
+/// What a crash while writing the marker `SETTING_ASIDE` leaves behind.
+const PARTIAL_MARKER: &str = "setting-aside.new";
 /// Maximum number of stores that automatic repairs leave behind. A failing disk can cause a repair every minute.
 const MAX_DELETABLE_STORES: usize = 5;
 /// Free space that a refill needs in addition to a snapshot and its imported copy.
@@ -114,7 +123,7 @@ pub(crate) fn warning(directory: &Directory) -> Option<String> {
         .find(|store| store.keys.path(root::FILE).exists());
     if let Some(store) = with_keys.filter(|_| directory.is_witness()) {
         return Some(format!(
-            "this witness has the keys of an earlier server: move {} off its machine",
+            "this witness has the keys of an earlier server: move {} and that server's backups off its machine",
             store.keys.root().display()
         ));
     }
@@ -208,7 +217,8 @@ pub fn reinstate(data: &Path, number: u64) -> Result<Option<SetAsideStore>> {
     std::fs::create_dir_all(&store.path)?;
     move_entries(&store.path, &[RECORD_FILE], &directory.store())?;
     let keys = Directory::open(store.keys.root())?;
-    std::fs::create_dir_all(directory.path("tls"))?;
+    // This creates `tls` with the right mode.
+    Directory::open(data)?;
     move_entries(&keys.path("tls"), &[], &directory.path("tls"))?;
     // The identity moves last, because earlier releases ignore the marker.
     move_entries(keys.root(), &["tls", IDENTITY, IDENTITY_COPY], data)?;
@@ -283,7 +293,7 @@ pub(crate) fn move_entries(from: &Path, kept: &[&str], to: &Path) -> Result<()> 
         for entry in entries(from, kept)? {
             std::fs::rename(&entry, to.join(entry.file_name().unwrap_or_default()))?;
         }
-        for directory in [to, to.parent().unwrap_or(to), from] {
+        for directory in [to, &to.join(".."), from] {
             std::fs::File::open(directory)?.sync_all()?;
         }
         io::Result::Ok(())

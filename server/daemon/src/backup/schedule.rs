@@ -150,11 +150,15 @@ impl Series {
             }
             None => (last_backup, None),
         };
-        last_backup.send_replace(self.newest_time());
+        // A damaged file does not count as a backup, and is followed by a new one at once.
+        let mut delay = Duration::ZERO;
+        if self.verified_newest().await.is_ok() {
+            last_backup.send_replace(self.newest_time());
+            delay = self.time_until_next();
+        }
         let _room = AbortOnDropHandle::new(tokio::spawn(self.clone().keep_making_room()));
 
         let interval = self.schedule.interval;
-        let mut delay = self.time_until_next();
         loop {
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
@@ -225,18 +229,24 @@ impl Series {
         }
     }
 
-    /// Uploads the newest backup unless the bucket has an intact copy. Once that copy is verified, deletes this server's
-    /// oldest uploads.
-    async fn upload_newest(&self, bucket: &Bucket) -> anyhow::Result<()> {
+    /// Returns the path of the newest backup, if its checksum is correct.
+    async fn verified_newest(&self) -> anyhow::Result<PathBuf> {
         let path = self
             .list()?
             .pop()
             .ok_or(io::Error::from(ErrorKind::NotFound))?;
-        // The file may have been damaged since it was written, and must then not replace an intact upload.
         let checked = path.clone();
         tokio::task::spawn_blocking(move || Backup::open(&checked).map(drop))
             .await?
             .with_context(|| format!("failed to read {}", path.display()))?;
+        Ok(path)
+    }
+
+    /// Uploads the newest backup unless the bucket has an intact copy. Once that copy is verified, deletes this server's
+    /// oldest uploads.
+    async fn upload_newest(&self, bucket: &Bucket) -> anyhow::Result<()> {
+        // The file may have been damaged since it was written, and must then not replace an intact upload.
+        let path = self.verified_newest().await?;
 
         let folder = format!("{}/", self.cluster_id);
         let name = format!("{folder}{}", path.file_name().unwrap_or_default().display());
