@@ -333,7 +333,7 @@ fn write_to_etcd(is_over: &AtomicBool) -> Result<usize> {
 
 /// Fails if the Service has no ready endpoint, or if the API is unreachable at the virtual IP.
 fn watch_endpoints(kubectl: &e2e::Kubectl, is_over: &AtomicBool) -> Result<()> {
-    const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+    const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
     while !is_over.load(Ordering::SeqCst) {
         let (ready, _) = eventually("the API responds", REQUEST_TIMEOUT, || {

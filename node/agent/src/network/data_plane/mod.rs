@@ -206,6 +206,7 @@ impl DataPlane {
             assignments,
             held: self.held.clone(),
             events: self.announcer_events.clone(),
+            waits_for_restarts: true,
         };
         let runtime = Handle::current();
         let thread = std::thread::Builder::new()

@@ -43,6 +43,8 @@ pub(crate) struct Announcer {
     /// The addresses that this node announces. It starts with those that it announced under the previous process.
     pub held: watch::Sender<BTreeSet<Ipv4Addr>>,
     pub events: mpsc::Sender<AnnouncerEvent>,
+    /// True if a machine keeps serving its addresses while its process restarts, so that a takeover should wait.
+    pub waits_for_restarts: bool,
 }
 
 struct State {
@@ -106,7 +108,9 @@ impl Announcer {
                 next_ms = now_ms + POLL_INTERVAL_MS;
                 state.open(self.address);
                 state.query_peers();
-                state.probe_silent_announcers();
+                if self.waits_for_restarts {
+                    state.probe_silent_announcers();
+                }
                 for effect in state.election.tick(now_ms) {
                     self.execute(&mut state, effect, None);
                 }

@@ -124,6 +124,7 @@ impl VirtualIp {
             assignments: assignments.subscribe(),
             held: watch::Sender::default(),
             events,
+            waits_for_restarts: false,
         };
         let runtime = tokio::runtime::Handle::current();
 

@@ -91,6 +91,7 @@ impl Node {
             assignments,
             held: watch::Sender::default(),
             events: event_sender,
+            waits_for_restarts: true,
         };
         let path = path.to_owned();
         let runtime = runtime.handle().clone();
