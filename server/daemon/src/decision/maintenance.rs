@@ -13,7 +13,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use trireme_model::daemon::{ProcessStatus, RebootStatus};
+use trireme_model::json::items;
 
 /// A server, a witness or a node agent. `Display` prints `server/NAME` or `node/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -256,6 +258,12 @@ impl fmt::Display for Machine {
         let names: Vec<String> = self.processes.iter().map(Process::to_string).collect();
         formatter.write_str(&names.join("+"))
     }
+}
+
+/// Returns true if a Node or a Pod has the condition `Ready`.
+pub fn is_ready(object: &Value) -> bool {
+    let mut conditions = items(&object["status"]["conditions"]).iter();
+    conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
 /// A member of the Raft cluster, as its status describes it.

@@ -21,7 +21,7 @@ use trireme_raft::{Member, Replica, Role};
 use crate::decision::maintenance::drain::{Budget, Namespace, Pod, Service, Workloads};
 use crate::decision::maintenance::engine::{NodeState, Observation};
 use crate::decision::maintenance::{
-    Machine, Operation, Phase, Plan, Process, ServerState, Statuses,
+    Machine, Operation, Phase, Plan, Process, ServerState, Statuses, is_ready,
 };
 use crate::peer_query::{self, Query};
 use crate::{stored, threads};
@@ -271,13 +271,8 @@ fn nodes_in(machines: &[&Machine], is_wanted: fn(Phase) -> bool) -> BTreeSet<Str
 }
 
 pub fn node_state(node: &Value) -> NodeState {
-    let mut conditions = node["status"]["conditions"]
-        .as_array()
-        .into_iter()
-        .flatten();
     NodeState {
-        is_ready: conditions
-            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True"),
+        is_ready: is_ready(node),
         boot: node["status"]["nodeInfo"]["bootID"]
             .as_str()
             .unwrap_or_default()

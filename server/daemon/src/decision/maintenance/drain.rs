@@ -6,6 +6,8 @@ use serde_json::Value;
 use trireme_model::selector::LabelSelector;
 use trireme_model::{meta, mirror_pod};
 
+use super::is_ready;
+
 /// What a drain does with a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
@@ -44,8 +46,6 @@ impl Pod {
             None => Fate::Lost,
         };
         let is_terminating = meta::deletion_timestamp(object).is_some();
-        let is_ready = items(&object["status"]["conditions"])
-            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
         Some(Pod {
             namespace: meta::namespace(object).to_owned(),
             name: meta::name(object).to_owned(),
@@ -56,7 +56,7 @@ impl Pod {
                 .to_owned(),
             labels: meta::labels(object),
             fate,
-            is_ready: is_ready && !is_terminating,
+            is_ready: is_ready(object) && !is_terminating,
             is_terminating,
         })
     }
@@ -68,10 +68,6 @@ impl Pod {
     pub fn key(&self) -> String {
         format!("{}/{}", self.namespace, self.name)
     }
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 /// A PodDisruptionBudget.
