@@ -77,7 +77,7 @@ fn row(entry: &CredentialEntry, output: Format) -> Vec<String> {
         Format::Text => entry.fingerprint.chars().take(SHORT_ID_DIGITS).collect(),
         Format::Json => entry.fingerprint.clone(),
     };
-    // Whoever requests a certificate chooses its names.
+    // The names in a certificate are untrusted input.
     let text = |name: &str| match output {
         Format::Text => name.replace(char::is_control, "?"),
         Format::Json => name.to_owned(),

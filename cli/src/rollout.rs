@@ -13,7 +13,7 @@ use trireme_daemon::maintenance::{Change, MaintenanceState};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a plan is followed while no server responds.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
-/// What a machine waits for is printed after this long, because most waits are short.
+/// Delay before the reason for a wait is printed. Most waits are shorter.
 const REPORT_DELAY: Duration = Duration::from_secs(20);
 
 async fn call<T: DeserializeOwned>(

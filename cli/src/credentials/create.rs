@@ -62,7 +62,7 @@ pub async fn run(options: Options, connection: &Connection) -> Result<()> {
     let certificate_pem = match signed.and_then(|result| result) {
         Ok(pem) => pem,
         Err(error) => {
-            // Nobody has the key, and an unsigned request is deleted after a day anyway.
+            // A leftover CSR is harmless: its private key is discarded, and it is deleted after a day.
             let _ = client
                 .delete(CSR, "", &name, &DeleteOptions::default())
                 .await;

@@ -33,7 +33,7 @@ fn cluster(channel: Channel) -> ClusterClient<Channel> {
     ClusterClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// What a node states about itself when it joins or renews its certificate. It travels as gRPC metadata.
+/// The gRPC metadata that a node sends about itself when it joins or renews its certificate.
 #[derive(Clone, Default)]
 pub struct NodeClaim {
     /// A random secret of the machine, in ASCII. The cluster binds the node's name to it.

@@ -77,7 +77,7 @@ impl Maintenance {
     }
 }
 
-/// What a server or a node agent reports about its own process at `/maintenance/status`.
+/// The status of a server or node agent process, as served at `/maintenance/status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProcessStatus {

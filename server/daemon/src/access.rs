@@ -1,4 +1,4 @@
-//! Who has access to the cluster: the revocation list, the inventory of certificates, and the names of nodes.
+//! Access control records: the revocation list, the inventory of certificates, and the names of nodes.
 //!
 //! The records are in the store, under `/credentials/`. They contain no secret, so that witnesses can read them.
 //!

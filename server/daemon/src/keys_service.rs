@@ -17,7 +17,7 @@ use crate::rotation::{self, Rotator};
 /// How long a poll waits for a change. It is below the deadline of a call.
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What nodes must trust, and the step of the key rotation that it results from.
+/// The trust state for nodes, and the step of the key rotation that produced it.
 #[derive(Default)]
 pub struct Published {
     state: TrustState,

@@ -113,7 +113,7 @@ pub fn is_in_progress(replica: &Replica, cluster: &str) -> Result<bool, RecordEr
     Ok(current.is_some_and(|rotation| rotation.phase != Phase::Done))
 }
 
-/// What a member has applied.
+/// The last step of the rotation that a member has applied.
 #[derive(PartialEq, Serialize, Deserialize)]
 struct Progress {
     step: String,

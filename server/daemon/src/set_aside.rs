@@ -31,7 +31,7 @@ const NOT_IN_SERVER: [&str; 6] = [
     "backups",
     "lost+found",
 ];
-/// What a crash while writing the marker `SETTING_ASIDE` leaves behind.
+/// The temporary file of the marker `SETTING_ASIDE`, which can remain after a crash.
 const PARTIAL_MARKER: &str = "setting-aside.new";
 /// Maximum number of stores that automatic repairs leave behind. A failing disk can cause a repair every minute.
 const MAX_DELETABLE_STORES: usize = 5;

@@ -135,7 +135,7 @@ pub struct Machine {
     /// The ID of the boot that a reboot ends. It is set when the drain begins.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub boot: String,
-    /// What keeps the machine in its phase.
+    /// The reason why the machine has not left its phase.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub waiting_for: String,
 }

@@ -54,7 +54,7 @@ impl Encryption {
     }
 }
 
-/// What the checksum in the response to an upload says about the object.
+/// The result of verifying an object with the checksum in the response to its upload.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Receipt {
     Matches,

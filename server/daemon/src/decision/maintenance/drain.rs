@@ -8,7 +8,7 @@ use trireme_model::{meta, mirror_pod};
 
 use super::is_ready;
 
-/// What a drain does with a pod.
+/// The effect of a drain on a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// Its controller replaces it after the eviction.
@@ -354,7 +354,7 @@ fn no_controller(pod: &Pod) -> String {
     )
 }
 
-/// What the drain of one machine would run into.
+/// The predicted problems of one machine's drain.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Forecast {
     /// The reasons why the drain would never finish.

@@ -65,7 +65,7 @@ pub enum Action {
     Send(Process, Maintenance),
 }
 
-/// What the leader remembers about a machine's current phase.
+/// The leader's in-memory state for a machine's current phase.
 #[derive(Debug)]
 struct Timer {
     attempt: u64,
