@@ -32,6 +32,7 @@ mod pod_group;
 mod references;
 pub mod scheduler;
 mod storage;
+mod stored_time;
 mod toleration;
 pub mod view;
 

@@ -76,11 +76,10 @@ pub(crate) fn availability(
     let Some(since) = ready_since(pod) else {
         return Err(None);
     };
-    let available_at = since + SignedDuration::from_secs(i64::from(min_ready_seconds));
-    if available_at <= now {
-        Ok(())
-    } else {
-        Err(Some(available_at.duration_since(now)))
+    let wait = SignedDuration::from_secs(i64::from(min_ready_seconds));
+    match crate::stored_time::remaining_wait(since, wait, now) {
+        Some(remaining) => Err(Some(remaining)),
+        None => Ok(()),
     }
 }
 

@@ -18,6 +18,7 @@ use super::job::{is_complete, is_finished};
 use super::ownership::controller_reference;
 use super::{Controller, is_namespace_terminating};
 use crate::encoding::{object_value, truncate_to_seconds};
+use crate::stored_time::is_from_wrong_clock;
 use crate::view::{Object, View, controller_of};
 
 const NAME: &str = "cronjob-controller";
@@ -26,6 +27,8 @@ const SCHEDULED_TIMESTAMP_ANNOTATION: &str = "batch.kubernetes.io/cronjob-schedu
 /// If a CronJob missed more scheduled times than this limit, the cause is more likely clock skew than cluster downtime,
 /// so the controller emits a warning event.
 const MAX_MISSED_SCHEDULES: u32 = 100;
+/// A CronJob whose last run has a wrong date resumes with a scheduled time that is at most this old.
+const RESUME_WINDOW: SignedDuration = SignedDuration::from_mins(1);
 
 pub(crate) struct CronJobController;
 
@@ -72,12 +75,12 @@ impl Controller for CronJobController {
             })
             .filter(|job| controller_of(&job.metadata).is_some_and(|owner| owner.uid == own))
             .collect();
-        plan.intents.extend(status(cron, &jobs));
+        plan.intents.extend(status(cron, &jobs, view.now()));
         if cron.metadata.deletion_timestamp.is_some() {
             return plan;
         }
         let wave = u32::from(!plan.is_empty());
-        cleanup_finished_jobs(cron, spec, &jobs, wave, &mut plan);
+        cleanup_finished_jobs(cron, spec, &jobs, view.now(), wave, &mut plan);
         if spec.suspend != Some(true) && !is_namespace_terminating(view, &key.namespace) {
             start_due_job(view, cron, spec, &jobs, wave, &mut plan);
         }
@@ -106,9 +109,25 @@ fn scheduled_time(job: &Job) -> Option<Timestamp> {
         .ok()
 }
 
+/// Returns the latest of a stored time and the times of some Jobs. A time from a wrong clock counts as the earliest.
+fn latest(
+    stored: Option<&Time>,
+    of_jobs: impl Iterator<Item = Timestamp>,
+    now: Timestamp,
+) -> Option<Time> {
+    let times = of_jobs
+        .map(truncate_to_seconds)
+        .chain(stored.map(|at| at.0));
+    times.max_by_key(|at| order(*at, now)).map(Time)
+}
+
+fn order(time: Timestamp, now: Timestamp) -> impl Ord {
+    (!is_from_wrong_clock(time, now), time)
+}
+
 /// Returns a planned write (intent) that updates `active`, `lastScheduleTime` and `lastSuccessfulTime` in a CronJob's
 /// status. Returns `None` if none of them changed.
-fn status(cron: &CronJob, jobs: &[Arc<Job>]) -> Option<Intent> {
+fn status(cron: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Option<Intent> {
     let old = cron.status.clone().unwrap_or_default();
     let running = jobs.iter().filter(|job| !is_finished(job));
     let mut active: Vec<ObjectReference> = running
@@ -123,21 +142,15 @@ fn status(cron: &CronJob, jobs: &[Arc<Job>]) -> Option<Intent> {
         .collect();
     active.sort_by(|one, other| one.name.cmp(&other.name));
 
-    let last = |old: Option<Time>, new: Option<Timestamp>| {
-        old.map(|at| at.0)
-            .max(new.map(truncate_to_seconds))
-            .map(Time)
-    };
-    let due = jobs.iter().filter_map(|job| scheduled_time(job)).max();
+    let due = jobs.iter().filter_map(|job| scheduled_time(job));
     let done = jobs
         .iter()
         .filter(|job| is_complete(job))
-        .filter_map(|job| Some(job.status.as_ref()?.completion_time.as_ref()?.0))
-        .max();
+        .filter_map(|job| Some(job.status.as_ref()?.completion_time.as_ref()?.0));
     let new = CronJobStatus {
         active: (!active.is_empty()).then_some(active),
-        last_schedule_time: last(old.last_schedule_time.clone(), due),
-        last_successful_time: last(old.last_successful_time.clone(), done),
+        last_schedule_time: latest(old.last_schedule_time.as_ref(), due, now),
+        last_successful_time: latest(old.last_successful_time.as_ref(), done, now),
     };
     if new == old {
         return None;
@@ -210,6 +223,7 @@ fn cleanup_finished_jobs(
     cron: &CronJob,
     spec: &CronJobSpec,
     jobs: &[Arc<Job>],
+    now: Timestamp,
     wave: u32,
     plan: &mut Plan,
 ) {
@@ -222,7 +236,7 @@ fn cleanup_finished_jobs(
         let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else {
             continue;
         };
-        let start_time = |job: &Job| Some(job.status.as_ref()?.start_time.as_ref()?.0);
+        let start_time = |job: &Job| Some(order(job.status.as_ref()?.start_time.as_ref()?.0, now));
         finished.sort_by_key(|job| (start_time(job), name(job).to_owned()));
         let surplus = finished.len().saturating_sub(limit);
         for job in finished.into_iter().take(surplus) {
@@ -316,15 +330,12 @@ fn start_due_job(
     let status = cron.status.as_ref();
     let last = status.and_then(|status| status.last_schedule_time.as_ref());
     let created = cron.metadata.creation_timestamp.as_ref();
-    let mut since = last.or(created).map_or(now, |at| at.0);
-
     // The CronJob's status may not yet record the scheduled time of the newest Job, so check the Jobs as well.
-    since = since.max(
-        jobs.iter()
-            .filter_map(|job| scheduled_time(job))
-            .max()
-            .unwrap_or(since),
-    );
+    let of_jobs = jobs.iter().filter_map(|job| scheduled_time(job));
+    let mut since = latest(last.or(created), of_jobs, now).map_or(now, |at| at.0);
+    if is_from_wrong_clock(since, now) {
+        since = now - RESUME_WINDOW;
+    }
 
     let starting_deadline = spec
         .starting_deadline_seconds

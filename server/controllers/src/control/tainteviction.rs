@@ -11,6 +11,7 @@ use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagatio
 use super::{Controller, disruption_condition};
 use crate::encoding::object_value;
 use crate::pod::{Pod, condition, is_active, node_of};
+use crate::stored_time::is_from_wrong_clock;
 use crate::toleration::tolerates;
 use crate::view::{Object, View};
 
@@ -72,7 +73,7 @@ impl Controller for TaintEvictionController {
             added.map_or(seen, |added| added.min(seen))
         };
         for pod in view.pods_on(&key.name).filter(|pod| is_active(pod)) {
-            match eviction_time(pod, &taints, since) {
+            match eviction_time(pod, &taints, since, view.now()) {
                 EvictionTime::Never => {}
                 EvictionTime::At(at) if at > view.now() => {
                     plan.requeue(at.duration_since(view.now()));
@@ -94,6 +95,7 @@ fn eviction_time(
     pod: &Pod,
     taints: &[&Taint],
     since: impl Fn(&Taint) -> Timestamp,
+    now: Timestamp,
 ) -> EvictionTime {
     let tolerations: Vec<&Toleration> = pod
         .spec
@@ -106,6 +108,7 @@ fn eviction_time(
     let scheduled = condition(pod, "PodScheduled")
         .and_then(|condition| condition.last_transition_time.as_ref());
     let scheduled_at = scheduled.or(pod.metadata.creation_timestamp.as_ref());
+    let scheduled_at = scheduled_at.filter(|at| !is_from_wrong_clock(at.0, now));
     let scheduled_at = scheduled_at.map_or(Timestamp::MIN, |at| at.0);
     let mut earliest: Option<Timestamp> = None;
     for taint in taints {

@@ -19,8 +19,9 @@ use super::records::{self, RecordError};
 use crate::stored::{self, PutFeed};
 
 const ISSUED: &str = "/credentials/issued/";
-/// How long an expired certificate stays in the store, in case the leader's clock is ahead.
-const RETENTION_SECONDS: i64 = 24 * 3600;
+/// Expired certificates are deleted only from an inventory that is larger than this. They would include valid ones if
+/// the leader's clock is ahead.
+const MIN_RECORDS: usize = 1000;
 /// Maximum number of records that one pass deletes, which is below the limit of a transaction.
 const MAX_DELETIONS: usize = 100;
 
@@ -74,13 +75,20 @@ fn signed_certificate(request: &KeyValue) -> Option<String> {
     String::from_utf8(pem.ok()?).ok()
 }
 
-/// Deletes the records of certificates that expired a day ago.
+/// Deletes the records of the certificates that expired first, until `MIN_RECORDS` records are left.
 pub async fn prune(replica: &Replica) -> Result<(), RecordError> {
-    let limit = Timestamp::now().as_second() - RETENTION_SECONDS;
-    let is_old = |pem: &str| CertificateId::of_pem(pem).is_none_or(|id| id.not_after < limit);
     let all = records::list::<String>(replica, ISSUED)?;
-    let old = all.iter().filter(|(_, pem)| is_old(pem));
-    let deletions = old.map(|(fingerprint, _)| Operation::Delete {
+    let now = Timestamp::now().as_second();
+    let mut expired = Vec::new();
+    for (fingerprint, pem) in &all {
+        let not_after = CertificateId::of_pem(pem).map_or(0, |id| id.not_after);
+        if not_after < now {
+            expired.push((not_after, fingerprint));
+        }
+    }
+    expired.sort();
+    expired.truncate(all.len().saturating_sub(MIN_RECORDS));
+    let deletions = expired.iter().map(|(_, fingerprint)| Operation::Delete {
         key: format!("{ISSUED}{fingerprint}").into(),
     });
 

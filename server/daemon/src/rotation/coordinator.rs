@@ -210,6 +210,12 @@ impl Rotator {
         }
 
         match rotation.phase {
+            // A leader whose clock was ahead has begun the phase. Its wait would last until that date.
+            Phase::Issue
+                if rotation.since > Timestamp::now().as_second() + TOKEN_RENEWAL_SECONDS =>
+            {
+                self.write(&record, &rotation.enter(Phase::Issue)).await?;
+            }
             Phase::Accept => {
                 // A join token names the cluster CA, and a server token would obtain any next key.
                 let renames_ca = rotation.keys.contains(&Key::ClusterCa);

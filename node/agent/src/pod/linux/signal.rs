@@ -92,7 +92,7 @@ async fn deliver(runtime: &Runtime, id: &str, signal: i32) -> Result<(), Contain
     };
     let may_be_lost = in_signal_masks(pid, &["SigCgt", "SigBlk"], signal) == Some(false);
     runtime.signal(id, signal)?;
-    while may_be_lost && Timestamp::now().duration_since(started_at) < STARTUP_PERIOD {
+    while may_be_lost && Timestamp::now().duration_since(started_at).abs() < STARTUP_PERIOD {
         tokio::time::sleep(HANDLER_POLL_INTERVAL).await;
         match in_signal_masks(pid, &["SigCgt"], signal) {
             Some(true) => return runtime.signal(id, signal),

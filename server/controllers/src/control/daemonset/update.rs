@@ -11,6 +11,7 @@ use trireme_reconcile::Plan;
 use super::placement::NodePlacement;
 use crate::control::deployment::resolve_int_or_percent;
 use crate::pod::{Pod, availability, finished_at, is_terminating, phase_of};
+use crate::stored_time::remaining_wait;
 use crate::view::View;
 
 /// Delay before a failed pod is replaced, so that a pod that fails immediately does not cause a hot loop.
@@ -77,8 +78,7 @@ fn cleanup_node<'v>(
             continue;
         }
         let since = finished_at(pod).unwrap_or(view.now());
-        let remaining = (since + FAILED_POD_BACKOFF).duration_since(view.now());
-        if remaining.is_positive() {
+        if let Some(remaining) = remaining_wait(since, FAILED_POD_BACKOFF, view.now()) {
             in_backoff = true;
             plan.requeue(remaining);
         } else {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::pod::{Pod, finished_at, phase_of};
+use crate::stored_time::remaining_wait;
 
 const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 const MAX_BACKOFF: SignedDuration = SignedDuration::from_secs(600);
@@ -47,8 +48,7 @@ pub(super) fn remaining(
     let last = last.filter(|_| count > 0)?;
     let doublings = 2i32.saturating_pow(u32::try_from(count - 1).unwrap_or(0).min(16));
     let backoff = (INITIAL_BACKOFF * doublings).min(MAX_BACKOFF);
-    let left = (last + backoff).duration_since(now);
-    left.is_positive().then_some(left)
+    remaining_wait(last, backoff, now)
 }
 
 /// Returns the remaining backoff for a Job as a whole. Only failures since the last success count.
