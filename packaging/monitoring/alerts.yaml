@@ -72,6 +72,11 @@ groups:
     for: 15m
     labels: {severity: warning}
     annotations: {summary: "{{ $labels.instance }} has written no scheduled backup for two intervals. Check its log."}
+  - alert: TriremeAuditEventsLost
+    expr: increase(apiserver_audit_error_total[10m]) > 0
+    for: 1m
+    labels: {severity: warning}
+    annotations: {summary: "{{ $labels.instance }} drops audit events. Check its log."}
   - alert: TriremeCertificateNotRenewed
     expr: trireme_certificate_renewal_timestamp_seconds < time()
     for: 15m

@@ -156,9 +156,9 @@ impl Metrics {
             ),
             (
                 "trireme_raft_responding_witnesses",
-                "On the leader, the number of voting witnesses that respond to it; otherwise 0.",
+                "On the leader, the number of voting witnesses that respond to it and keep up with its log; otherwise 0.",
                 MetricType::Gauge,
-                status.responding_witnesses() as u64,
+                status.responding_witnesses(replica.overdue_index()) as u64,
             ),
             (
                 "trireme_disk_full",

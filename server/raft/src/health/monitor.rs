@@ -91,6 +91,11 @@ impl HealthMonitor {
             is_damaged: self.quarantine.damage().is_some(),
             has_undecided_divergence: self.divergence.exists(),
             has_lost_quorum: self.quorum.has_lost_quorum(),
+            is_commit_stalled: self.samples.is_commit_stalled(
+                Instant::now(),
+                self.commit_index(),
+                self.node.timing.propose(),
+            ),
             overdue_index: self.overdue_index(),
             read_failure,
         };
@@ -148,6 +153,21 @@ impl HealthMonitor {
         Ok(())
     }
 
+    fn commit_index(&self) -> u64 {
+        let committed = self.node.raft.metrics().borrow_watched().cluster_committed;
+        committed.map_or(0, |id| id.index)
+    }
+
+    fn sample_log(&self) {
+        let now = Instant::now();
+        let last_log_index = self.node.raft.metrics().borrow_watched().last_log_index;
+        let commit_index = self.commit_index();
+        self.samples
+            .record_commit(now, commit_index, self.node.timing.read());
+        self.samples
+            .record_log(now, commit_index, last_log_index.unwrap_or(0));
+    }
+
     /// Updates the inputs of the health verdict until the replica stops.
     pub async fn run(self: Arc<Self>) {
         let mut leadership = self.node.leadership.clone();
@@ -157,10 +177,7 @@ impl HealthMonitor {
                 .await
                 .is_ok()
             {
-                let committed = self.node.raft.metrics().borrow_watched().cluster_committed;
-                let index = committed.map_or(0, |id| id.index);
-                self.samples
-                    .record_commit(Instant::now(), index, self.node.timing.read());
+                self.sample_log();
                 if self.samples.is_read_due()
                     && let Err(error) = self.probe_read().await
                 {

@@ -22,6 +22,8 @@ pub struct HealthSamples(Mutex<State>);
 struct State {
     /// Samples of the leader's commit index, oldest first. Only the first one can be older than the read timeout.
     commits: VecDeque<(Instant, u64)>,
+    /// The commit index at which later entries are waiting, and since when they have been.
+    waiting_at: Option<(u64, Instant)>,
     /// The time at which the next read is due, or `None` until the first read has succeeded.
     read_due: Option<Instant>,
 }
@@ -45,6 +47,21 @@ impl HealthSamples {
         let state = self.lock();
         let overdue = state.commits.iter().rfind(|(at, _)| *at + timeout <= now);
         overdue.map_or(0, |(_, index)| *index)
+    }
+
+    /// Records whether the log has entries beyond the commit index.
+    pub fn record_log(&self, now: Instant, commit_index: u64, last_log_index: u64) {
+        let waiting_at = &mut self.lock().waiting_at;
+        waiting_at.take_if(|(index, _)| *index != commit_index || last_log_index <= commit_index);
+        if last_log_index > commit_index {
+            waiting_at.get_or_insert((commit_index, now));
+        }
+    }
+
+    /// Returns true if entries have waited at `commit_index` for longer than `timeout`.
+    pub fn is_commit_stalled(&self, now: Instant, commit_index: u64, timeout: Duration) -> bool {
+        let waiting_at = self.lock().waiting_at;
+        waiting_at.is_some_and(|(index, since)| index == commit_index && since + timeout < now)
     }
 
     /// Returns a message if no linearizable read has succeeded yet, or if a read is overdue by more than `timeout`.
@@ -79,6 +96,22 @@ impl HealthSamples {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn commits_are_stalled_only_while_entries_wait_at_one_index() {
+        let samples = HealthSamples::default();
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
+        let is_stalled = |second, commit_index, last_log_index| {
+            samples.record_log(at(second), commit_index, last_log_index);
+            samples.is_commit_stalled(at(second), commit_index, Duration::from_secs(5))
+        };
+        assert!(!is_stalled(0, 7, 7));
+        assert!(!is_stalled(10, 7, 8));
+        assert!(!is_stalled(20, 8, 9));
+        assert!(is_stalled(26, 8, 12));
+        assert!(!is_stalled(27, 8, 8));
+    }
 
     #[test]
     fn an_entry_is_overdue_only_after_the_timeout_whatever_the_write_rate() {

@@ -12,7 +12,7 @@ pub enum Check {
     Disk,
     /// The disk has free space, and the store is below its quota.
     Space,
-    /// The server is in contact with a leader or, as the leader, with a quorum.
+    /// The server is in contact with a leader or, as the leader, with a quorum, and its writes are committed.
     Quorum,
     /// The server applies the entries that the leader commits.
     Replication,
@@ -120,6 +120,8 @@ pub struct Observations {
     pub is_damaged: bool,
     pub has_undecided_divergence: bool,
     pub has_lost_quorum: bool,
+    /// True if no entry has been committed for longer than the timeout of a write, although entries are waiting.
+    pub is_commit_stalled: bool,
 
     /// See [`Replica::overdue_index`](crate::Replica::overdue_index).
     pub overdue_index: u64,
@@ -179,6 +181,14 @@ pub fn evaluate(status: &ReplicaStatus, observations: Observations) -> Health {
     };
     let has_lost_quorum = observations.has_lost_quorum;
     fail_if(has_lost_quorum, Check::Quorum, Unready, message);
+    // Heartbeats and reads need no disk, so they continue while the leader's only quorum includes a hung disk.
+    let message = "writes time out: no quorum of the servers stores them";
+    fail_if(
+        observations.is_commit_stalled,
+        Check::Quorum,
+        Degraded,
+        message,
+    );
     if let Some(message) = replication_problem(status.applied_index, observations.overdue_index) {
         health.add(Check::Replication, Unready, message);
     }
@@ -233,6 +243,7 @@ mod tests {
             is_damaged: false,
             has_undecided_divergence: false,
             has_lost_quorum: false,
+            is_commit_stalled: false,
             overdue_index: status.applied_index,
             read_failure: None,
         };
@@ -247,6 +258,7 @@ mod tests {
             verdict(|status, _| status.disk_full = true).await,
             verdict(|status, _| status.alarms = vec![Alarm::QuotaExceeded]).await,
             verdict(|status, _| status.alarms = vec![Alarm::DiskSlow]).await,
+            verdict(|_, observations| observations.is_commit_stalled = true).await,
         ] {
             assert!(!health.is_healthy() && health.is_ready(), "{health:?}");
         }

@@ -102,14 +102,16 @@ impl ReplicaStatus {
             .filter(|(id, _)| self.voters.contains(id))
     }
 
-    /// Returns the number of voting witnesses that respond to this leader, or 0 on any other server.
-    pub fn responding_witnesses(&self) -> usize {
+    /// Returns the number of voting witnesses that respond to this leader and have stored its log up to `index`, or 0 on any
+    /// other server.
+    pub fn responding_witnesses(&self, index: u64) -> usize {
         let is_witness = |id: &&u64| self.members.get(id).is_some_and(Member::is_witness);
         let responds = |id: &&u64| self.role == Role::Leader && !self.unresponsive.contains(id);
         self.voters
             .iter()
             .filter(is_witness)
             .filter(responds)
+            .filter(|id| self.matched.get(id) >= Some(&index))
             .count()
     }
 

@@ -102,7 +102,7 @@ const HEALTHY: [(&str, &str); 31] = [
 
 /// The failure scenarios. Each entry has the name of the alert that must fire, a metric series, and the values of that
 /// series that trigger the alert.
-const SCENARIOS: [(&str, &str, &str); 21] = [
+const SCENARIOS: [(&str, &str, &str); 22] = [
     ("TriremeNoServer", "trireme_raft_term{instance='N'}", "3x10"),
     (
         "TriremeNoLeader",
@@ -174,6 +174,11 @@ const SCENARIOS: [(&str, &str, &str); 21] = [
         "TriremeBackupOverdue",
         "trireme_backup_last_success_timestamp_seconds{instance='2'}",
         "0x30",
+    ),
+    (
+        "TriremeAuditEventsLost",
+        "apiserver_audit_error_total{instance='2'}",
+        "0+1x30",
     ),
     (
         "TriremeCertificateNotRenewed",
