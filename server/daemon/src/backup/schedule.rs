@@ -150,12 +150,7 @@ impl Series {
             }
             None => (last_backup, None),
         };
-        // A damaged file does not count as a backup, and is followed by a new one at once.
-        let mut delay = Duration::ZERO;
-        if self.verified_newest().await.is_ok() {
-            last_backup.send_replace(self.newest_time());
-            delay = self.time_until_next();
-        }
+        let mut delay = self.resume(&last_backup).await;
         let _room = AbortOnDropHandle::new(tokio::spawn(self.clone().keep_making_room()));
 
         let interval = self.schedule.interval;
@@ -179,6 +174,16 @@ impl Series {
         }
     }
 
+    /// Publishes the time of the backup from before this start, and returns the time until the next one. A damaged file does
+    /// not count as a backup, and is followed by a new one at once.
+    async fn resume(&self, last_backup: &watch::Sender<Option<BackupTime>>) -> Duration {
+        if self.verified_newest().await.is_err() {
+            return Duration::ZERO;
+        }
+        last_backup.send_replace(self.newest_time());
+        self.time_until_next()
+    }
+
     /// Frees space as the store grows between two backups.
     async fn keep_making_room(self) {
         loop {
@@ -189,15 +194,27 @@ impl Series {
         }
     }
 
-    /// Deletes the oldest backups while the store needs their space. The newest one always stays.
+    /// Deletes the oldest backups while the store needs their space. The newest intact one always stays.
     fn make_room(&self) -> io::Result<()> {
         while let Err(shortage) = self.store_space.check(&self.schedule.directory) {
-            let [oldest, _, ..] = &self.list()?[..] else {
+            let [oldest, .., newest] = &self.list()?[..] else {
                 return Err(shortage);
             };
-            tracing::warn!(file = %oldest.display(), "deleting a backup early, because the store needs its space");
+            let expendable = match Backup::open(newest) {
+                Ok(_) => oldest,
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::InvalidData | ErrorKind::UnexpectedEof
+                    ) =>
+                {
+                    newest
+                }
+                Err(error) => return Err(error),
+            };
+            tracing::warn!(file = %expendable.display(), "deleting a backup early, because the store needs its space");
             // The periodic check and a backup in progress can both choose the same file.
-            std::fs::remove_file(oldest).or_else(|error| match error.kind() {
+            std::fs::remove_file(expendable).or_else(|error| match error.kind() {
                 ErrorKind::NotFound => Ok(()),
                 _ => Err(error),
             })?;

@@ -61,6 +61,39 @@ fn retention_deletes_only_the_backups_of_this_server_and_cluster() {
     assert!(local.time_until_next() > Duration::ZERO);
 }
 
+fn damage(backup: &Path) {
+    let mut bytes = std::fs::read(backup).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    std::fs::write(backup, bytes).unwrap();
+}
+
+#[test]
+fn a_shortage_of_space_leaves_the_newest_intact_backup() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut local = series(directory.path(), "s1", "ours");
+    local.schedule.keep = 3;
+    let written = [1, 2, 3].map(|hour| add(&local, hour));
+    damage(&written[2]);
+
+    local.store_space = StoreSpace::exhausted(directory.path());
+    assert!(local.make_room().is_err());
+    assert_eq!(local.list().unwrap(), written[1..2]);
+}
+
+#[tokio::test]
+async fn a_damaged_backup_does_not_count_after_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let local = series(directory.path(), "s1", "ours");
+    let newest = add(&local, 1);
+    let (last_backup, published) = watch::channel(None);
+    assert!(local.resume(&last_backup).await > Duration::ZERO);
+    assert!(last_backup.send_replace(None).is_some());
+
+    damage(&newest);
+    assert_eq!(local.resume(&last_backup).await, Duration::ZERO);
+    assert!(published.borrow().is_none());
+}
+
 /// An hour in the year 2997.
 const FUTURE: i64 = 9_000_000;
 
