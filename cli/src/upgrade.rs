@@ -286,6 +286,11 @@ impl Upgrade {
     async fn require_healthy_cluster(&self) -> Result<Status> {
         let mut status = collect_status(&self.client, None).await?;
         let skipped = &self.options.skip_nodes;
+        // A misspelled name would leave its node among those to restart.
+        let is_listed = |name: &&String| status.nodes.iter().any(|node| node.name == **name);
+        if let Some(name) = skipped.iter().find(|name| !is_listed(name)) {
+            eprintln!("warning: --skip-nodes names {name}, which is not a node");
+        }
         status.nodes.retain(|node| !skipped.contains(&node.name));
 
         if let Some(server) = status.servers.iter().find(|server| !server.healthy) {

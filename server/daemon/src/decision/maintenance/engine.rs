@@ -334,6 +334,12 @@ impl Step<'_, '_> {
         Ok(Phase::RunningHook)
     }
 
+    /// An operator can uncordon a drained machine, and so can a plan that stops and is resumed at once.
+    fn is_cordoned(&self) -> bool {
+        let mut nodes = self.machine.nodes();
+        nodes.all(|name| self.observed.nodes[name].is_cordoned)
+    }
+
     /// Returns the progress of the machine's reboot in this attempt.
     fn progress(&self) -> Result<RebootProgress, String> {
         let statuses = self.machine.statuses(&self.observed.statuses)?;
@@ -368,6 +374,9 @@ impl Step<'_, '_> {
         let drained = self.round.drain(&self.pods, rules);
         if self.has_restarted() {
             return Ok(Phase::Settling);
+        }
+        if !self.is_cordoned() {
+            return Ok(Phase::Draining);
         }
 
         match self.progress()? {
@@ -425,6 +434,7 @@ impl Step<'_, '_> {
             }
             (_, RebootProgress::Failed(reason)) => Err(Hold::Failed(reason)),
             (_, RebootProgress::Rebooting) => waiting("it has not gone down"),
+            (_, RebootProgress::Prepared) if !self.is_cordoned() => Ok(Phase::Draining),
             (_, RebootProgress::Prepared) => {
                 self.check_may_go_down()?;
                 self.order(RebootStep::Reboot);

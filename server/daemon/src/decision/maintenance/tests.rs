@@ -40,12 +40,14 @@ struct Host {
     node: NodeState,
     is_upgraded: bool,
     never_returns: bool,
-    has_failing_hook: bool,
+    /// The result of the machine's hook, unless it succeeds.
+    hook: Option<RebootProgress>,
 }
 
 struct ModelPod {
     app: &'static str,
     pinned_to: Option<usize>,
+    ignores_cordon: bool,
     host: Option<usize>,
     generation: u32,
     ready_at: u64,
@@ -133,6 +135,7 @@ impl Model {
                 pods.push(ModelPod {
                     app,
                     pinned_to: (app != WEB).then_some(3 + index),
+                    ignores_cordon: false,
                     host: Some(3 + index),
                     generation: 0,
                     ready_at: 0,
@@ -256,10 +259,7 @@ impl Model {
         match request {
             Maintenance::Order(order) if order.step == RebootStep::RunHook => {
                 host.reboot.attempt = order.attempt;
-                host.reboot.progress = match host.has_failing_hook {
-                    true => RebootProgress::Failed("the hook failed".to_owned()),
-                    false => RebootProgress::Prepared,
-                };
+                host.reboot.progress = host.hook.clone().unwrap_or(RebootProgress::Prepared);
             }
             Maintenance::Order(order) => {
                 assert_eq!(
@@ -269,7 +269,10 @@ impl Model {
                 assert!(host.node.is_cordoned || !host.is_node);
                 let downtime = self.random.random_range(2..200);
                 for pod in self.pods.iter_mut().filter(|pod| pod.host == Some(index)) {
-                    assert_eq!(pod.app, AGENT, "the machine has pods");
+                    assert!(
+                        pod.app == AGENT || pod.ignores_cordon,
+                        "the machine has pods"
+                    );
                     pod.ready_at = self.now + downtime + self.random.random_range(1..100);
                 }
                 self.take_down(index, downtime);
@@ -337,7 +340,8 @@ impl Model {
             let target = pod
                 .pinned_to
                 .unwrap_or_else(|| self.random.random_range(3..self.hosts.len()));
-            if pod.host.is_none() && !self.hosts[target].node.is_cordoned {
+            let may_schedule = pod.ignores_cordon || !self.hosts[target].node.is_cordoned;
+            if pod.host.is_none() && may_schedule {
                 pod.host = Some(target);
                 pod.ready_at = self.now + self.random.random_range(1..100);
             }
@@ -427,18 +431,58 @@ fn the_plan_stops_at_a_machine_that_does_not_return() {
 #[test]
 fn a_failed_hook_stops_the_plan_until_it_is_resumed() {
     let mut model = Model::new(1, 5, Operation::Reboot, SETTINGS);
-    model.hosts[0].has_failing_hook = true;
+    model.hosts[0].hook = Some(RebootProgress::Failed("the hook failed".to_owned()));
     model.run_until(false, |model| {
         has_ended(model) && !model.plan.has_active_machines()
     });
     assert!(model.plan.summary().contains("the hook failed"));
     assert!(model.cordoned().is_empty() && model.boots() == [0; 8]);
 
-    model.hosts[0].has_failing_hook = false;
+    model.hosts[0].hook = None;
     model.plan.state = State::Running;
     model.plan.attempt += 1;
     model.run_until(false, has_ended);
     assert_eq!(model.boots(), [1; 8]);
+}
+
+#[test]
+fn a_machine_stays_cordoned_until_its_overdue_hook_ends() {
+    let mut model = Model::new(1, 5, Operation::Reboot, SETTINGS);
+    model.hosts[0].hook = Some(RebootProgress::RunningHook);
+    model.run_until(false, has_ended);
+    let later = model.now + 600;
+    model.run_until(false, |model| model.now >= later);
+    assert_eq!(model.cordoned(), [0].into());
+
+    model.hosts[0].reboot.progress = RebootProgress::Prepared;
+    model.run_until(false, |model| !model.plan.has_active_machines());
+    assert!(model.cordoned().is_empty());
+    assert_eq!(model.hosts[0].boots, 0);
+}
+
+#[test]
+fn a_machine_that_is_uncordoned_at_any_time_is_drained_again() {
+    for seed in 0..SEEDS {
+        let mut model = Model::new(seed, 5, Operation::Reboot, SETTINGS);
+        let phase = [Phase::RunningHook, Phase::Restarting][seed as usize % 2];
+        model.run_until(false, |model| model.plan.machines[3].phase == phase);
+        model.perform(Action::Uncordon("m003".to_owned()));
+        model.run_until(false, has_ended);
+        assert_eq!(model.boots(), [1; 8], "seed {seed}");
+    }
+}
+
+#[test]
+fn a_service_survives_replacements_that_ignore_the_cordon() {
+    for seed in 0..SEEDS {
+        let mut model = Model::new(seed, 5, Operation::Reboot, SETTINGS);
+        for pod in model.pods.iter_mut().filter(|pod| pod.app == WEB) {
+            pod.pinned_to = pod.host;
+            pod.ignores_cordon = true;
+        }
+        model.run_until(false, has_ended);
+        assert_eq!(model.boots(), [1; 8], "seed {seed}");
+    }
 }
 
 #[test]
