@@ -12,6 +12,7 @@ replicas|500|replicas --twice
 etcd|250|etcd --twice
 witness|200|witness --twice
 machines|200|machines --twice
+status|200|status --twice
 logic|96|logic --twice
 every-crash|6|logic --every-crash
 proxy|200|proxy --twice

@@ -3,7 +3,6 @@
 mod cluster_version;
 mod failure_tolerance;
 mod split_brain;
-mod zone_tolerance;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,8 +12,9 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::Value;
 use trireme_client::{Client, ListOptions};
-use trireme_daemon::Member;
 use trireme_daemon::decision::maintenance::State as PlanState;
+use trireme_daemon::decision::status as decision;
+use trireme_daemon::decision::zone_tolerance::ZoneTolerance;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
 
@@ -24,7 +24,6 @@ use crate::local_cluster::state::State;
 use crate::output::{Format, format_megabytes, table};
 use cluster_version::ClusterVersion;
 use failure_tolerance::FailureTolerance;
-use zone_tolerance::ZoneTolerance;
 
 /// Window over which CPU usage is measured.
 const USAGE_WINDOW: Duration = Duration::from_secs(1);
@@ -36,11 +35,10 @@ const NO_QUORUM: &str = "Quorum is lost: nothing can be read or written until mo
 const NO_LEADER: &str = "The cluster has no leader: nothing can be read or written. See the HEALTH column for each server's problem; a \
      server whose disk is completely full cannot vote.";
 
-/// The health message of a leader that has lost contact with a quorum.
-const LEADER_WITHOUT_QUORUM: &str = "a quorum of the servers does not respond";
-
 /// How long to wait for an election before reporting that there is no leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a read before reporting that the quorum is lost. It covers round trips between distant sites.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -213,7 +211,7 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
             let server = status.server.clone().unwrap_or_default();
             Server {
                 name: server.name,
-                witness: server.api_address == Member::WITNESS,
+                witness: decision::is_witness(status),
                 zone: status.zone.clone(),
                 address: server.api_address,
                 pid: (status.pid != 0).then_some(status.pid),
@@ -235,12 +233,13 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
         .collect();
     measure(&mut servers, state).await;
 
+    let quorum_tolerance = decision::failure_tolerance(&cluster.servers);
     let mut status = Status {
-        majority: has_quorum(&servers),
-        led: servers.iter().any(|server| server.role == "leader"),
+        majority: decision::has_quorum(&cluster.servers) || can_read(client).await,
+        led: decision::leader(&cluster.servers).is_some(),
         split_brain,
-        failure_tolerance: FailureTolerance::of(&servers, None),
-        zone_tolerance: ZoneTolerance::of(&servers),
+        failure_tolerance: FailureTolerance::of(quorum_tolerance, None),
+        zone_tolerance: ZoneTolerance::of(&cluster.servers),
         servers,
         nodes: Vec::new(),
         workloads: Vec::new(),
@@ -280,9 +279,19 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
             .iter()
             .any(|resource| resource == kinds::NODE.plural())
     {
-        status.failure_tolerance = FailureTolerance::of(&status.servers, Some(&status.nodes));
+        status.failure_tolerance = FailureTolerance::of(quorum_tolerance, Some(&status.nodes));
     }
     Ok(status)
+}
+
+/// Returns true if a linearizable read succeeds. A server that reaches few others can still have a quorum through the
+/// leader.
+async fn can_read(client: &Client) -> bool {
+    let reading = client.get(kinds::NAMESPACE, "", "default");
+    matches!(
+        tokio::time::timeout(QUORUM_TIMEOUT, reading).await,
+        Ok(Ok(_))
+    )
 }
 
 /// Lists all objects of a kind. If RBAC denies the request, records the kind in `forbidden` and returns an empty list.
@@ -341,25 +350,6 @@ async fn nodes(
         }
     });
     Ok(nodes.collect())
-}
-
-/// Returns true if more than half of the voters are reachable, unless the leader reports that it cannot reach them. A
-/// server can respond on its API port while its Raft port is partitioned.
-fn has_quorum(servers: &[Server]) -> bool {
-    // A deposed leader keeps its role until it learns of the new term.
-    let leaders = servers.iter().filter(|server| server.role == "leader");
-    let leader = leaders.max_by_key(|server| server.term);
-    if leader.is_some_and(|server| server.message.contains(LEADER_WITHOUT_QUORUM)) {
-        return false;
-    }
-    let voters = servers.iter().filter(|server| server.role != "learner");
-    let reachable = voters.clone().filter(|server| {
-        server.pid.is_some()
-            || server
-                .message
-                .contains(trireme_daemon::ONLY_RAFT_PORT_RESPONDS)
-    });
-    2 * reachable.count() > voters.count()
 }
 
 async fn workloads(client: &Client, forbidden: &mut Vec<String>) -> Result<Vec<Workload>> {

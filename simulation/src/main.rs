@@ -21,7 +21,7 @@
 //!
 //! [`replicas`] simulates Raft replicas without the API server. It adds damaged stores and their repair, process
 //! pauses, clock skew, distant servers and lasting faults, and has its own planted bugs. Its other suites cover the
-//! etcd API, two sites with a witness, and machine events.
+//! etcd API, two sites with a witness, machine events, and the claims of `trireme status`.
 //!
 //! [`logic`] simulates the state machine, all controllers and the scheduler without servers, at thousands of reconciles
 //! per second, with nodes that are partitioned or lose power. `trireme-controllers` has its own planted bugs.
@@ -185,6 +185,14 @@ enum Action {
         seeds: Seeds,
         /// Plant a known bug.
         #[arg(long, value_parser = Suite::Machines.planted_names().collect::<Vec<_>>())]
+        planted: Option<String>,
+    },
+    /// Try each claim of `trireme status`, from every server, under lasting faults.
+    Status {
+        #[command(flatten)]
+        seeds: Seeds,
+        /// Plant a known bug.
+        #[arg(long, value_parser = Suite::Status.planted_names().collect::<Vec<_>>())]
         planted: Option<String>,
     },
     /// Compare the state machine with a model, and run the scheduler and controllers to convergence, for one or more
@@ -424,6 +432,7 @@ fn main() -> anyhow::Result<()> {
         }
         Action::Etcd { seeds, planted } => seeds.run_replicas(Suite::Etcd, planted),
         Action::Replicas { seeds, planted } => seeds.run_replicas(Suite::Replicas, planted),
+        Action::Status { seeds, planted } => seeds.run_replicas(Suite::Status, planted),
         Action::Witness { seeds, planted } => seeds.run_replicas(Suite::Witness, planted),
         Action::Machines { seeds, planted } => seeds.run_replicas(Suite::Machines, planted),
         Action::Logic {

@@ -12,7 +12,7 @@
 //! After each of the first four phases, every server must become an intact voter without an operator. At no time may a
 //! server with a healthy store be quarantined.
 //!
-//! The suites [`etcd`], [`witness`] and [`machine_events`] have their own phases.
+//! The suites [`etcd`], [`witness`], [`status`] and [`machine_events`] have their own phases.
 
 mod capacity;
 mod client;
@@ -30,6 +30,8 @@ mod operator_events;
 mod plan;
 mod repair;
 mod server;
+mod status;
+mod status_server;
 mod transport;
 mod witness;
 mod world;
@@ -96,6 +98,7 @@ pub fn run(seed: u64, suite: Suite, bug: Option<&str>) -> anyhow::Result<Outcome
         Suite::Replicas => world.run_phases(),
         Suite::Etcd => world.run_etcd_phases(),
         Suite::Witness => world.run_witness_phases(),
+        Suite::Status => world.run_status_phases(),
         Suite::Machines => world.run_machine_phases(),
     };
     if result.is_err() && record.lock().violations.len() == 1 && !cluster.may_lose_writes.get() {

@@ -20,6 +20,9 @@ const CONTROLLER_BUGS: [(&str, &str); 4] = [
 /// The simulator must detect each deliberately injected (planted) proxy bug within this many random seeds.
 const PROXY_BUGS_WITHIN: &str = "20";
 
+/// The status simulation must detect each of its planted bugs within this many seeds.
+const STATUS_BUGS_WITHIN: &str = "60";
+
 /// The replica simulation must detect each of its planted bugs within this many seeds.
 const REPLICA_BUGS_WITHIN: &str = "40";
 /// The planted bugs of the replica simulation, each with a part of the violation that it must cause. A bug without such
@@ -131,6 +134,14 @@ fn every_planted_bug_of_machine_events_is_found_in_a_few_seeds() {
     }
 }
 
+#[test]
+fn every_planted_bug_of_the_status_is_found_in_a_few_seeds() {
+    for bug in ["links-unprobed", "stuck-server-healthy"] {
+        let (_, text) = find_planted("status", bug, STATUS_BUGS_WITHIN);
+        assert!(text.contains("falsely claims"), "{text}");
+    }
+}
+
 /// The command line that `--shrink` prints must reproduce the failure without any further arguments.
 #[test]
 fn a_failing_simulation_is_shrunk() {
@@ -158,7 +169,7 @@ fn a_failing_simulation_is_shrunk() {
 
 #[test]
 fn regression_seeds_pass() {
-    for kind in ["world", "replicas", "machines", "logic", "proxy"] {
+    for kind in ["world", "replicas", "machines", "status", "logic", "proxy"] {
         for seed in seeds(kind) {
             let output = simulation(kind, &["--seed", &seed]);
             assert!(output.status.success(), "{}", output_text(&output));

@@ -4,7 +4,7 @@
 
 use serde::Serialize;
 
-use super::{Node, Server};
+use super::Node;
 
 /// The part of a node's `kubeletVersion` that identifies release 0.1. Such a node uses only the servers that existed
 /// when it joined, and does not report which servers those are. Later releases track the members continuously.
@@ -24,17 +24,8 @@ pub struct FailureTolerance {
 }
 
 impl FailureTolerance {
-    /// Computes the failure tolerance. `nodes` is `None` if the nodes cannot be listed.
-    pub fn of(servers: &[Server], nodes: Option<&[Node]>) -> FailureTolerance {
-        let voters = servers.iter().filter(|server| server.role != "learner");
-        let healthy = voters.clone().filter(|server| server.healthy).count();
-        let with_api = voters
-            .clone()
-            .filter(|server| server.healthy && !server.witness)
-            .count();
-        let quorum = healthy
-            .saturating_sub(voters.count() / 2 + 1)
-            .min(with_api.saturating_sub(1));
+    /// Computes the failure tolerance from that of the quorum. `nodes` is `None` if the nodes cannot be listed.
+    pub fn of(quorum: usize, nodes: Option<&[Node]>) -> FailureTolerance {
         let ready = nodes.into_iter().flatten().filter(|node| node.ready);
         let fixed = ready
             .clone()
@@ -86,15 +77,6 @@ fn summarize(names: &[String]) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn servers(roles: &[(&str, bool)]) -> Vec<Server> {
-        let server = |(role, healthy): &(&str, bool)| Server {
-            role: (*role).to_owned(),
-            healthy: *healthy,
-            ..Server::default()
-        };
-        roles.iter().map(server).collect()
-    }
-
     fn node(release: &str, ready: bool) -> Node {
         Node {
             name: "n1".to_owned(),
@@ -105,21 +87,8 @@ mod tests {
     }
 
     #[test]
-    fn only_healthy_voters_count() {
-        let tolerance =
-            |roles: &[(&str, bool)]| FailureTolerance::of(&servers(roles), Some(&[])).servers;
-        let leader = ("leader", true);
-        let follower = ("follower", true);
-        assert_eq!(tolerance(&[leader]), Some(0));
-        assert_eq!(tolerance(&[leader, follower, follower]), Some(1));
-        assert_eq!(tolerance(&[leader, follower, ("learner", true)]), Some(0));
-        assert_eq!(tolerance(&[leader, follower, ("follower", false)]), Some(0));
-    }
-
-    #[test]
     fn tolerance_is_claimed_only_if_every_ready_node_can_fail_over() {
-        let three = servers(&[("leader", true), ("follower", true), ("follower", true)]);
-        let text = |nodes: Option<&[Node]>| FailureTolerance::of(&three, nodes).text();
+        let text = |nodes: Option<&[Node]>| FailureTolerance::of(1, nodes).text();
         let current = [node("0.2.0+abc", true), node("0.1.0", false)];
         assert_eq!(text(Some(&current)), "Tolerates 1 server failure");
         assert!(text(Some(&[node("0.1.0+abc", true)])).ends_with("upgrade n1"));

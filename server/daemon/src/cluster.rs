@@ -159,12 +159,18 @@ impl Cluster for ClusterService {
     ) -> Result<Response<StatusReply>, Status> {
         Permission::ServerStatus.require(&request).await?;
         let collector = StatusCollector {
-            local: &self.local_status,
             replica: &self.replica,
             peers: &self.peers,
         };
-        let only_this_server = request.into_inner().only_this_server;
-        Ok(Response::new(collector.collect(only_this_server).await))
+        let own = self.local_status.of(&self.replica);
+        let servers = match request.into_inner().only_this_server {
+            true => vec![own],
+            false => collector.collect(own).await,
+        };
+        Ok(Response::new(StatusReply {
+            servers,
+            answered_by: self.replica.id(),
+        }))
     }
 }
 

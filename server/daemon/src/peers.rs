@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tonic::{Code, Status};
 use trireme_client::{Client, ClientConfig, Dialer};
 use trireme_proto::raft::{MembershipView, RejoinReply, StageRequest};
@@ -11,6 +12,8 @@ use trireme_proto::v1::{
     AddServerReply, HeartbeatReply, MeshStatusReply, RemoveServerReply, Server, ServerStatus,
 };
 use trireme_raft::Member;
+
+use crate::status::ApiPorts;
 
 /// Maximum number of cached API clients for other servers. No cluster has this many servers.
 const MAX_PEERS: usize = 64;
@@ -23,6 +26,12 @@ pub struct Peers {
     tls: rustls::ClientConfig,
     dialer: Dialer,
     clients: Mutex<BTreeMap<String, Client>>,
+}
+
+impl ApiPorts for Peers {
+    fn status<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<ServerStatus, Status>> {
+        Box::pin(Peers::status(self, address))
+    }
 }
 
 impl Peers {

@@ -4,16 +4,16 @@ mod links;
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use prost::Message;
 use tokio::time::Instant;
-use trireme_proto::v1::{Server, ServerStatus, StatusReply};
+use trireme_proto::v1::{Server, ServerStatus};
 use trireme_raft::{Member, PeerState, Replica, ReplicaStatus, Role, replication_problem};
 
+use crate::decision::status::{ONLY_RAFT_PORT_RESPONDS, name};
 use crate::directory::{Directory, Identity};
 use crate::member_record::to_proto;
 use crate::options::ServerOptions;
-use crate::peers::Peers;
 use crate::set_aside;
 
 /// Timeout for fetching another server's status.
@@ -21,8 +21,6 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long to wait for another server's status before also querying its Raft port. A running server usually responds
 /// sooner, which saves the query.
 const RAFT_QUERY_DELAY: Duration = Duration::from_millis(250);
-/// Part of the health message of a server that cannot be asked for its status, but counts towards the quorum.
-pub const ONLY_RAFT_PORT_RESPONDS: &str = "its Raft port responds, but its API port does not";
 
 /// The reason that a server's own status is not available. The message becomes the server's health message.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +42,7 @@ enum Unavailable {
 }
 
 /// The source of a server's own status, in addition to the state of its replica.
-pub struct LocalStatus {
+pub(crate) struct LocalStatus {
     directory: Directory,
     identity: Identity,
     /// The binary's version and commit.
@@ -64,65 +62,76 @@ impl LocalStatus {
 
     /// Returns this server's status.
     pub fn of(&self, replica: &Replica) -> ServerStatus {
-        let status = replica.status();
-        let server = status.members.get(&status.id).map_or_else(
-            || Server {
-                id: status.id,
-                name: self.identity.name.clone(),
-                api_address: self.identity.api_address.clone(),
-                peer_address: self.identity.peer_address.clone(),
-            },
-            |member| to_proto(status.id, member),
-        );
-        let health = replica.health();
-        let message = match health.is_healthy() {
-            true => set_aside::warning(&self.directory).unwrap_or_else(|| health.message()),
-            false => health.message(),
-        };
-        let finalization = status.finalization;
+        let mut status = of_replica(replica);
+        status.server.get_or_insert_with(|| Server {
+            id: replica.id(),
+            name: self.identity.name.clone(),
+            api_address: self.identity.api_address.clone(),
+            peer_address: self.identity.peer_address.clone(),
+        });
+        if status.healthy {
+            status.message = set_aside::warning(&self.directory).unwrap_or_default();
+        }
         ServerStatus {
-            server: Some(server),
-            role: status.role.as_str().to_owned(),
-            term: status.term,
-            applied_index: status.applied_index,
-            last_log_index: status.last_log_index,
-            revision: status.revision,
-            healthy: health.is_healthy(),
-            message,
             pid: std::process::id(),
-            level: status.cluster_version,
-            greatest_level: status.max_cluster_version,
             program: self.version.clone(),
             zone: self.zone.clone(),
-            next_level: finalization.map_or(0, |pending| pending.version),
-            next_level_seconds: finalization.map_or(0, |pending| {
-                pending
-                    .at
-                    .saturating_duration_since(Instant::now())
-                    .as_secs()
-            }),
+            ..status
         }
     }
 }
 
+/// Returns the part of a server's status that its replica knows.
+pub fn of_replica(replica: &Replica) -> ServerStatus {
+    let status = replica.status();
+    let member = status.members.get(&status.id);
+    let health = replica.health();
+    let finalization = status.finalization;
+    ServerStatus {
+        server: member.map(|member| to_proto(status.id, member)),
+        role: status.role.as_str().to_owned(),
+        term: status.term,
+        applied_index: status.applied_index,
+        last_log_index: status.last_log_index,
+        revision: status.revision,
+        healthy: health.is_healthy(),
+        message: health.message(),
+        level: status.cluster_version,
+        greatest_level: status.max_cluster_version,
+        next_level: finalization.map_or(0, |pending| pending.version),
+        next_level_seconds: finalization.map_or(0, |pending| {
+            let remaining = pending.at.saturating_duration_since(Instant::now());
+            remaining.as_secs()
+        }),
+        ..ServerStatus::default()
+    }
+}
+
+/// The API ports of the other servers.
+pub trait ApiPorts: Sync {
+    /// Returns the status that the server at `address` reports for itself.
+    fn status<'a>(&'a self, address: &'a str)
+    -> BoxFuture<'a, Result<ServerStatus, tonic::Status>>;
+}
+
+/// Collects the statuses of all servers, as seen from the server of `replica`.
 pub struct StatusCollector<'a> {
-    pub local: &'a LocalStatus,
     pub replica: &'a Replica,
-    pub peers: &'a Peers,
+    pub peers: &'a dyn ApiPorts,
 }
 
 impl StatusCollector<'_> {
-    /// Returns the status of this server, or of all servers sorted by name. A server that is being repaired has several
-    /// IDs, but is listed once.
-    pub async fn collect(&self, only_this_server: bool) -> StatusReply {
-        let status = self.replica.status();
-        let mut servers = vec![self.local.of(self.replica)];
-        if !only_this_server {
+    /// Returns this server's status `own` and those of the other servers, sorted by name. A server that is being repaired
+    /// has several IDs, but is listed once.
+    pub fn collect(&self, own: ServerStatus) -> BoxFuture<'_, Vec<ServerStatus>> {
+        Box::pin(async move {
+            let status = self.replica.status();
             let own_ids = status.ids_of_server(status.id);
-            if let [id, _, ..] = own_ids[..] {
-                let message = std::mem::take(&mut servers[0].message);
-                servers[0] = unavailable(&status, id, message);
-            }
+            let mut servers = match own_ids[..] {
+                [id, _, ..] => vec![unavailable(&status, id, own.message)],
+                _ => vec![own],
+            };
+
             let is_listed = |id: &&u64| {
                 !own_ids.contains(id) && status.ids_of_server(**id).first() == Some(*id)
             };
@@ -132,13 +141,11 @@ impl StatusCollector<'_> {
                 links::probe(self.replica, status.members.keys().copied()),
             );
             servers.extend(others);
+
             links::confirm_and_mark(self.replica, broken_links, &mut servers).await;
             servers.sort_by(|one, other| name(one).cmp(name(other)));
-        }
-        StatusReply {
-            servers,
-            answered_by: status.id,
-        }
+            servers
+        })
     }
 
     async fn peer_status(&self, status: &ReplicaStatus, id: u64) -> ServerStatus {
@@ -237,8 +244,4 @@ fn unavailable(status: &ReplicaStatus, id: u64, message: String) -> ServerStatus
         message,
         ..ServerStatus::default()
     }
-}
-
-fn name(status: &ServerStatus) -> &str {
-    status.server.as_ref().map_or("", |server| &server.name)
 }

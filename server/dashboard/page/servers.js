@@ -32,8 +32,8 @@ export function quorum(servers) {
   const voters = servers.filter((it) => it.voter);
   const healthy = voters.filter((it) => it.healthy);
   const required = Math.floor(voters.length / 2) + 1;
-  // Only a reachable server reports a term.
-  if (voters.filter((it) => it.term).length < required) return ['bad', 'No quorum'];
+  // Only a reachable server reports a term. The leader may reach servers that this one does not.
+  if (voters.filter((it) => it.term).length < required) return ['bad', healthy.length ? 'Quorum is unknown' : 'No quorum'];
   // A deposed leader keeps its role until it learns of the new term.
   const [leader] = servers.filter((it) => it.role === 'leader').sort((a, b) => b.term - a.term);
   if (!leader) return ['bad', 'No leader'];

@@ -69,6 +69,8 @@ pub struct Cluster {
     pub may_lose_writes: Cell<bool>,
     /// The machines whose server has stopped because it has writes that the leader lacks.
     pub stopped_with_unique_writes: RefCell<BTreeSet<u64>>,
+    /// The machines whose API port a firewall closes to the other servers.
+    pub closed_api_ports: RefCell<BTreeSet<u64>>,
     pub clients_enabled: Cell<bool>,
     /// Number of client IDs that have been used.
     pub client_ids: Cell<u64>,
@@ -95,6 +97,7 @@ impl Cluster {
             exclusions: RefCell::default(),
             may_lose_writes: Cell::new(false),
             stopped_with_unique_writes: RefCell::default(),
+            closed_api_ports: RefCell::default(),
             clients_enabled: Cell::new(false),
             client_ids: Cell::new(0),
             unrepairable_exits: Cell::new(0),
@@ -213,7 +216,20 @@ impl Cluster {
         if self.member(machine).is_witness() {
             return None;
         }
-        let replica = self.machines.leader_replica()?;
+        self.on_server(machine, request)
+    }
+
+    /// Runs a request in a server's process. Returns `None` if that server is not running.
+    pub fn on_server<F>(
+        &self,
+        machine: u64,
+        request: impl FnOnce(Arc<Replica>) -> F,
+    ) -> Option<JoinHandle<F::Output>>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        let mut running = self.machines.running().into_iter();
+        let (_, replica) = running.find(|(running, _)| *running == machine)?;
         let runtime = self.runtimes.borrow().get(&machine)?.clone();
         Some(runtime.spawn(request(replica)))
     }

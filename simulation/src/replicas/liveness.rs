@@ -23,7 +23,7 @@ const INTERRUPTED_REMOVAL_PROBABILITY: f64 = 0.25;
 const SLOW_LINK_BYTES_PER_S: u64 = 16_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LastingFault {
+pub enum LastingFault {
     Crashed,
     PoweredOff,
     Paused,
@@ -50,7 +50,7 @@ impl LastingFault {
     }
 }
 
-const LASTING_FAULTS: [LastingFault; 9] = [
+pub const LASTING_FAULTS: [LastingFault; 9] = [
     Crashed,
     PoweredOff,
     Paused,
@@ -168,7 +168,7 @@ impl World {
         )
     }
 
-    fn inject_lasting(&mut self, fault: LastingFault, machine: u64, neighbor: u64) -> Checked {
+    pub fn inject_lasting(&mut self, fault: LastingFault, machine: u64, neighbor: u64) -> Checked {
         let host = name(machine);
         let message = format_args!("{host} stays {fault:?}");
         self.cluster.record.fault("lasting", message);

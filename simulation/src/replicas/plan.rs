@@ -37,6 +37,7 @@ pub enum Suite {
     Etcd,
     Witness,
     Machines,
+    Status,
 }
 
 impl Suite {
@@ -46,6 +47,7 @@ impl Suite {
             Suite::Etcd => "etcd",
             Suite::Witness => "witness",
             Suite::Machines => "machines",
+            Suite::Status => "status",
         }
     }
 
@@ -60,6 +62,10 @@ impl Suite {
                 ("views-ignored", Bug::ViewsIgnored),
                 ("clock-correction-ignored", Bug::ClockCorrectionIgnored),
             ],
+            Suite::Status => &[
+                ("links-unprobed", Bug::LinksUnprobed),
+                ("stuck-server-healthy", Bug::StuckServerHealthy),
+            ],
         }
     }
 
@@ -72,6 +78,7 @@ impl Suite {
             Suite::Replicas | Suite::Etcd => &[1, 3, 3, 3, 5, 5],
             Suite::Witness => &[3, 5],
             Suite::Machines => &[1, 2, 3, 3, 3, 4, 5, 5],
+            Suite::Status => &[3, 3, 4, 5, 5],
         }
     }
 }
@@ -129,6 +136,8 @@ pub enum Bug {
     ViewsIgnored,
     /// A server keeps the certificate that it has issued under a wrong clock.
     ClockCorrectionIgnored,
+    /// The status does not probe the links between the servers.
+    LinksUnprobed,
 }
 
 const BUGS: [(&str, Bug); 20] = [
@@ -185,6 +194,7 @@ impl Bug {
             | Bug::WitnessLeads
             | Bug::MountIgnored
             | Bug::ViewsIgnored
+            | Bug::LinksUnprobed
             | Bug::ClockCorrectionIgnored => return None,
         })
     }
@@ -244,7 +254,8 @@ pub struct Plan {
 impl Plan {
     pub fn choose(random: &mut ChaCha8Rng, suite: Suite, bug: Option<Bug>) -> Plan {
         let servers = *suite.server_counts().choose(random).unwrap_or(&3);
-        let witness = (suite == Suite::Witness).then(|| Witness {
+        let has_witness = suite == Suite::Witness || (suite == Suite::Status && random.random());
+        let witness = has_witness.then(|| Witness {
             machine: servers,
             rtt: Duration::from_millis(*WITNESS_RTTS_MS.choose(random).unwrap_or(&0)),
         });
@@ -304,6 +315,15 @@ impl Plan {
     pub fn is_witness(&self, machine: u64) -> bool {
         self.witness
             .is_some_and(|witness| witness.machine == machine)
+    }
+
+    /// Returns a machine's zone. The witness has its own, and the other servers are spread over the remaining ones.
+    pub fn zone(&self, machine: u64) -> String {
+        match self.witness {
+            Some(witness) if witness.machine == machine => "witness".to_owned(),
+            Some(_) => format!("site-{}", machine % 2),
+            None => format!("site-{}", machine % 3),
+        }
     }
 
     pub fn enable_fault_points(&self) {

@@ -20,7 +20,7 @@ use super::cluster::{Cluster, Report};
 use super::plan::{Bug, Suite};
 use super::repair::replace_store;
 use super::transport::Transport;
-use super::{client, etcd_server, monitor};
+use super::{client, etcd_server, monitor, status_server};
 use crate::disk::{Disk, EngineOpenError, SimulatedEngine};
 use crate::machine::{API_PORT, InstalledServer, name};
 use crate::record::Record;
@@ -163,6 +163,10 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
     }
     tokio::task::spawn_local(save_members(cluster.clone(), machine, replica.clone()));
     tokio::task::spawn_local(report_health(cluster.clone(), machine, replica.clone()));
+    if cluster.plan.suite == Suite::Status {
+        let serving = status_server::serve(cluster.clone(), machine, replica.clone());
+        tokio::task::spawn_local(serving);
+    }
     if replica.id() == 1 && !replica.is_initialized().await? {
         let members = (1..=cluster.plan.servers).map(|machine| (machine, cluster.member(machine)));
         replica.initialize(members.collect()).await?;

@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 use trireme_proto::v1::ServerStatus;
-use trireme_raft::{Member, Replica, Role};
+use trireme_raft::{Replica, Role};
 
+use crate::decision::status::is_witness;
 use crate::peer_query::{self, Query};
 
 /// A connection that one server cannot open to another's Raft port.
@@ -64,13 +65,9 @@ fn mark(mut links: BTreeSet<BrokenLink>, servers: &mut [ServerStatus]) {
         };
         // Blame the server with the most broken links, and rather a witness or a follower than the leader.
         let blame = |status: &&mut ServerStatus| {
-            let is_witness = status
-                .server
-                .as_ref()
-                .is_some_and(|server| server.api_address == Member::WITNESS);
             (
                 links_of(id(status)).count(),
-                is_witness,
+                is_witness(status),
                 status.role != Role::Leader.as_str(),
             )
         };

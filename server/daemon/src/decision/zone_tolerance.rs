@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use serde::Serialize;
+use trireme_proto::v1::ServerStatus;
 
-use super::Server;
+use super::status::{is_witness, name, voters};
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct ZoneTolerance {
@@ -16,10 +17,9 @@ pub struct ZoneTolerance {
 
 impl ZoneTolerance {
     /// Returns `None` if no server has a zone.
-    pub fn of(servers: &[Server]) -> Option<ZoneTolerance> {
-        let voters = servers.iter().filter(|server| server.role != "learner");
+    pub fn of(servers: &[ServerStatus]) -> Option<ZoneTolerance> {
         let (without_zone, with_zone): (Vec<_>, Vec<_>) =
-            voters.partition(|server| server.zone.is_empty());
+            voters(servers).partition(|server| server.zone.is_empty());
         if with_zone.is_empty() {
             return None;
         }
@@ -30,7 +30,7 @@ impl ZoneTolerance {
                 .filter(|server| server.zone != **zone && server.healthy)
                 .collect();
             let has_quorum = 2 * remaining.len() > with_zone.len();
-            let has_api = remaining.iter().any(|server| !server.witness);
+            let has_api = remaining.iter().any(|server| !is_witness(server));
             without_zone.is_empty() && !(has_quorum && has_api)
         };
         let zones: BTreeSet<&String> = with_zone.iter().map(|server| &server.zone).collect();
@@ -38,7 +38,7 @@ impl ZoneTolerance {
             critical_zones: zones.into_iter().filter(is_critical).cloned().collect(),
             servers_without_zone: without_zone
                 .iter()
-                .map(|server| server.name.clone())
+                .map(|server| name(server).to_owned())
                 .collect(),
         })
     }
@@ -63,19 +63,28 @@ impl ZoneTolerance {
 
 #[cfg(test)]
 mod tests {
+    use trireme_proto::v1::Server;
+    use trireme_raft::Member;
+
     use super::*;
 
     /// Returns the text for servers with these zones. The zone `w` holds witnesses, and an unhealthy server's zone
     /// ends with `!`.
     fn text(zones: &[&str]) -> Option<String> {
-        let servers = zones.iter().enumerate().map(|(index, zone)| Server {
-            name: format!("s{index}"),
+        let servers = zones.iter().enumerate().map(|(index, zone)| ServerStatus {
+            server: Some(Server {
+                name: format!("s{index}"),
+                api_address: match zone.starts_with('w') {
+                    true => Member::WITNESS.to_owned(),
+                    false => String::new(),
+                },
+                ..Server::default()
+            }),
             zone: zone.trim_end_matches('!').to_owned(),
-            witness: zone.starts_with('w'),
             healthy: !zone.ends_with('!'),
-            ..Server::default()
+            ..ServerStatus::default()
         });
-        let servers: Vec<Server> = servers.collect();
+        let servers: Vec<ServerStatus> = servers.collect();
         ZoneTolerance::of(&servers).map(|tolerance| tolerance.text())
     }
 
