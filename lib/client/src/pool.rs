@@ -41,8 +41,8 @@ pub(crate) enum Scope {
 
 pub(crate) struct Pool {
     pub configured: Vec<String>,
-    tls: Arc<rustls::ClientConfig>,
-    dialer: Dialer,
+    pub tls: Arc<rustls::ClientConfig>,
+    pub dialer: Dialer,
     pub known: watch::Sender<KnownServers>,
     /// The connection to a server that currently reports quorum, if the client has found one. Calls with
     /// [`Scope::Cluster`] try this connection first.

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 use trireme_atomic_file::{KnownServers, ServersFile};
@@ -39,6 +40,18 @@ impl Client {
             servers: Arc::new(servers),
             field_manager: config.field_manager.into(),
             node_topology_only: false,
+        })
+    }
+
+    /// Returns a client with the same credentials that uses only the server at `address`, on a connection of its own.
+    pub fn for_server(&self, address: &str, deadline: Duration) -> Result<Client, Error> {
+        let pool = &self.servers.pool;
+        Client::fixed(ClientConfig {
+            servers: vec![address.to_owned()],
+            tls: pool.tls.clone(),
+            field_manager: self.field_manager.to_string(),
+            deadline,
+            dialer: pool.dialer.clone(),
         })
     }
 

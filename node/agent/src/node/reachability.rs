@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
-use trireme_client::PatchType;
+use trireme_client::{Error, PatchType};
 use trireme_model::daemon::REACHABLE_SERVERS_ANNOTATION;
 use trireme_model::kinds;
 
@@ -22,11 +22,46 @@ use crate::context::NodeContext;
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 const MINORITY_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between the requests to a server that has responded to the last one. Each costs it a TLS handshake.
+const REQUEST_INTERVAL: Duration = Duration::from_secs(300);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the address that accepted a TCP connection to `address`, which may be a DNS name.
-async fn probe(address: &str) -> Option<SocketAddr> {
-    let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-    connected.ok()?.ok()?.peer_addr().ok()
+/// An address of the servers, which may be a DNS name.
+struct Target {
+    address: String,
+    responded_at: Option<Instant>,
+}
+
+impl Target {
+    fn new(address: String) -> Target {
+        Target {
+            address,
+            responded_at: None,
+        }
+    }
+
+    /// Returns the socket address of the server, if it is reachable.
+    async fn probe(&mut self, context: &NodeContext) -> Option<SocketAddr> {
+        let connecting = TcpStream::connect(&self.address);
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
+        let peer = connected.ok()?.ok()?.peer_addr().ok()?;
+
+        self.responded_at
+            .take_if(|at| at.elapsed() >= REQUEST_INTERVAL);
+        if self.responded_at.is_none() && self.responds(context).await {
+            self.responded_at = Some(Instant::now());
+        }
+        self.responded_at.map(|_| peer)
+    }
+
+    /// Fetches this Node, which takes several packets. A link that drops large packets still accepts connections.
+    async fn responds(&self, context: &NodeContext) -> bool {
+        let Ok(client) = context.client.for_server(&self.address, REQUEST_TIMEOUT) else {
+            return false;
+        };
+        let response = client.get_at(kinds::NODE, "", &context.config.name, "0");
+        matches!(response.await, Ok(_) | Err(Error::Status(_)))
+    }
 }
 
 /// Returns the annotation's value if only a minority of `members` is among the `reached` addresses.
@@ -42,10 +77,17 @@ pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) 
     let mut known = context.config.known_servers.subscribe();
     let mut node = context.node.clone();
     let reporting = async {
+        let mut targets: Vec<Target> = Vec::new();
         while node.wait_for(Option::is_some).await.is_ok() {
             let servers = known.borrow_and_update().clone();
             let addresses = servers.members.iter().chain(&servers.others);
-            let reached = join_all(addresses.map(|address| probe(address))).await;
+            if !addresses
+                .clone()
+                .eq(targets.iter().map(|target| &target.address))
+            {
+                targets = addresses.cloned().map(Target::new).collect();
+            }
+            let reached = join_all(targets.iter_mut().map(|target| target.probe(&context))).await;
             let reached = reached.iter().flatten().map(SocketAddr::to_string);
             let wanted = minority(&servers.members, &reached.collect());
             let current = node.borrow().as_ref().and_then(|node| {

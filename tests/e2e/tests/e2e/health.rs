@@ -95,10 +95,10 @@ fn all_sources_agree_through_quorum_loss_and_repair() -> Result<()> {
     cluster.down()
 }
 
-/// Runs `nft` in the network namespace of node-1.
-fn nft(cluster: &Cluster, script: &str) -> Result<()> {
-    let node = cluster.machine("node-1")?;
-    let namespace = node["namespace"].as_str().context("no namespace")?;
+/// Runs `nft` in the network namespace of a machine.
+fn nft(cluster: &Cluster, machine: &str, script: &str) -> Result<()> {
+    let machine = cluster.machine(machine)?;
+    let namespace = machine["namespace"].as_str().context("no namespace")?;
     let mut nsenter = Command::new("nsenter");
     nsenter.args([&format!("--net={namespace}"), "nft", script]);
     ensure!(nsenter.status()?.success(), "nft failed: {script}");
@@ -113,14 +113,16 @@ fn a_node_that_reaches_only_one_server_removes_the_failure_tolerance() -> Result
     let args = cluster.stop_machine("node-1", Signal::SIGTERM)?;
     nft(
         &cluster,
-        "add table ip firewall; add chain ip firewall out { type filter hook output priority 0; }",
+        "node-1",
+        "add table ip firewall; add chain ip firewall in { type filter hook input priority 0; }",
     )?;
-    for server in &SERVERS[1..] {
+    for (server, packets) in [(SERVERS[1], ""), (SERVERS[2], "ip length > 1200")] {
         let machine = cluster.machine(server)?;
         let address = machine["address"].as_str().context("no address")?;
         nft(
             &cluster,
-            &format!("add rule ip firewall out ip daddr {address} drop"),
+            "node-1",
+            &format!("add rule ip firewall in ip saddr {address} {packets} drop"),
         )?;
     }
 
@@ -137,7 +139,44 @@ fn a_node_that_reaches_only_one_server_removes_the_failure_tolerance() -> Result
         );
         Ok(())
     })?;
-    nft(&cluster, "delete table ip firewall")?;
+    nft(&cluster, "node-1", "delete table ip firewall")?;
     wait_until_all_healthy(&cluster)?;
+    cluster.down()
+}
+
+#[test]
+fn a_firewall_between_servers_removes_the_tolerance_but_not_the_quorum() -> Result<()> {
+    let cluster = Cluster::up(&["--servers", "3", "--nodes", "0"])?;
+    let address = |server| anyhow::Ok(cluster.machine(server)?["address"].to_string());
+    let from_second = format!("ip saddr {}", address("server-2")?);
+    let from_servers = format!("ip saddr {}-{}", address("server-1")?, address("server-3")?);
+    let large_packets = format!("{from_second} ip length > 1200");
+    let api_port = format!("{from_servers} tcp dport 6443");
+
+    for (servers, packets, message) in [
+        (&SERVERS[2..], large_packets, "cannot reach the Raft port"),
+        (&SERVERS[..], api_port, "its API port does not"),
+    ] {
+        wait_until_all_healthy(&cluster)?;
+        let firewall = format!(
+            "add table ip firewall; add chain ip firewall in {{ type filter hook input priority 0; }}; \
+             add rule ip firewall in {} drop",
+            packets.replace('"', "")
+        );
+        for server in servers {
+            nft(&cluster, server, &firewall)?;
+        }
+
+        eventually("the status reports the firewall", TIMEOUT, || {
+            let status = status(&cluster)?;
+            ensure!(status["majority"] == true, "{status}");
+            ensure!(status["failure_tolerance"]["servers"] == 0, "{status}");
+            ensure!(status["servers"].to_string().contains(message), "{status}");
+            Ok(())
+        })?;
+        for server in servers {
+            nft(&cluster, server, "delete table ip firewall")?;
+        }
+    }
     cluster.down()
 }
