@@ -57,7 +57,7 @@ enum Command {
         #[command(flatten)]
         location: Location,
         /// Data directory of the new server; must be empty or not exist
-        #[arg(long, default_value = crate::connect::SERVER_DIRECTORY)]
+        #[arg(long, default_value = crate::config_file::SERVER_DIRECTORY)]
         data: PathBuf,
         /// Name of the new server [default: the hostname]
         #[arg(long)]

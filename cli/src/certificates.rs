@@ -19,7 +19,7 @@ pub struct Options {
     #[command(subcommand)]
     action: Option<Action>,
     /// Data directory of a server, a node or `trireme up`
-    #[arg(long, global = true, default_value = crate::connect::SERVER_DIRECTORY)]
+    #[arg(long, global = true, default_value = crate::config_file::SERVER_DIRECTORY)]
     data: PathBuf,
     /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]

@@ -19,6 +19,9 @@ use serde_yaml_ng::{Mapping, Value};
 
 pub use unsupported::explain_unknown_flag;
 
+/// The data directories of a server and of a node, unless the key `data` names others.
+pub const SERVER_DIRECTORY: &str = "/var/lib/trireme/server";
+pub const NODE_DIRECTORY: &str = "/var/lib/trireme/node";
 pub const VARIABLE: &str = "TRIREME_CONFIG_FILE";
 const DEFAULT_PATH: &str = "/etc/trireme/config.yaml";
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -45,10 +48,47 @@ pub fn add_flag(program: Command) -> Command {
 /// Returns the arguments that the files add to a parsed command line.
 pub fn additional_arguments(program: &Command, matches: &ArgMatches) -> Result<Vec<OsString>> {
     let invocation = Invocation::innermost(program, matches)?;
-    let Ok(Some(path)) = invocation.matches.try_get_one::<PathBuf>("config") else {
-        return Ok(Vec::new());
+    let path = invocation.matches.try_get_one::<PathBuf>("config");
+    let path = path.ok().flatten();
+    let mut arguments = match path {
+        Some(path) => flag_arguments(program, &invocation, path)?,
+        None => Vec::new(),
     };
 
+    if let Some(role) = invocation.role_of_default_directory()
+        && !matches!(matches.subcommand_name(), Some("server" | "node"))
+        && let Some(directory) = data_directory(program, role, path)
+    {
+        arguments.extend(["--data".into(), directory.into()]);
+    }
+    Ok(arguments)
+}
+
+/// Returns the data directory of the server on this machine.
+pub fn server_directory() -> PathBuf {
+    let configured = data_directory(&crate::command(), Role::Server, None);
+    configured.unwrap_or_else(|| SERVER_DIRECTORY.into())
+}
+
+/// Returns the key `data` of a role. Commands that repair a machine must work even if the file is broken.
+fn data_directory(program: &Command, role: Role, path: Option<&PathBuf>) -> Option<PathBuf> {
+    let default = || std::env::var_os(VARIABLE).map_or(DEFAULT_PATH.into(), PathBuf::from);
+    let settings = Settings::load(program, &path.cloned().unwrap_or_else(default));
+    let settings = settings.inspect_err(|error| {
+        eprintln!("warning: assuming the default data directory: {error:#}");
+    });
+
+    let mut keys = settings.ok()?.of_role(role).into_iter();
+    let (_, arguments) = keys.find(|(key, _)| key == "data")?;
+    Some(arguments.last()?.strip_prefix("--data=")?.into())
+}
+
+/// Returns the arguments for a command that has the flag `--config`.
+fn flag_arguments(
+    program: &Command,
+    invocation: &Invocation,
+    path: &Path,
+) -> Result<Vec<OsString>> {
     let load = || Settings::load(program, path);
     let arguments_by_key = match invocation.command.get_name() {
         "server" => load()?.of_role(Role::Server),
@@ -100,6 +140,19 @@ impl<'a> Invocation<'a> {
         find_flag(self.command, key).is_some_and(|flag| self.sets(flag))
     }
 
+    /// Returns the role whose default data directory the command would use.
+    fn role_of_default_directory(&self) -> Option<Role> {
+        let directory = self.matches.try_get_one::<PathBuf>("data").ok()??;
+        if self.matches.value_source("data") != Some(ValueSource::DefaultValue) {
+            return None;
+        }
+        match directory.to_str()? {
+            SERVER_DIRECTORY => Some(Role::Server),
+            NODE_DIRECTORY => Some(Role::Node),
+            _ => None,
+        }
+    }
+
     /// Returns true if a backup command uses the S3 bucket. A command without the flag `--s3` always does.
     fn uses_bucket(&self) -> bool {
         find_flag(self.command, "s3").is_none_or(|flag| self.sets(flag))
@@ -128,7 +181,7 @@ impl<'a> Invocation<'a> {
 
 /// Returns the flag that a key of the file stands for.
 fn find_flag<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
-    if key == "config" {
+    if ["config", crate::maintenance::CHECK_FLAG].contains(&key) {
         return None;
     }
     command

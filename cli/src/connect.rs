@@ -15,13 +15,13 @@ use trireme_client::kubeconfig::{self, ClusterAccess, Kubeconfig};
 use trireme_client::{Client, ClientConfig};
 use trireme_daemon::KUBECONFIG_CONTEXT;
 
+use crate::config_file::server_directory;
 use crate::local_cluster::state::State;
 use crate::local_cluster::{self, API_PORT};
 use crate::local_path;
 
-/// Default data directories of `trireme up` and of a server.
+/// Default data directory of `trireme up`.
 const UP_DIRECTORY: &str = "/var/lib/trireme/up";
-pub const SERVER_DIRECTORY: &str = "/var/lib/trireme/server";
 const FIELD_MANAGER: &str = "trireme";
 
 #[derive(Args, Debug, Clone, Default)]
@@ -48,12 +48,12 @@ struct Environment {
 }
 
 impl Environment {
-    fn from_process(directories: [&str; 2]) -> Environment {
+    fn from_process(directories: [PathBuf; 2]) -> Environment {
         Environment {
             kubeconfig: std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()),
             home: std::env::home_dir(),
             in_cluster: kubeconfig::in_cluster,
-            directories: directories.map(PathBuf::from).to_vec(),
+            directories: directories.into(),
         }
     }
 
@@ -71,13 +71,19 @@ impl ClusterFlags {
     /// Selects the cluster to act on, based on the flags and the environment. Call this once per command, so that every
     /// request goes to the same cluster.
     pub fn connect(&self) -> Result<Connection> {
-        self.connect_in(&Environment::from_process([UP_DIRECTORY, SERVER_DIRECTORY]))
+        self.connect_in(&Environment::from_process([
+            UP_DIRECTORY.into(),
+            server_directory(),
+        ]))
     }
 
     /// Like [`connect`](Self::connect), but if this machine runs both a server and a `trireme up` cluster, the server
     /// takes precedence.
     pub fn connect_preferring_server(&self) -> Result<Connection> {
-        self.connect_in(&Environment::from_process([SERVER_DIRECTORY, UP_DIRECTORY]))
+        self.connect_in(&Environment::from_process([
+            server_directory(),
+            UP_DIRECTORY.into(),
+        ]))
     }
 
     fn connect_in(&self, environment: &Environment) -> Result<Connection> {

@@ -11,7 +11,7 @@ use crate::store::print_losses;
 #[derive(Args, Debug)]
 pub struct Options {
     /// Data directory of a stopped server
-    #[arg(long, default_value = crate::connect::SERVER_DIRECTORY)]
+    #[arg(long, default_value = crate::config_file::SERVER_DIRECTORY)]
     data: PathBuf,
     /// Make this server the only member. Only use this if quorum can never be restored. Without this flag, nothing is
     /// changed

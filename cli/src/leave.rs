@@ -59,7 +59,7 @@ const VOLUME_PREFIX: &str = "pvc-";
 #[derive(Args, Debug)]
 pub struct Options {
     /// Data directory of the node
-    #[arg(long, default_value = "/var/lib/trireme/node")]
+    #[arg(long, default_value = crate::config_file::NODE_DIRECTORY)]
     data: PathBuf,
     /// The --cgroup-root that was passed to `trireme node` [default: the one that the node last used]
     #[arg(long)]

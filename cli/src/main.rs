@@ -156,9 +156,9 @@ enum Command {
 
 /// Returns the command-line parser.
 fn command() -> clap::Command {
-    local_path::reject_urls(examples::attach(
+    local_path::reject_urls(examples::attach(maintenance::add_check_flag(
         config_file::add_flag(Arguments::command()),
-    ))
+    )))
 }
 
 /// Parses the command line together with the configuration file.
@@ -175,6 +175,9 @@ fn parse() -> Result<Arguments> {
     if let Some((name @ ("server" | "node"), flags)) = matches.subcommand()
         && let Some(daemon) = program.find_subcommand(name)
     {
+        if flags.get_flag(maintenance::CHECK_FLAG) {
+            std::process::exit(0);
+        }
         maintenance::initialize(daemon, flags);
     }
     Ok(Arguments::from_arg_matches(&matches)

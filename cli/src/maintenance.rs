@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use clap::{Arg, ArgMatches};
+use clap::{Arg, ArgAction, ArgMatches};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Map, Value, json};
@@ -23,6 +23,8 @@ const MAX_LOG_BYTES: usize = 256 << 10;
 const RESTART_DELAY: Duration = Duration::from_millis(200);
 /// `EX_TEMPFAIL`, on which systemd restarts the service.
 const RESTART_EXIT_CODE: i32 = 75;
+pub const CHECK_FLAG: &str = "check-configuration";
+const RELEASES_WITHOUT_CHECK: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
 /// How this process was started.
 struct Process {
@@ -144,7 +146,7 @@ impl Process {
     }
 }
 
-/// Runs `program --version`, unless `program` is the file that this process runs.
+/// Runs `program --version` and checks the configuration, unless `program` is the file that this process runs.
 fn version_if_replaced(program: &Path) -> io::Result<Option<String>> {
     if program.metadata()?.ino() == std::fs::metadata("/proc/self/exe")?.ino() {
         return Ok(None);
@@ -157,7 +159,39 @@ fn version_if_replaced(program: &Path) -> io::Result<Option<String>> {
         let message = format!("{}: {}", output.status, stderr.trim());
         return Err(io::Error::other(message));
     };
+    if !RELEASES_WITHOUT_CHECK
+        .iter()
+        .any(|release| version.starts_with(release))
+    {
+        check_configuration(program)?;
+    }
     Ok(Some(version.to_owned()))
+}
+
+/// Fails if `program` rejects this process's flags or the configuration file.
+fn check_configuration(program: &Path) -> io::Result<()> {
+    let output = Command::new(program)
+        .args(std::env::args_os().skip(1))
+        .arg(format!("--{CHECK_FLAG}"))
+        .output()?;
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(
+            String::from_utf8_lossy(&output.stderr).trim(),
+        )),
+    }
+}
+
+/// Adds the hidden flag with which a daemon exits as soon as it has parsed its flags and its configuration file.
+pub fn add_check_flag(program: clap::Command) -> clap::Command {
+    let flag = Arg::new(CHECK_FLAG)
+        .long(CHECK_FLAG)
+        .action(ArgAction::SetTrue)
+        .hide(true);
+    program.mut_subcommands(|command| match command.get_name() {
+        "server" | "node" => command.arg(flag.clone()),
+        _ => command,
+    })
 }
 
 /// Starts a graceful shutdown, after which [`restart_if_requested`] runs the installed binary.

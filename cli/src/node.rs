@@ -23,6 +23,7 @@ use trireme_daemon::Directory;
 use trireme_image::{CredentialProviders, Registries};
 use trireme_secret::Secret;
 
+use crate::config_file::NODE_DIRECTORY;
 use crate::hello;
 use crate::host::{self, check_address, host_name};
 use crate::join::{read_token, server_address, warn_about_foreign_token};
@@ -32,8 +33,6 @@ use crate::notify;
 use crate::shim;
 use join::Applicant;
 use renewal::{Renewal, TokenSource};
-
-const DEFAULT_DATA: &str = "/var/lib/trireme/node";
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -54,7 +53,7 @@ pub struct Options {
     #[arg(long, value_delimiter = ',')]
     address: Vec<IpAddr>,
     /// Data directory for pods, images and credentials
-    #[arg(long, default_value = DEFAULT_DATA)]
+    #[arg(long, default_value = NODE_DIRECTORY)]
     data: PathBuf,
     /// Directory of static pod manifests, one pod per file. Static pods run even if no server is reachable [default:
     /// `manifests` in the data directory]
@@ -295,7 +294,7 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
     config.has_standby = true;
     // Nodes that share a machine have their own cgroup root and their own data directory.
     config.owns_kubelet_directory =
-        options.cgroup_root.is_none() || options.data == Path::new(DEFAULT_DATA);
+        options.cgroup_root.is_none() || options.data == Path::new(NODE_DIRECTORY);
     if let Some(root) = options.cgroup_root {
         if !root.starts_with('/') {
             bail!(

@@ -39,7 +39,7 @@ enum Command {
     /// Print the encryption key that is needed to restore a backup saved with --without-key; run this on a server
     Key {
         /// Data directory of the server
-        #[arg(long, default_value = crate::connect::SERVER_DIRECTORY)]
+        #[arg(long, default_value = crate::config_file::SERVER_DIRECTORY)]
         data: PathBuf,
     },
 }

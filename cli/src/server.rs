@@ -82,7 +82,7 @@ pub struct Options {
     #[arg(long, value_name = "BYTES")]
     pod_mtu: Option<u16>,
     /// Data directory for state and credentials
-    #[arg(long, default_value = crate::connect::SERVER_DIRECTORY)]
+    #[arg(long, default_value = crate::config_file::SERVER_DIRECTORY)]
     data: PathBuf,
     /// Port for the Kubernetes and gRPC APIs [default: 6443]
     #[arg(long)]

@@ -13,7 +13,7 @@ use crate::output::{Format, format_megabytes};
 #[derive(Args, Debug)]
 pub struct Options {
     /// Data directory of the server
-    #[arg(long, global = true, default_value = crate::connect::SERVER_DIRECTORY)]
+    #[arg(long, global = true, default_value = crate::config_file::SERVER_DIRECTORY)]
     data: PathBuf,
     #[command(subcommand)]
     command: Command,

@@ -12,7 +12,8 @@ use trireme_daemon::Directory;
 use trireme_daemon::token::{self, NAMESPACE, SECRET_TYPE, TokenRestrictions, TokenScope};
 use trireme_model::{kinds, meta};
 
-use crate::connect::{ClusterFlags, SERVER_DIRECTORY};
+use crate::config_file::server_directory;
+use crate::connect::ClusterFlags;
 use crate::local_cluster::state::State;
 use crate::output::Format;
 
@@ -71,7 +72,7 @@ pub async fn run(options: Options) -> Result<()> {
                  --context; use `trireme token create` for another cluster"
             );
         }
-        return print(cluster.data.unwrap_or_else(|| SERVER_DIRECTORY.into())).await;
+        return print(cluster.data.unwrap_or_else(server_directory)).await;
     };
 
     let connection = cluster.connect_preferring_server()?;

@@ -7,7 +7,8 @@ use anyhow::{Context, Result};
 use trireme_client::JoinToken;
 use trireme_daemon::Identity;
 
-use crate::connect::{ClusterFlags, SERVER_DIRECTORY};
+use crate::config_file::SERVER_DIRECTORY;
+use crate::connect::ClusterFlags;
 
 /// Returns the API address of the server in the default data directory, if it has the node's address.
 pub(super) fn address(node_address: IpAddr) -> Option<String> {
