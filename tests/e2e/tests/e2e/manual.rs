@@ -2,6 +2,8 @@
 //! machines that run systemd, and executes the manual's commands in order. It then advances the machines' clocks by
 //! years to test certificate renewal.
 
+mod recovery;
+
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
@@ -221,7 +223,7 @@ fn run_manual(runner: &mut ManualRunner) -> Result<()> {
 
     let backups = read("operations/backup-and-disaster-recovery.md")?;
     runner.run_blocks(&backups.section("Take a backup")?)?;
-    check_recovery_procedures(runner, &read("operations/recovery.md")?)?;
+    recovery::check_procedures(runner, &read("operations/recovery.md")?)?;
 
     // Only one server was restored from the backup, so join the other two servers again. Then advance the clock past
     // the one-year certificate lifetime to test renewal.
@@ -302,98 +304,20 @@ fn check_purge(runner: &mut ManualRunner, installation: &Block) -> Result<()> {
     runner.wait_until_healthy("the reinstalled node is ready", 3)
 }
 
-/// Runs every procedure of the recovery page. Afterwards, s1 is the only server, and s2 and s3 are powered off.
-fn check_recovery_procedures(runner: &mut ManualRunner, page: &Page) -> Result<()> {
-    let run = |runner: &mut ManualRunner, section: &str, servers: usize| {
-        runner.run_blocks(&page.section(section)?)?;
-        runner.wait_until_healthy(
-            &format!("the cluster is healthy after {section:?}"),
-            servers,
-        )
-    };
-
-    runner.rack.cut_power("s3")?;
-    runner.rack.replace_disk("s3")?;
-    runner.rack.power_on("s3")?;
-    run(runner, "Replace a server", 3)?;
-    runner.rack.run("s1", "trireme member remove s2")?;
-    runner.rack.run(
-        "s2",
-        "sed -i 's/^OPTIONS=\"/&--zone b /' /etc/default/trireme-server",
-    )?;
-    run(runner, "Rejoin a server", 3)?;
-    let status = runner.rack.run("s1", "trireme status --output json")?;
-    ensure!(status.contains(r#""zone": "b""#), "{status}");
-
-    runner.run_blocks(&page.section("Rename a machine")?)?;
-    rejoin(runner, page, "s3", "server")?;
-    run(runner, "Change a server's address", 3)?;
-    eventually(
-        "the membership has the new name and address",
-        TIMEOUT,
-        || {
-            let members = runner.rack.run("s1", "trireme member list")?;
-            ensure!(
-                members.contains("rack-b-1") && members.contains("192.0.2.32"),
-                "{members}"
-            );
-            Ok(())
-        },
-    )?;
-
-    check_witness_rejoins(runner, page)?;
-
-    runner.rack.cut_power("s2")?;
-    runner.rack.cut_power("s3")?;
-    run(runner, "Recover from quorum loss", 1)?;
-    let undo = "systemctl stop trireme-server; trireme store set-aside; \
-        trireme server --bootstrap --address 192.0.2.11 2>&1 | grep 'trireme store reinstate 1'; \
-        trireme store reinstate 1; systemctl start trireme-server";
-    runner.rack.run("s1", undo)?;
-    runner.wait_until_healthy("the reinstated server has its node", 1)?;
-    let copy = "systemctl stop trireme-server; cp -a /var/lib/trireme/server /var/lib/trireme/copy; \
-        systemctl start trireme-server";
-    runner.rack.run("s1", copy)?;
-    run(runner, "Restore a copy of a single server", 1)?;
-    run(runner, "Stores that were set aside", 1)?;
-    run(runner, "Recover from a damaged store", 1)?;
-    run(runner, "Restore a backup", 1)
-}
-
-/// Runs the procedure "Rejoin a server" on `machine`, with a token for `role`.
-fn rejoin(runner: &mut ManualRunner, page: &Page, machine: &str, role: &str) -> Result<()> {
-    let mut blocks = page.section("Rejoin a server")?;
-    blocks[0].script = blocks[0]
-        .script
-        .replace("--for server", &format!("--for {role}"));
-    blocks[1].machines = vec![machine.to_owned()];
-    runner.run_blocks(&blocks)?;
-    runner.wait_until_healthy(&format!("{machine} has rejoined"), 3)
-}
-
-/// Makes s3 a witness, and checks that it is still one without keys after it has rejoined.
-fn check_witness_rejoins(runner: &mut ManualRunner, page: &Page) -> Result<()> {
-    runner.rack.run(
-        "s3",
-        "sed -i 's/^OPTIONS=\"/&--witness /' /etc/default/trireme-server",
-    )?;
-    for _ in 0..2 {
-        runner.rack.run("s1", "trireme member remove rack-b-1")?;
-        rejoin(runner, page, "s3", "witness")?;
-        runner
-            .rack
-            .run("s3", "test ! -e /var/lib/trireme/server/tls/ca-key.pem")?;
-    }
-    Ok(())
-}
-
 fn check_upgrade_command(runner: &mut ManualRunner, page: &Page) -> Result<()> {
     let blocks = page.section("Drive an upgrade with one command")?;
     runner.run_block(&blocks[0])?;
+    let typo = "echo 'misspelled: 1' > /etc/trireme/config.yaml";
+    runner.rack.run("s2", typo)?;
+    runner.rack.run(
+        "s1",
+        "trireme upgrade 2>&1 | grep 'nothing was restarted.*misspelled'",
+    )?;
+    runner.rack.run("s2", "rm /etc/trireme/config.yaml")?;
+
     // The node cannot start again, so the upgrade must stop there.
-    runner
-        .rack
-        .run("n1", "echo 'misspelled: 1' > /etc/trireme/config.yaml")?;
+    let typo = "echo 'TRIREME_CONFIG_FILE=/misspelled' >> /etc/default/trireme-node";
+    runner.rack.run("n1", typo)?;
     let output = runner.rack.run(
         "s1",
         "! trireme upgrade --settle-seconds 1 --timeout-seconds 20 2>&1",
@@ -402,7 +326,7 @@ fn check_upgrade_command(runner: &mut ManualRunner, page: &Page) -> Result<()> {
         output.contains("[3/4] server/") && output.contains("stopped at node/n1"),
         "{output}"
     );
-    runner.rack.run("n1", "journalctl -u trireme-node | grep -q misspelled; rm /etc/trireme/config.yaml; systemctl start trireme-node")?;
+    runner.rack.run("n1", "journalctl -u trireme-node | grep -q misspelled; sed -i /misspelled/d /etc/default/trireme-node; systemctl start trireme-node")?;
     runner.wait_until_healthy("the node is back", 3)?;
     runner.rack.run("n1", &blocks[0].script)?;
     let output = runner.run_block(&blocks[1])?;
