@@ -1,12 +1,13 @@
-//! Checks what `trireme status` and the health metrics claim during a fault, by trying it.
+//! Checks the claims of `trireme status`, `trireme check`, the health metrics and the alerts during a fault, by trying them.
 
-use std::io::Read;
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+mod commands;
+mod monitoring;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, bail, ensure};
 use e2e::eventually;
-use e2e::process::ChildGuard;
 use http::Method;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -18,98 +19,74 @@ use crate::cluster::Machines;
 use crate::workload::Verdict;
 
 pub const NAME: &str = "status";
-/// A server that takes longer to respond makes no claim.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time within which a claim must come true. It allows for several elections.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 const PROBE_PATH: &str = "/api/v1/namespaces/default";
 
+/// The state of the cluster while the claims are tried.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Situation {
+    /// There is no fault, so every alarm is false.
+    NoFault,
+    /// The losses that are claimed to be tolerated are inflicted in addition to the fault.
+    Fault,
+    /// A machine event or a damaged file, which is judged by how the cluster responds to it alone.
+    IsolatedFault,
+}
+
+/// A statement that can be tried. The claims are tried in this order.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Claim {
+    /// Something is wrong, as the text describes.
+    Alarm(String),
+    AcceptsWrites,
+    Healthy(String),
+    RejectsWrites(String),
+    NodeReady(String),
+    ToleratesLoss {
+        /// The leader is lost last, so that its election does not overlap with another loss.
+        includes_leader: bool,
+        servers: BTreeSet<String>,
+    },
+}
+
+/// Claims, each with the commands, metrics and alerts that make it.
+#[derive(Default)]
+struct Claims(BTreeMap<Claim, BTreeSet<String>>);
+
+impl Claims {
+    fn add(&mut self, source: &str, claim: Claim) {
+        self.0.entry(claim).or_default().insert(source.to_owned());
+    }
+}
+
 struct Checker<'a> {
     runtime: &'a Runtime,
     machines: &'a Machines,
     servers: &'a [Server],
+    situation: Situation,
+    timeout: Duration,
 }
 
-/// Asks every server that responds for the cluster's status, and tries each claim. If `may_inflict_loss` is true and a
-/// server claims that a failure is tolerated, the leader is paused.
+/// Collects the claims that every server makes within `timeout`, and tries them.
 pub fn check(
     runtime: &Runtime,
     machines: &Machines,
     servers: &[Server],
-    may_inflict_loss: bool,
+    situation: Situation,
+    timeout: Duration,
 ) -> Verdict {
     let checker = Checker {
         runtime,
         machines,
         servers,
+        situation,
+        timeout,
     };
-    let statuses = checker.statuses();
-    let mut false_claims = Vec::new();
-    let mut tried = 0;
-    let mut verify = |claim: &Claim| {
-        tried += 1;
-        let Err(error) = checker.try_claim(claim) else {
-            return;
-        };
-        // A claim that is withdrawn in the meantime was only late.
-        for (source, _) in checker
-            .statuses()
-            .iter()
-            .filter(|(_, status)| Claim::all(status).contains(claim))
-        {
-            false_claims.push(format!("{source} claims {claim:?}, but {error:#}"));
-        }
-    };
-
-    let mut claims: Vec<Claim> = statuses
-        .iter()
-        .flat_map(|(_, status)| Claim::all(status))
-        .collect();
-    claims.retain(|claim| may_inflict_loss || !matches!(claim, Claim::ToleratesLossOf(_)));
-    claims.sort();
-    claims.dedup();
-    claims.iter().for_each(&mut verify);
-    match false_claims.is_empty() {
-        true => Verdict::Valid(format!(
-            "{tried} claims of {} servers are true",
-            statuses.len()
-        )),
-        false => Verdict::Invalid(format!(
-            "{} false claims: {}",
-            false_claims.len(),
-            false_claims.join("; ")
-        )),
-    }
-}
-
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Claim {
-    AcceptsWrites,
-    Healthy(String),
-    ToleratesLossOf(String),
-}
-
-impl Claim {
-    fn all(status: &Value) -> Vec<Claim> {
-        let servers = status["servers"].as_array().into_iter().flatten();
-        let name = |server: &Value| server["name"].as_str().unwrap_or_default().to_owned();
-        let healthy =
-            servers.filter(|server| server["healthy"] == true && server["witness"] != true);
-        let mut claims: Vec<Claim> = healthy.clone().map(name).map(Claim::Healthy).collect();
-        if status["majority"] == true && status["led"] == true {
-            claims.push(Claim::AcceptsWrites);
-        }
-        if status["failure_tolerance"]["servers"].as_u64() >= Some(1) {
-            claims.extend(
-                healthy
-                    .filter(|server| server["role"] == "leader")
-                    .map(name)
-                    .map(Claim::ToleratesLossOf),
-            );
-        }
-        claims
-    }
+    checker
+        .run()
+        .unwrap_or_else(|error| Verdict::Unknown(format!("{error:#}")))
 }
 
 /// A process that is suspended until this value is dropped.
@@ -122,6 +99,123 @@ impl Drop for Paused {
 }
 
 impl Checker<'_> {
+    fn run(&self) -> Result<Verdict> {
+        let claims = self.collect()?;
+        let mut tried = 0;
+        let mut false_claims = Vec::new();
+        for (claim, sources) in claims.0.iter().filter(|(claim, _)| self.can_try(claim)) {
+            tried += sources.len();
+            let Err(error) = self.try_claim(claim) else {
+                continue;
+            };
+
+            // A claim that is withdrawn in the meantime was only late.
+            let repeated = self.collect()?.0.remove(claim).unwrap_or_default();
+            if self.try_claim(claim).is_err() {
+                let describe = |source| format!("{source} claims {claim:?}, but {error:#}");
+                false_claims.extend(repeated.intersection(sources).map(describe));
+            }
+        }
+
+        Ok(match false_claims.len() {
+            0 => Verdict::Valid(format!("{tried} claims are true")),
+            count => Verdict::Invalid(format!(
+                "{count} of {tried} claims are false: {}",
+                false_claims.join("; ")
+            )),
+        })
+    }
+
+    fn collect(&self) -> Result<Claims> {
+        let is_live = |server: &&Server| self.request(server, Method::GET, "/livez", None).is_ok();
+        let live: Vec<&Server> = self.servers.iter().filter(is_live).collect();
+
+        let mut claims = Claims::default();
+        commands::collect(self.machines, &live, self.timeout, &mut claims)?;
+        monitoring::collect(self.runtime, &live, &mut claims)?;
+        Ok(claims)
+    }
+
+    fn can_try(&self, claim: &Claim) -> bool {
+        match claim {
+            Claim::Alarm(_) => self.situation == Situation::NoFault,
+            Claim::ToleratesLoss { .. } => self.situation != Situation::IsolatedFault,
+            // A machine event can give a server another name.
+            Claim::Healthy(name) | Claim::RejectsWrites(name) => self.server(name).is_ok(),
+            Claim::AcceptsWrites | Claim::NodeReady(_) => true,
+        }
+    }
+
+    fn try_claim(&self, claim: &Claim) -> Result<()> {
+        let soon =
+            |what, probe: &dyn Fn() -> Result<()>| eventually(what, CLAIM_TIMEOUT, probe).map(drop);
+        match claim {
+            Claim::Alarm(_) => bail!("there is no fault"),
+            Claim::AcceptsWrites => soon("a write succeeds", &|| {
+                self.on_any_server(&BTreeSet::new(), |server| self.write(server))
+            }),
+            Claim::Healthy(name) => soon("it accepts a write and is ready", &|| {
+                self.write(self.server(name)?)?;
+                self.request(self.server(name)?, Method::GET, "/readyz", None)
+            }),
+            Claim::RejectsWrites(name) => match self.write(self.server(name)?) {
+                Ok(()) => bail!("it accepts a write"),
+                Err(_) => Ok(()),
+            },
+            Claim::NodeReady(name) => soon("the node responds", &|| {
+                let path = format!("/api/v1/nodes/{name}/proxy/healthz");
+                let ask = |server: &Server| self.request(server, Method::GET, &path, None);
+                self.on_any_server(&BTreeSet::new(), ask)
+            }),
+            Claim::ToleratesLoss { servers, .. } => {
+                let _paused = self.pause(servers)?;
+                soon("a write succeeds without them", &|| {
+                    self.on_any_server(servers, |server| self.write(server))
+                })
+            }
+        }
+    }
+
+    fn server(&self, name: &str) -> Result<&Server> {
+        let server = self.servers.iter().find(|server| server.name == name);
+        server.ok_or_else(|| anyhow!("no server is named {name}"))
+    }
+
+    /// Suspends those of the servers that are running.
+    fn pause(&self, servers: &BTreeSet<String>) -> Result<Vec<Paused>> {
+        let mut paused = Vec::new();
+        for name in servers {
+            if self.machines.arguments(name).is_some() {
+                let pid = Pid::from_raw(self.machines.cluster.pid_of(name)?);
+                kill(pid, Signal::SIGSTOP)?;
+                paused.push(Paused(pid));
+            }
+        }
+        Ok(paused)
+    }
+
+    fn on_any_server(
+        &self,
+        excluded: &BTreeSet<String>,
+        request: impl Fn(&Server) -> Result<()>,
+    ) -> Result<()> {
+        let mut others = self
+            .servers
+            .iter()
+            .filter(|server| !excluded.contains(&server.name));
+        ensure!(
+            others.any(|server| request(server).is_ok()),
+            "the request fails on every server"
+        );
+        Ok(())
+    }
+
+    fn write(&self, server: &Server) -> Result<()> {
+        let patch =
+            json!({"metadata": {"annotations": {"jepsen": rand::random::<u64>().to_string()}}});
+        self.request(server, Method::PATCH, PROBE_PATH, Some(&patch))
+    }
+
     /// Sends a request, and fails unless it succeeds in time.
     fn request(
         &self,
@@ -139,104 +233,4 @@ impl Checker<'_> {
         ensure!(response.is_ok(), "{}", response.error_message());
         Ok(())
     }
-
-    fn write(&self, server: &Server) -> Result<()> {
-        let patch =
-            json!({"metadata": {"annotations": {"jepsen": rand::random::<u64>().to_string()}}});
-        self.request(server, Method::PATCH, PROBE_PATH, Some(&patch))
-    }
-
-    /// Returns the JSON status of each server that responds.
-    fn statuses(&self) -> Vec<(&str, Value)> {
-        let responding = self
-            .servers
-            .iter()
-            .filter(|server| self.request(server, Method::GET, "/livez", None).is_ok());
-        let running: Vec<_> = responding
-            .filter_map(|server| Some((server, self.start_status(server).ok()?)))
-            .collect();
-        let deadline = Instant::now() + STATUS_TIMEOUT;
-        let outputs = running.into_iter().map(|(server, command)| {
-            Some((server.name.as_str(), read_status(command, deadline).ok()?))
-        });
-        outputs.flatten().collect()
-    }
-
-    fn start_status(&self, server: &Server) -> Result<ChildGuard> {
-        let cluster = &self.machines.cluster;
-        let original = std::fs::read_to_string(cluster.data().join("kubeconfig"))?;
-        let (before, rest) = original
-            .split_once("https://")
-            .context("the kubeconfig has no server")?;
-        let after = rest.trim_start_matches(|next: char| !next.is_whitespace() && next != '"');
-        let kubeconfig = cluster
-            .scratch()
-            .join(format!("{}.kubeconfig", server.name));
-        std::fs::write(
-            &kubeconfig,
-            format!("{before}https://{}{after}", server.address),
-        )?;
-
-        let mut command = Command::new(&self.machines.program);
-        command
-            .args(["status", "--output", "json", "--kubeconfig"])
-            .arg(kubeconfig);
-        Ok(ChildGuard(
-            command
-                .stdout(Stdio::piped())
-                .stderr(Stdio::null())
-                .spawn()?,
-        ))
-    }
-
-    fn try_claim(&self, claim: &Claim) -> Result<()> {
-        let named = |name: &str| self.servers.iter().find(|server| server.name == name);
-        let write_without = |excluded: &str| {
-            let mut others = self.servers.iter().filter(|server| server.name != excluded);
-            ensure!(
-                others.any(|server| self.write(server).is_ok()),
-                "no server accepts a write"
-            );
-            Ok(())
-        };
-        match claim {
-            Claim::AcceptsWrites => {
-                eventually("a write succeeds", CLAIM_TIMEOUT, || write_without("")).map(drop)
-            }
-            // A machine event can give a server another name or address.
-            Claim::Healthy(name) => named(name).map_or(Ok(()), |server| {
-                let probe = || {
-                    self.write(server)
-                        .and_then(|()| self.request(server, Method::GET, "/readyz", None))
-                };
-                eventually("it accepts a write and is ready", CLAIM_TIMEOUT, probe).map(drop)
-            }),
-            Claim::ToleratesLossOf(name) => {
-                let paused = Paused(Pid::from_raw(self.machines.cluster.pid_of(name)?));
-                kill(paused.0, Signal::SIGSTOP)?;
-                eventually("a write succeeds without it", CLAIM_TIMEOUT, || {
-                    write_without(name)
-                })
-                .map(drop)
-            }
-        }
-    }
-}
-
-fn read_status(mut command: ChildGuard, deadline: Instant) -> Result<Value> {
-    let timeout = deadline.saturating_duration_since(Instant::now());
-    eventually("`trireme status` exits", timeout, || {
-        match command.0.try_wait()? {
-            Some(_) => Ok(()),
-            None => bail!("it is still running"),
-        }
-    })?;
-    let mut text = String::new();
-    command
-        .0
-        .stdout
-        .take()
-        .context("no output")?
-        .read_to_string(&mut text)?;
-    Ok(serde_json::from_str(&text)?)
 }

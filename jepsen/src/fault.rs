@@ -22,12 +22,15 @@ use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 
 use self::machine::disaster::{self, Recovery};
+pub use self::machine::witness::assign_zones;
 use self::machine::witness::{self, Zone};
 use self::machine::{Impact, Target, boot, clone, late_mount, procedures, revert};
 pub(crate) use self::store_file::DamagedFile;
 use self::store_file::FileKind;
 use crate::cluster::Machines;
 use crate::workload::Verdict;
+
+pub(crate) const DEFAULT_DURATION: Duration = Duration::from_secs(8);
 
 type Heal = Box<dyn FnOnce(&Machines) -> Result<()>>;
 
@@ -534,7 +537,7 @@ const fn fault(
         about,
         is_survived,
         begin,
-        lasts: Duration::from_secs(8),
+        lasts: DEFAULT_DURATION,
     }
 }
 

@@ -329,6 +329,7 @@ fn run_on_local_cluster(
 ) -> Result<()> {
     let to_be_upgraded = faults.iter().any(|combined| combined[0].name == "upgrade");
     let machines = Machines::start(options.servers, options.nodes, to_be_upgraded)?;
+    fault::assign_zones(&machines)?;
     let should_continue = || !interrupted.is_set() && end.is_none_or(|end| Instant::now() < end);
     'all: loop {
         for combined in &faults {

@@ -14,8 +14,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{Client, Server};
+use crate::claims::Situation;
 use crate::cluster::Machines;
-use crate::fault::{Fault, combination};
+use crate::fault::{DEFAULT_DURATION, Fault, combination};
 use crate::history::{Event, Recorder, Type};
 use crate::invariants::{self, Baseline, Monitor};
 use crate::workload::{self, Verdict, Worker, Workload};
@@ -34,6 +35,10 @@ const MAX_WRITE_GAP: Duration = Duration::from_secs(5);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Three times the delay after which the test cluster finalizes an upgrade.
 const FINALIZE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time for `trireme status`, and for `trireme check`, which waits 10 s for a machine that does not respond. A short
+/// fault is not prolonged for the latter.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(18);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The name of the check that the cluster responds to a machine event as the manual describes.
 const EVENT_CHECK: &str = "event";
@@ -274,21 +279,27 @@ pub fn with_faults(
                 separate,
             )?);
         }
-        interrupted.sleep(
-            faults
-                .iter()
-                .map(|fault| fault.lasts)
-                .max()
-                .unwrap_or_default(),
-        );
+        let lasts = faults
+            .iter()
+            .map(|fault| fault.lasts)
+            .max()
+            .unwrap_or_default();
+        interrupted.sleep(lasts);
         if let Some((name, check)) = active_fault.check.take() {
             checks.push(without_history(name, check()));
         }
 
         let damage = std::mem::take(&mut active_fault.damage);
-        // A machine event and a damaged file are judged by how the cluster responds to them alone.
-        let may_inflict_loss = monitor.is_none() && damage.is_empty();
-        let verdict = claims::check(runtime, machines, &servers, may_inflict_loss);
+        let situation = match name {
+            "none" => Situation::NoFault,
+            _ if monitor.is_none() && damage.is_empty() => Situation::Fault,
+            _ => Situation::IsolatedFault,
+        };
+        let timeout = match lasts < DEFAULT_DURATION {
+            true => STATUS_TIMEOUT,
+            false => CHECK_TIMEOUT,
+        };
+        let verdict = claims::check(runtime, machines, &servers, situation, timeout);
         checks.push(without_history(claims::NAME, verdict));
 
         if let Err(error) = active_fault.heal(machines) {

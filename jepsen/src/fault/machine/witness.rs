@@ -28,6 +28,31 @@ pub enum Zone {
     Witness,
 }
 
+/// Restarts the servers in three zones, so that `trireme status` reports the zone tolerance. The zones are those of the
+/// two sites and the witness.
+pub fn assign_zones(machines: &Machines) -> Result<()> {
+    let program = machines.older.as_ref().unwrap_or(&machines.program);
+    let count = machines.servers.len();
+    if count < 3 {
+        return Ok(());
+    }
+
+    for (index, name) in machines.servers.iter().enumerate() {
+        let zone = match index {
+            _ if index == count - 1 => "third",
+            _ if index < count / 2 => "east",
+            _ => "west",
+        };
+        let server = Server::running(machines, name)?.with_flag("--zone", zone);
+        server.stop(machines)?;
+        machines
+            .cluster
+            .start_machine(name, program, &server.arguments)?;
+        wait_until_intact(machines)?;
+    }
+    Ok(())
+}
+
 pub fn lose_zone(
     machines: &Machines,
     random: &mut ChaCha8Rng,
