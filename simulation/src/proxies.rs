@@ -5,8 +5,8 @@
 //! detection sweeps) and its xDS client, on the [`sim`]'s TCP. It also includes complete [`server`]s: replicas on disks
 //! that lose unsynced writes in a crash, the API, compaction, the mesh and the xDS service. A [`writer`] creates
 //! Kubernetes and Istio [`objects`] through the API, so it is known exactly what was sent and acknowledged, and when.
-//! The proxies' configuration and behaviour are checked against that record. Configuration that proxies must NACK
-//! arrives the same way, because some objects pass API validation, as in Istio, but are invalid for a proxy.
+//! The proxies' configuration and behaviour are checked against that record. The API server must reject the
+//! objects that proxies would NACK.
 //!
 //! Some seeds run the [`identities`] simulation instead, in which sidecars connect to each other with mTLS. The
 //! [`resilience`] simulation, which has its own command, checks outlier detection and circuit breaking in detail.

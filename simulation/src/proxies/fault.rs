@@ -40,7 +40,6 @@ enum Scheduled {
     RepairLink(Link),
     Remove { host: usize },
     Add { host: usize },
-    FixConfig,
     StartServer(u64),
     StartProxy(u64),
     StartUpstream(usize),
@@ -158,7 +157,7 @@ impl Faults {
                     }
                 }
             }
-            11 => self.invalidate_config(now_ms + duration_ms),
+            11 => self.write_invalid_config(),
             12 | 13 => {
                 let server = self.server();
                 self.crash_server(server, now_ms + duration_ms, sim);
@@ -218,16 +217,14 @@ impl Faults {
         }
     }
 
-    fn invalidate_config(&mut self, until_ms: u64) {
+    fn write_invalid_config(&mut self) {
         let invalid = match self.random.random_bool(0.5) {
             true => Invalid::Route,
             false => Invalid::Cluster,
         };
-        if self.objects.make_invalid(invalid) {
-            self.record
-                .fault(format_args!("{invalid:?} is invalid until {until_ms} ms"));
-            self.schedule(until_ms, Scheduled::FixConfig);
-        }
+        self.record
+            .fault(format_args!("writes an invalid {invalid:?}"));
+        self.objects.write_invalid(invalid);
     }
 
     /// Picks the server to inject a fault into: the Raft leader with probability 0.5, and otherwise a random server.
@@ -440,7 +437,6 @@ impl Faults {
             }
             Scheduled::Remove { host } => self.objects.remove(host),
             Scheduled::Add { host } => self.objects.add(host),
-            Scheduled::FixConfig => self.objects.make_valid(),
             Scheduled::StartServer(server) => {
                 self.servers_down.remove(&server);
                 sim.bounce(machine::name(server));

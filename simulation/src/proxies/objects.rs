@@ -43,19 +43,15 @@ enum EndpointState {
     Removed,
 }
 
-/// A header value that the API accepts, as Istio does, but that a proxy rejects as an unknown format variable.
+/// A header value that a proxy would reject as an unknown format variable.
 const UNKNOWN_FORMAT: &str = "%NOBODY_KNOWS%";
-/// A ring hash size that is too large. Only the proxies validate the size, and they allow at most eight million
-/// entries.
+/// A ring hash size that a proxy would reject. The limit is eight million entries.
 const OVERSIZED_RING: u64 = 9_000_000;
 
-/// The kinds of invalid Istio configuration that the simulation writes as a fault.
+/// The kinds of Istio configuration that proxies would NACK, and that the API server must therefore reject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invalid {
-    /// The first route of a VirtualService is invalid, and proxies would NACK it. The servers must omit that route from
-    /// the configuration that they send.
     Route,
-    /// A DestinationRule produces clusters that proxies must NACK.
     Cluster,
 }
 
@@ -65,7 +61,6 @@ pub struct Objects {
     upstreams: Vec<IpAddr>,
     endpoint_states: Vec<EndpointState>,
     color: &'static str,
-    invalid: Option<Invalid>,
     /// The version number of the most recently written route. All routes share this counter.
     version: u64,
 }
@@ -137,7 +132,6 @@ impl Objects {
             endpoint_states: vec![EndpointState::Ready; upstreams.len()],
             upstreams: upstreams.to_vec(),
             color: BLUE,
-            invalid: None,
             version: 0,
             plan,
             writes,
@@ -239,9 +233,6 @@ impl Objects {
         };
 
         let balancing = match self.plan.balancing {
-            _ if self.invalid == Some(Invalid::Cluster) && service == MAIN => {
-                hash(json!({ "ringHash": { "minimumRingSize": OVERSIZED_RING } }))
-            }
             Balancing::RoundRobin => json!({ "simple": "ROUND_ROBIN" }),
             Balancing::LeastRequest => json!({ "simple": "LEAST_REQUEST" }),
             Balancing::Random => json!({ "simple": "RANDOM" }),
@@ -304,7 +295,6 @@ impl Objects {
         let number = self.version;
         let all = 0..self.upstreams.len();
         let is_target = |upstream: &usize| service == MAIN || color_of(*upstream) == self.color;
-        let invalid = service == MAIN && self.invalid == Some(Invalid::Route);
         let version = Version {
             number,
             route: service.to_owned(),
@@ -333,17 +323,10 @@ impl Objects {
             });
         }
 
-        let mut routes = vec![route.clone()];
-        if invalid {
-            route["match"] = json!([{ "method": { "regex": "[A-Z]+" } }]);
-            route["headers"] = json!({ "request": { "set": { "x-odd": UNKNOWN_FORMAT } } });
-            routes.insert(0, route);
-        }
-
         let object = istio(
             "VirtualService",
             service,
-            json!({ "hosts": [host(service)], "gateways": ["mesh", "gate"], "http": routes }),
+            json!({ "hosts": [host(service)], "gateways": ["mesh", "gate"], "http": [route] }),
         );
         PendingWrite {
             version: Some(version),
@@ -414,34 +397,28 @@ impl Objects {
         }
     }
 
-    /// Writes the kind of invalid Istio configuration that `invalid` selects. Returns false, and writes nothing, if the
-    /// configuration is already invalid.
-    pub fn make_invalid(&mut self, invalid: Invalid) -> bool {
-        if self.invalid.is_some() {
-            return false;
-        }
-        self.invalid = Some(invalid);
-        self.rewrite(invalid);
-        true
-    }
-
-    /// Replaces the invalid configuration with a valid one.
-    pub fn make_valid(&mut self) {
-        if let Some(invalid) = self.invalid.take() {
-            self.rewrite(invalid);
-        }
-    }
-
-    fn rewrite(&mut self, invalid: Invalid) {
-        let write = match invalid {
-            Invalid::Route => self.route(MAIN),
-            Invalid::Cluster => self.rule(MAIN, &[]).into(),
+    pub fn write_invalid(&mut self, invalid: Invalid) {
+        let object = match invalid {
+            Invalid::Route => {
+                let mut service = self.route(MAIN).object;
+                service["spec"]["http"][0]["headers"]["request"]["set"]["x-odd"] =
+                    UNKNOWN_FORMAT.into();
+                service
+            }
+            Invalid::Cluster => {
+                let mut rule = self.rule(MAIN, &[]);
+                let hash = json!({ "useSourceIp": true, "ringHash": { "minimumRingSize": OVERSIZED_RING } });
+                rule["spec"]["trafficPolicy"]["loadBalancer"] = json!({ "consistentHash": hash });
+                rule
+            }
         };
-        self.put([write]);
+        self.put([PendingWrite {
+            is_invalid: true,
+            ..PendingWrite::from(object)
+        }]);
     }
 
     pub fn restore_all(&mut self) {
-        self.make_valid();
         if self
             .endpoint_states
             .iter()

@@ -13,7 +13,7 @@ use super::objects::cluster;
 use super::plan::{CONNECT_TIMEOUT_MS, ROUTE_TIMEOUT_MS};
 use super::proxy::{Instance, Running};
 use super::record::{Record, now_ms};
-use super::topology::{CLUSTERS, MAIN, proxy_name};
+use super::topology::{CLUSTERS, proxy_name};
 
 /// Upstream names by IP address.
 #[derive(Clone, Default)]
@@ -69,11 +69,7 @@ impl Sampler {
             }
             let live = instance.shared.live();
             let received = instance.shared.snapshot();
-            // When an update makes an Envoy cluster invalid, a proxy normally keeps the cluster's last valid version. A
-            // proxy that started while the cluster was invalid has no such version. Its routes may therefore refer to a
-            // missing cluster.
-            let has_nacked = || instance.shared.control_plane().rejected > 0;
-            let dangling = dangling(&live).filter(|name| *name != cluster(MAIN) || !has_nacked());
+            let dangling = dangling(&live);
             for name in CLUSTERS {
                 let full_name = cluster(name);
                 let state = live.in_use().find(|state| *state.config.name == *full_name);

@@ -42,6 +42,8 @@ pub struct PendingWrite {
     pub status: bool,
     /// If true, the object is deleted. It is never written again.
     pub delete: bool,
+    /// If true, the API server must reject the write.
+    pub is_invalid: bool,
 }
 
 impl From<Value> for PendingWrite {
@@ -51,6 +53,7 @@ impl From<Value> for PendingWrite {
             version: None,
             status: false,
             delete: false,
+            is_invalid: false,
         }
     }
 }
@@ -231,6 +234,11 @@ impl WriterState {
                 continue;
             };
             let actual = match code {
+                422 if pending.is_invalid => return None,
+                200 | 201 if pending.is_invalid => {
+                    record.violation(format_args!("{method} {path} accepted an invalid object"));
+                    return None;
+                }
                 200 | 201 => response,
                 409 => self.read(&object_path).await,
                 _ => {
