@@ -159,6 +159,11 @@ impl StatusCollector<'_> {
                 role: Role::Learner.as_str().to_owned(),
                 ..reported
             },
+            // A server that is cut off may not have learned of its promotion.
+            Ok(reported) if reported.role == Role::Learner.as_str() => ServerStatus {
+                role: Role::Follower.as_str().to_owned(),
+                ..reported
+            },
             Ok(reported) => reported,
             Err(reason) => unavailable(status, id, reason.to_string()),
         }
