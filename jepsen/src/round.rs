@@ -42,6 +42,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(18);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The name of the check that the cluster responds to a machine event as the manual describes.
 const EVENT_CHECK: &str = "event";
+/// Marks the time in a history from which the check of the claims pauses servers in addition to the fault.
+const CLAIMS_EVENT: &str = "claims";
 
 /// Flag set by Ctrl-C. The current round then ends early and cleans up.
 #[derive(Clone, Default)]
@@ -299,6 +301,9 @@ pub fn with_faults(
             true => STATUS_TIMEOUT,
             false => CHECK_TIMEOUT,
         };
+        if situation != Situation::IsolatedFault {
+            record(CLAIMS_EVENT, name);
+        }
         let verdict = claims::check(runtime, machines, &servers, situation, timeout);
         checks.push(without_history(claims::NAME, verdict));
 
@@ -429,7 +434,7 @@ fn check_availability(events: &[Event]) -> Verdict {
             .find(|event| event.process.is_none() && event.f == f);
         found.map(|event| event.time_ns)
     };
-    let Some((begin, heal)) = fault("begin").zip(fault("heal")) else {
+    let Some((begin, heal)) = fault("begin").zip(fault(CLAIMS_EVENT).or(fault("heal"))) else {
         return Verdict::Unknown("the history has no fault events".into());
     };
 

@@ -31,7 +31,7 @@ const SETTLE_MS: u64 = 20_000;
 const STATUS_TIMEOUT_MS: u64 = 5_000;
 /// Time within which a server must accept a write. It allows for several elections.
 const WRITE_TIMEOUT_MS: u64 = 20_000;
-/// How long a server that claims a lost quorum is observed to reject requests.
+/// How long a server that claims a lost quorum is observed to reject writes.
 const REJECTION_MS: u64 = 2_000;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -240,11 +240,9 @@ impl World {
         match claim {
             Claim::Healthy(machine) => self.any_accepts_write(&[*machine], WRITE_TIMEOUT_MS),
             Claim::Leads(machine) => Ok(self.cluster.machines.leader() == Some(*machine)),
-            // `trireme status` makes this claim only after a read has failed.
-            Claim::NoQuorum(machine) => {
-                let can_read = self.any_succeeds(&[*machine], REJECTION_MS, read_until_served)?;
-                Ok(can_read || !self.any_accepts_write(&[*machine], REJECTION_MS)?)
-            }
+            // `trireme status` makes this claim only if a read fails, so a server that serves reads would withdraw it.
+            Claim::NoQuorum(machine) => Ok(!self.any_accepts_write(&[*machine], REJECTION_MS)?
+                || self.any_succeeds(&[*machine], WRITE_TIMEOUT_MS, read_until_served)?),
             Claim::ToleratesServers(count) => {
                 servers.shuffle(&mut self.random);
                 if self.random.random() {
