@@ -176,6 +176,7 @@ fn parse() -> Result<Arguments> {
         && let Some(daemon) = program.find_subcommand(name)
     {
         if flags.get_flag(maintenance::CHECK_FLAG) {
+            shim::check(&std::env::current_exe()?)?;
             std::process::exit(0);
         }
         maintenance::initialize(daemon, flags);

@@ -168,7 +168,18 @@ fn version_if_replaced(program: &Path) -> io::Result<Option<String>> {
     Ok(Some(version.to_owned()))
 }
 
-/// Fails if `program` rejects this process's flags or the configuration file.
+/// Fails if this process would not start again after a reboot.
+fn check_next_start() -> io::Result<()> {
+    let process = PROCESS.get().ok_or(io::ErrorKind::Unsupported)?;
+    // The configuration of a replaced binary is checked with its version.
+    if process.installed_version()?.is_some() {
+        return Ok(());
+    }
+    check_configuration(&process.program)
+        .map_err(|error| io::Error::other(format!("Trireme would not start again: {error}")))
+}
+
+/// Fails if `program` rejects this process's flags or the configuration file, or if its shim does not start.
 fn check_configuration(program: &Path) -> io::Result<()> {
     let output = Command::new(program)
         .args(std::env::args_os().skip(1))

@@ -63,7 +63,7 @@ struct SettingsFlags {
         long,
         value_name = "SECONDS",
         conflicts_with = "resume",
-        default_value_t = 15
+        default_value_t = 30
     )]
     settle_seconds: u32,
     /// How long a machine may take to return

@@ -4,8 +4,27 @@ use std::fs::File;
 use std::os::fd::IntoRawFd as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, ensure};
+
 /// File name of the standalone shim, which is installed next to this binary.
 const SHIM_BINARY: &str = "trireme-shim";
+
+/// Fails if the shim next to `executable` crashes or cannot be executed, as an incomplete copy would.
+pub fn check(executable: &Path) -> anyhow::Result<()> {
+    let shim = executable.with_file_name(SHIM_BINARY);
+    if !shim.exists() {
+        return Ok(());
+    }
+    // Without arguments, an intact shim prints its usage and exits.
+    let output = std::process::Command::new(&shim).output();
+    let status = output.with_context(|| shim.display().to_string())?.status;
+    ensure!(
+        status.code().is_some(),
+        "{} ended with {status}",
+        shim.display()
+    );
+    Ok(())
+}
 
 /// Returns the program path and the initial arguments for starting a container shim. The program is `trireme-shim` in
 /// the directory of `executable`. If that file is missing, it is this binary with the argument `shim`.

@@ -12,11 +12,11 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::Value;
 use trireme_client::{Client, ListOptions};
-use trireme_daemon::decision::maintenance::State as PlanState;
+use trireme_daemon::decision::maintenance::{State as PlanState, has_condition, is_ready};
 use trireme_daemon::decision::status as decision;
 use trireme_daemon::decision::zone_tolerance::ZoneTolerance;
 use trireme_model::kinds::{self, Kind};
-use trireme_model::meta;
+use trireme_model::{meta, pod_network};
 
 use crate::connect::ClusterFlags;
 use crate::local_cluster::process::ProcessId;
@@ -47,7 +47,7 @@ pub struct Options {
     /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
-    /// Exit with 1 unless all servers are healthy, all nodes are ready, and no reboot or upgrade has stopped
+    /// Exit with 1 unless all servers and nodes are healthy, and no reboot or upgrade has stopped
     #[arg(long)]
     fail_if_unhealthy: bool,
 }
@@ -104,8 +104,9 @@ impl Status {
         {
             return Some("the health of the nodes is unknown".to_owned());
         }
-        if let Some(node) = self.nodes.iter().find(|node| !node.ready) {
-            return Some(format!("node {} is not ready", node.name));
+        let is_unhealthy = |node: &&Node| !node.ready || !node.network_problems.is_empty();
+        if let Some(node) = self.nodes.iter().find(is_unhealthy) {
+            return Some(format!("node {} is {}", node.name, node.health()));
         }
         let stopped = self
             .maintenance
@@ -146,12 +147,25 @@ pub struct Node {
     pub address: String,
     pub pid: Option<u32>,
     pub ready: bool,
+    /// The conditions that show that the node's pod network is impaired.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub network_problems: Vec<&'static str>,
     pub pods: usize,
     /// The node's `kubeletVersion`.
     pub version: String,
     /// The number of servers that the node can reach, if they are a minority.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reachable_servers: Option<usize>,
+}
+
+impl Node {
+    fn health(&self) -> String {
+        match (self.ready, &self.network_problems[..]) {
+            (false, _) => "not ready".to_owned(),
+            (true, []) => "ready".to_owned(),
+            (true, problems) => format!("ready, but has {}", problems.join(" and ")),
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -337,6 +351,10 @@ async fn nodes(
                 u32::try_from(process.pid).ok()
             }),
             ready: is_ready(node),
+            network_problems: pod_network::PROBLEMS
+                .into_iter()
+                .filter(|name| has_condition(node, name))
+                .collect(),
             pods: pods_on.get(&name).copied().unwrap_or(0),
             version: node["status"]["nodeInfo"]["kubeletVersion"]
                 .as_str()
@@ -404,16 +422,6 @@ async fn measure(servers: &mut [Server], state: Option<&State>) {
     }
 }
 
-pub fn is_ready(node: &Value) -> bool {
-    node["status"]["conditions"]
-        .as_array()
-        .is_some_and(|conditions| {
-            conditions
-                .iter()
-                .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
-        })
-}
-
 fn internal_address(node: &Value) -> String {
     node["status"]["addresses"]
         .as_array()
@@ -472,7 +480,7 @@ pub fn text(status: &Status) -> String {
                 node.name.clone(),
                 node.address.clone(),
                 pid(node.pid),
-                if node.ready { "ready" } else { "not ready" }.to_owned(),
+                node.health(),
                 node.pods.to_string(),
                 version(&node.version),
             ]

@@ -185,9 +185,14 @@ impl Upgrade {
             let process = Process::Server(witness.name.clone());
             match statuses.remove(&process) {
                 Some(Ok(status)) => steps.extend(step_for(process, None, status, target)?),
-                _ => println!(
-                    "witness/{} runs {}; this command cannot restart it, so do that yourself after its upgrade",
-                    witness.name, witness.program
+                other => println!(
+                    "witness/{} runs {}; this command cannot restart it ({}), so do that yourself after its upgrade",
+                    witness.name,
+                    witness.program,
+                    other
+                        .and_then(Result::err)
+                        .as_deref()
+                        .unwrap_or("no response"),
                 ),
             }
         }

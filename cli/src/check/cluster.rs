@@ -67,10 +67,7 @@ fn report_node_conditions(node: &Value, report: &mut Report) {
         let value = condition["status"].as_str().unwrap_or_default();
         let is_problem = match name {
             "Ready" => value != "True",
-            pod_network::DEGRADED | pod_network::HOST_DEGRADED | pod_network::UNAVAILABLE => {
-                value == "True"
-            }
-            _ => false,
+            _ => pod_network::PROBLEMS.contains(&name) && value == "True",
         };
 
         if is_problem {

@@ -133,8 +133,13 @@ pub fn follow(order: &RebootOrder) -> io::Result<()> {
 
     let command = flags().command(order.step);
     // The thread ends with its program, or with the machine.
+    let is_hook = order.step == RebootStep::RunHook;
     std::thread::spawn(move || {
-        let result = command.map_or(Ok(()), run);
+        let mut result = command.map_or(Ok(()), run);
+        // The hook can install a release or edit the configuration.
+        if is_hook && result.is_ok() {
+            result = super::check_next_start();
+        }
         attempt().progress = result.map_or_else(
             |error| RebootProgress::Failed(error.to_string()),
             |()| finished,

@@ -8,6 +8,7 @@ use serde_json::Value;
 use trireme_client::{Client, ListOptions};
 use trireme_controllers::{Change, View, scheduler};
 use trireme_daemon::decision::maintenance::drain::{self, Budget, Fate, Pod, Service, Workloads};
+use trireme_daemon::decision::maintenance::is_ready;
 use trireme_daemon::decision::maintenance::{
     Machine, Operation, Process, ServerState, Statuses, check_quorum,
 };
@@ -17,7 +18,7 @@ use trireme_model::meta;
 
 use crate::connect::Connection;
 use crate::machines::{self, CONCURRENCY};
-use crate::status::{Status, collect_status, is_ready};
+use crate::status::{Status, collect_status};
 use crate::{explain, rollout};
 
 #[derive(Clone, Copy)]

@@ -1,8 +1,7 @@
 //! Explains why pods are not ready yet, from pod and node status, and suggests a next step.
 
 use serde_json::Value;
-
-use crate::status::is_ready;
+use trireme_daemon::decision::maintenance::is_ready;
 
 /// The values of `state.waiting.reason` for a container that is starting normally.
 const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];

@@ -9,6 +9,7 @@ use anyhow::{Result, bail};
 use jiff::Timestamp;
 use serde_json::Value;
 use trireme_client::{Client, ListOptions};
+use trireme_daemon::decision::maintenance::is_ready;
 use trireme_model::kinds;
 
 use super::pending;
@@ -16,7 +17,6 @@ use crate::balance::health;
 use crate::local_cluster::kubeconfig;
 use crate::local_cluster::process::tail;
 use crate::local_cluster::state::{Machine, State};
-use crate::status::is_ready;
 
 /// Interval at which `trireme up` checks a readiness condition that it is waiting for.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -15,3 +15,5 @@ pub const DEGRADED: &str = "PodNetworkDegraded";
 pub const HOST_DEGRADED: &str = "HostStateDegraded";
 /// Kubernetes' condition of a node that gets no new pods because of its network.
 pub const UNAVAILABLE: &str = "NetworkUnavailable";
+/// The conditions that are `True` on a node whose pod network is impaired.
+pub const PROBLEMS: [&str; 3] = [UNAVAILABLE, DEGRADED, HOST_DEGRADED];

@@ -262,8 +262,13 @@ impl fmt::Display for Machine {
 
 /// Returns true if a Node or a Pod has the condition `Ready`.
 pub fn is_ready(object: &Value) -> bool {
+    has_condition(object, "Ready")
+}
+
+/// Returns true if an object's condition of this type is `True`.
+pub fn has_condition(object: &Value, name: &str) -> bool {
     let mut conditions = items(&object["status"]["conditions"]).iter();
-    conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+    conditions.any(|condition| condition["type"] == name && condition["status"] == "True")
 }
 
 /// A member of the Raft cluster, as its status describes it.

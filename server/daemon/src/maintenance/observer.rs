@@ -14,14 +14,14 @@ use trireme_api::{Api, Identity, MASTERS};
 use trireme_client::{Client, ListOptions};
 use trireme_model::daemon::{Maintenance, ProcessStatus, REACHABLE_SERVERS_ANNOTATION};
 use trireme_model::kinds::{self, Kind};
-use trireme_model::meta;
 use trireme_model::selector::format_label_map;
+use trireme_model::{meta, pod_network};
 use trireme_raft::{Member, Replica, Role};
 
 use crate::decision::maintenance::drain::{Budget, Namespace, Pod, Service, Workloads};
 use crate::decision::maintenance::engine::{NodeState, Observation};
 use crate::decision::maintenance::{
-    Machine, Operation, Phase, Plan, Process, ServerState, Statuses, is_ready,
+    Machine, Operation, Phase, Plan, Process, ServerState, Statuses, has_condition, is_ready,
 };
 use crate::peer_query::{self, Query};
 use crate::{stored, threads};
@@ -272,7 +272,7 @@ fn nodes_in(machines: &[&Machine], is_wanted: fn(Phase) -> bool) -> BTreeSet<Str
 
 pub fn node_state(node: &Value) -> NodeState {
     NodeState {
-        is_ready: is_ready(node),
+        is_ready: is_ready(node) && !has_condition(node, pod_network::UNAVAILABLE),
         boot: node["status"]["nodeInfo"]["bootID"]
             .as_str()
             .unwrap_or_default()
