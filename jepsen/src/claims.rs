@@ -127,8 +127,11 @@ impl Checker<'_> {
     }
 
     fn collect(&self) -> Result<Claims> {
-        let is_live = |server: &&Server| self.request(server, Method::GET, "/livez", None).is_ok();
-        let live: Vec<&Server> = self.servers.iter().filter(is_live).collect();
+        let live: Vec<&Server> = self
+            .servers
+            .iter()
+            .filter(|server| self.is_live(server))
+            .collect();
 
         let mut claims = Claims::default();
         commands::collect(self.machines, &live, self.timeout, &mut claims)?;
@@ -141,9 +144,22 @@ impl Checker<'_> {
             Claim::Alarm(_) => self.situation == Situation::NoFault,
             Claim::ToleratesLoss { .. } => self.situation != Situation::IsolatedFault,
             // A machine event can give a server another name.
-            Claim::Healthy(name) | Claim::RejectsWrites(name) => self.server(name).is_ok(),
+            Claim::Healthy(name) | Claim::RejectsWrites(name) => self
+                .server(name)
+                .is_ok_and(|server| !self.is_hidden(server)),
             Claim::AcceptsWrites | Claim::NodeReady(_) => true,
         }
+    }
+
+    /// Returns true for a running server that a machine event keeps from the clients.
+    fn is_hidden(&self, server: &Server) -> bool {
+        self.situation == Situation::IsolatedFault
+            && !self.is_live(server)
+            && self.machines.is_running(&server.name)
+    }
+
+    fn is_live(&self, server: &Server) -> bool {
+        self.request(server, Method::GET, "/livez", None).is_ok()
     }
 
     fn try_claim(&self, claim: &Claim) -> Result<()> {

@@ -18,7 +18,7 @@ use crate::endpoint::StableEndpoint;
 /// How long a server waits for a peer's response to a ping. It covers a TLS handshake between distant sites.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of other queries. It exceeds that of a ping, so that a server can report a peer that does not respond.
-const QUERY_TIMEOUT: Duration = Duration::from_millis(1300);
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_millis(1300);
 /// Requests are padded beyond a jumbo frame, so that a link that drops large packets counts as broken.
 const MIN_REQUEST_BYTES: usize = 10 << 10;
 
@@ -73,11 +73,16 @@ pub async fn send<T: DeserializeOwned>(
     id: u64,
     query: &Query,
 ) -> Result<T, Status> {
+    send_within(replica, id, query, QUERY_TIMEOUT).await
+}
+
+pub(crate) async fn send_within<T: DeserializeOwned>(
+    replica: &Replica,
+    id: u64,
+    query: &Query,
+    timeout: Duration,
+) -> Result<T, Status> {
     let invalid = |error: serde_json::Error| Status::internal(error.to_string());
-    let timeout = match query {
-        Query::Ping => PING_TIMEOUT,
-        _ => QUERY_TIMEOUT,
-    };
     let mut request = serde_json::to_vec(query).map_err(invalid)?;
     request.resize(request.len().max(MIN_REQUEST_BYTES), b' ');
     let response = tokio::time::timeout(timeout, replica.query(id, request.into())).await;
@@ -88,7 +93,9 @@ pub async fn send<T: DeserializeOwned>(
 async fn unreachable_members(replica: &Replica) -> BTreeSet<u64> {
     let members = replica.status().members.into_keys();
     let pings = members.map(async |id| {
-        let error = send::<Value>(replica, id, &Query::Ping).await.err();
+        let error = send_within::<Value>(replica, id, &Query::Ping, PING_TIMEOUT)
+            .await
+            .err();
         // Release 0.3.0 and earlier respond that they lack the call.
         error
             .filter(|error| error.code() != Code::Unimplemented)

@@ -4,13 +4,18 @@
 //! each broken link as unhealthy. The remaining servers all reach each other, so any quorum of them can elect a leader.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::future::join_all;
+use tonic::Code;
 use trireme_proto::v1::ServerStatus;
 use trireme_raft::{Replica, Role};
 
 use crate::decision::status::is_witness;
 use crate::peer_query::{self, Query};
+
+/// The timeout of the second probe. It lets a distant server wait for its own pings.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection that one server cannot open to another's Raft port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,13 +24,38 @@ pub struct BrokenLink {
     to: u64,
 }
 
-/// Asks the members `ids` which members they cannot reach. One that does not respond is reported by the others.
+impl BrokenLink {
+    /// Returns the link that stands for all links of a server that does not report them.
+    fn unknown(id: u64) -> BrokenLink {
+        BrokenLink { from: id, to: id }
+    }
+
+    fn is_unknown(self) -> bool {
+        self.from == self.to
+    }
+}
+
+/// Asks the members `ids` which members they cannot reach.
 pub async fn probe(replica: &Replica, ids: impl IntoIterator<Item = u64>) -> BTreeSet<BrokenLink> {
+    probe_within(replica, ids, peer_query::QUERY_TIMEOUT).await
+}
+
+async fn probe_within(
+    replica: &Replica,
+    ids: impl IntoIterator<Item = u64>,
+    timeout: Duration,
+) -> BTreeSet<BrokenLink> {
     let queries = ids.into_iter().map(async |from| {
-        let unreachable =
-            peer_query::send::<Vec<u64>>(replica, from, &Query::UnreachableMembers).await;
-        let unreachable = unreachable.unwrap_or_default().into_iter();
-        unreachable.map(move |to| BrokenLink { from, to })
+        let query =
+            peer_query::send_within::<Vec<u64>>(replica, from, &Query::UnreachableMembers, timeout);
+        match query.await {
+            Ok(unreachable) => {
+                Vec::from_iter(unreachable.into_iter().map(|to| BrokenLink { from, to }))
+            }
+            // Release 0.3.0 and earlier lack the call.
+            Err(error) if error.code() == Code::Unimplemented => Vec::new(),
+            Err(_) => vec![BrokenLink::unknown(from)],
+        }
     });
     join_all(queries).await.into_iter().flatten().collect()
 }
@@ -51,7 +81,12 @@ pub async fn confirm_and_mark(
 ) {
     retain_between_healthy(&mut suspected, servers);
     let senders: BTreeSet<u64> = suspected.iter().map(|link| link.from).collect();
-    let confirmed = &probe(replica, senders).await & &suspected;
+    let mut confirmed = probe_within(replica, senders, CONFIRMATION_TIMEOUT).await;
+    confirmed.retain(|link| {
+        link.is_unknown()
+            || suspected.contains(link)
+            || suspected.contains(&BrokenLink::unknown(link.from))
+    });
     mark(confirmed, servers);
 }
 
@@ -78,7 +113,7 @@ fn mark(mut links: BTreeSet<BrokenLink>, servers: &mut [ServerStatus]) {
         else {
             return;
         };
-        let Some(link) = links_of(blamed).next() else {
+        let Some(link) = links_of(blamed).min_by_key(|link| link.is_unknown()) else {
             return;
         };
 
@@ -87,11 +122,14 @@ fn mark(mut links: BTreeSet<BrokenLink>, servers: &mut [ServerStatus]) {
             all.find(|server| server.id == wanted)
                 .map_or("", |server| &server.name)
         };
-        let message = format!(
-            "{} cannot reach the Raft port of {}",
-            name(link.from),
-            name(link.to)
-        );
+        let message = match link.is_unknown() {
+            true => "its links are unknown: its Raft port does not respond to a probe".to_owned(),
+            false => format!(
+                "{} cannot reach the Raft port of {}",
+                name(link.from),
+                name(link.to)
+            ),
+        };
         for status in servers.iter_mut().filter(|status| id(status) == blamed) {
             status.healthy = false;
             status.message.clone_from(&message);

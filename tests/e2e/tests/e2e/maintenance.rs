@@ -222,7 +222,14 @@ impl Site {
             "s1",
             "! trireme status --fail-if-unhealthy; trireme reboot --cancel",
         )?;
-        self.rack.run("n1", "rm /root/fail")?;
+        let typo = "rm /root/fail; echo 'misspelled: 1' > /etc/trireme/config.yaml.d/typo.yaml";
+        self.rack.run("n1", typo)?;
+        let reboot = "trireme reboot n1 2>&1 | grep 'would not start again.*misspelled'; trireme reboot --cancel";
+        self.rack.run("s1", reboot)?;
+        self.rack.run(
+            "n1",
+            "rm /etc/trireme/config.yaml.d/typo.yaml /root/hook.log",
+        )?;
         ensure!(
             self.rack.finish_reboots()?.is_empty()
                 && !self.kubectl("get nodes")?.contains("SchedulingDisabled")
