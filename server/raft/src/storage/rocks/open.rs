@@ -207,17 +207,17 @@ fn newest_checkpoint(
     let Some(newest) = RocksCheckpoint::newest(&inner.directory, &inner.snapshot_io)? else {
         return Ok(None);
     };
-    let reason = match snapshot(newest.clone()) {
+    match snapshot(newest.clone()) {
         Ok(found) if found.meta.last_log_id.map(|id| id.index) >= purged => {
             return Ok(Some(newest));
         }
-        Ok(_) => "the snapshot ends before the first retained log entry".to_owned(),
-        Err(error) => error.to_string(),
-    };
-    tracing::warn!(
-        reason,
-        "discarding a damaged Raft snapshot; it will be rebuilt"
-    );
+        Ok(_) => tracing::info!(
+            "discarding a Raft snapshot that ends before the first retained log entry"
+        ),
+        Err(error) => {
+            tracing::warn!(reason = %error, "discarding a damaged Raft snapshot; it will be rebuilt")
+        }
+    }
     newest.discard();
     Ok(None)
 }
