@@ -103,6 +103,9 @@ pub fn remove(data: &Path) -> Result<()> {
         .filter_map(|machine| machine.data.file_name());
     let machines: Vec<PathBuf> = machines.map(|name| data.join(name)).collect();
     for machine in &machines {
+        if !is_copy {
+            trireme_agent::release_cni_namespaces(machine)?;
+        }
         unmount(machine)?;
     }
     if owns_network {

@@ -185,6 +185,7 @@ pub(crate) async fn run(
         images: images.clone(),
         device_manager: device_manager.clone(),
         volumes: volumes.clone(),
+        inherited_network_condition: Default::default(),
     });
     let image_gc = Arc::new(ImageGc {
         context: context.clone(),

@@ -78,7 +78,7 @@ pub use host::kubelet_dir::PRIVATE_LOG_DIR;
 pub use host::kubelet_link::remove_kubelet_link;
 pub use host::pod_logs::remove_pod_logs;
 pub use images::builtin::proxy_image;
-pub use network::cni::remove_cni_attachments;
+pub use network::cni::{release_cni_namespaces, remove_cni_attachments};
 pub use network::data_plane::{claim_data_plane, standby::standby_main};
 pub use network::loadbalancer::virtual_ip::VirtualIp;
 use tokio_util::sync::CancellationToken;

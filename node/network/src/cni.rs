@@ -9,6 +9,10 @@ use crate::netlink::{Netlink, Route, RouteDetail};
 use crate::pod::{POD_GATEWAY, POD_GATEWAY_IPV6, POD_INTERFACE};
 use crate::{Address, Cidr, NetworkError, nft, run_in, sysctl};
 
+/// A routing table in the pod's namespace that no rule selects. It lists the destinations of [`pin_routes`] on the loopback
+/// interface, because the kernel deletes the routes themselves with the pod's interface.
+const PINNED_TABLE: u8 = 84;
+
 /// Adds routes that keep traffic to `destinations` on its current path when the pod's default route changes.
 pub fn pin_routes<A: Address>(netns: &Path, destinations: &[Cidr<A>]) -> Result<(), NetworkError> {
     run_in(netns, || {
@@ -24,6 +28,13 @@ pub fn pin_routes<A: Address>(netns: &Path, destinations: &[Cidr<A>]) -> Result<
                 .flatten()
                 .find(|route| route.gateway.is_some())
             {
+                let listed = Route {
+                    destination,
+                    gateway: None,
+                    link: pod.link("lo")?.index,
+                };
+                // A kernel without policy routing puts this into the main table, where the next route replaces it.
+                pod.add_route_in(PINNED_TABLE, &listed, RouteDetail::default())?;
                 pod.add_route(
                     &Route {
                         destination,
@@ -34,6 +45,35 @@ pub fn pin_routes<A: Address>(netns: &Path, destinations: &[Cidr<A>]) -> Result<
             }
         }
         Ok(())
+    })?
+}
+
+/// Adds the routes of [`pin_routes`] again, via the gateway of `default`. Returns true if the pod has such routes, and its
+/// default route was moved with [`set_default_route`].
+pub(crate) fn restore_pinned_routes<A: Address>(
+    pod: &mut Netlink,
+    default: &Route<A>,
+) -> Result<bool, NetworkError> {
+    let listed = pod.own_routes_in::<A>(PINNED_TABLE)?;
+    for entry in &listed {
+        let route = Route {
+            destination: entry.destination,
+            ..*default
+        };
+        pod.add_route(&route, RouteDetail::default())?;
+    }
+
+    let is_default = |route: &Route<A>| route.destination == default.destination;
+    Ok(!listed.is_empty() && pod.own_routes::<A>()?.iter().any(is_default))
+}
+
+/// Sets all interfaces of a network namespace down, so that their addresses can be used again.
+pub fn disconnect(netns: &Path) -> Result<(), NetworkError> {
+    run_in(netns, || {
+        let mut pod = Netlink::open()?;
+        pod.links()?
+            .iter()
+            .try_for_each(|link| pod.set_down(link.index))
     })?
 }
 

@@ -299,12 +299,20 @@ impl Netlink {
     }
 
     pub fn set_up(&mut self, index: u32) -> Result<(), NetworkError> {
+        self.set_state(index, LinkFlags::Up, "up")
+    }
+
+    pub fn set_down(&mut self, index: u32) -> Result<(), NetworkError> {
+        self.set_state(index, LinkFlags::empty(), "down")
+    }
+
+    fn set_state(&mut self, index: u32, flags: LinkFlags, state: &str) -> Result<(), NetworkError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
-        message.header.flags = LinkFlags::Up;
+        message.header.flags = flags;
         message.header.change_mask = LinkFlags::Up;
         self.change(
-            format!("set interface {index} up"),
+            format!("set interface {index} {state}"),
             RouteNetlinkMessage::NewLink(message),
             0,
         )

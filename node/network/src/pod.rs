@@ -409,7 +409,7 @@ fn host_route<A: Address>(address: A, link: u32) -> Route<A> {
     }
 }
 
-/// Adds the pod's default route via `gateway`, and a static neighbor entry for the gateway.
+/// Adds a static neighbor entry for `gateway`, and the pod's default route unless a secondary network has that.
 fn add_default_route<A: Address>(
     pod: &mut Netlink,
     link: u32,
@@ -422,7 +422,10 @@ fn add_default_route<A: Address>(
         gateway: Some(gateway),
         link,
     };
-    pod.add_route(&route, RouteDetail::default())
+    match crate::cni::restore_pinned_routes(pod, &route)? {
+        true => Ok(()),
+        false => pod.add_route(&route, RouteDetail::default()),
+    }
 }
 
 fn alias(pod_uid: &str, addresses: &Addresses) -> String {

@@ -18,8 +18,9 @@ use crate::netlink::{Netlink, Route, RouteDetail};
 use crate::{Address, Cidr, NetworkError, sysctl};
 
 /// The packet mark bit for a pod's replies to a remote node. A routing rule looks up marked packets in [`TABLE`], which
-/// sends them through the VXLAN tunnel.
-pub(crate) const MARK: u32 = 0x2000;
+/// sends them through the VXLAN tunnel. The bit is not among those of portmap (0x2000), kube-proxy (0xc000), wg-quick
+/// (0xca6c), or Calico and Tailscale (the upper 16).
+pub(crate) const MARK: u32 = 0x1000;
 /// The ID of the policy routing table for pods' replies to other nodes. It has a host route through the VXLAN tunnel to
 /// each node that is reached by VXLAN.
 const TABLE: u8 = 84;

@@ -53,6 +53,8 @@ pub(crate) struct StatusReporter {
     pub images: Arc<Images>,
     pub device_manager: Arc<DeviceManager>,
     pub volumes: Arc<VolumeManager>,
+    /// The condition `NetworkUnavailable` as this agent has first seen it, or null.
+    pub inherited_network_condition: std::sync::OnceLock<Value>,
 }
 
 struct Pressures {
@@ -119,6 +121,24 @@ fn images(reporter: &StatusReporter) -> Vec<Value> {
             json!({"names": names, "sizeBytes": image.size_bytes})
         })
         .collect()
+}
+
+fn find_condition<'a>(node: &'a Value, name: &str) -> Option<&'a Value> {
+    let mut conditions = node["status"]["conditions"].as_array()?.iter();
+    conditions.find(|condition| condition["type"] == name)
+}
+
+/// Returns the `NetworkUnavailable` condition that an add-on has left before the node returned to the built-in network. One
+/// that another controller sets while the agent runs is not the agent's to clear.
+fn leftover_network_condition<'a>(reporter: &'a StatusReporter, node: &Value) -> Option<&'a Value> {
+    let current = || {
+        find_condition(node, pod_network::UNAVAILABLE)
+            .cloned()
+            .unwrap_or_default()
+    };
+    let inherited = reporter.inherited_network_condition.get_or_init(current);
+    let has_built_in_network = reporter.context.config.network.has_pod_network;
+    (has_built_in_network && inherited["status"] == "True").then_some(inherited)
 }
 
 fn status(
@@ -199,19 +219,17 @@ fn status(
             Some(problem) => condition(old, "Ready", false, "KubeletNotReady", problem, now),
         },
     ];
+    let leftover = old.and_then(|node| leftover_network_condition(reporter, node));
     for name in [
         pod_network::UNAVAILABLE,
         pod_network::DEGRADED,
         pod_network::HOST_DEGRADED,
     ] {
-        // Other controllers can set `NetworkUnavailable` too, so clear only what this agent has set.
-        let mut present = old
-            .and_then(|node| node["status"]["conditions"].as_array())
-            .into_iter()
-            .flatten();
-        let is_own = present.any(|condition| {
-            condition["type"] == name
-                && (name != pod_network::UNAVAILABLE || condition["reason"] == "PeersUnreachable")
+        let present = old.and_then(|node| find_condition(node, name));
+        let is_own = present.is_some_and(|condition| {
+            name != pod_network::UNAVAILABLE
+                || condition["reason"] == "PeersUnreachable"
+                || Some(condition) == leftover
         });
         match reporter.network.condition(name) {
             Some((reason, message)) => {

@@ -53,7 +53,7 @@ pub enum SelectionError {
 
 /// One secondary network of a pod.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
+#[serde(default, rename_all = "kebab-case")]
 pub struct Selection {
     pub name: String,
     pub namespace: String,
@@ -70,6 +70,9 @@ pub struct Selection {
     pub default_route: Vec<IpAddr>,
     /// Plugins read this field from the annotation themselves.
     ipam_claim_reference: Option<String>,
+    /// The keys that have no effect. Multus ignores them too.
+    #[serde(flatten)]
+    pub ignored: Object,
 }
 
 impl Selection {
@@ -156,6 +159,17 @@ fn annotation<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
     Some(pod.metadata.annotations.as_ref()?.get(key)?.trim())
 }
 
+/// Parses the JSON form as Multus does, for which a null or empty value is the same as none.
+fn parse_list(text: &str) -> serde_json::Result<Vec<Selection>> {
+    let is_empty = |value: &Value| value.is_null() || *value == "" || *value == json!([]);
+    let entries: Vec<Object> = serde_json::from_str(text)?;
+    let selections = entries.into_iter().map(|mut entry| {
+        entry.retain(|_, value| !is_empty(value));
+        serde_json::from_value(entry.into())
+    });
+    selections.collect()
+}
+
 /// Returns the pod's secondary networks, each with its namespace and its interface.
 pub fn selections(pod: &Pod) -> Result<Vec<Selection>, SelectionError> {
     if annotation(pod, DEFAULT_NETWORK_ANNOTATION).is_some() {
@@ -163,7 +177,7 @@ pub fn selections(pod: &Pod) -> Result<Vec<Selection>, SelectionError> {
     }
     let text = annotation(pod, NETWORKS_ANNOTATION).unwrap_or_default();
     let mut selections: Vec<Selection> = match text.contains(['[', '{', '"']) {
-        true => serde_json::from_str(text)?,
+        true => parse_list(text)?,
         false => text.split_terminator(',').map(Selection::parse).collect(),
     };
     if selections.len() > MAX_NETWORKS {

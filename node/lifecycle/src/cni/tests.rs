@@ -27,14 +27,22 @@ fn both_forms_of_the_annotation_select_the_same_networks() {
 }
 
 #[test]
+fn empty_values_and_unknown_keys_have_no_effect() {
+    let long = r#"[{"name": "lan", "ips": null, "mac": "", "portMappings": [], "gateway": ["192.0.2.1"]}]"#;
+    let mut selected = select(long).unwrap();
+    assert!(selected[0].ignored.remove("gateway").is_some());
+    assert_eq!(selected, select("lan").unwrap());
+}
+
+#[test]
 fn an_invalid_annotation_is_rejected_with_its_cause() {
     for (annotation, cause) in [
         ("a/b/c", "NAMESPACE/NAME"),
         ("lan@eth0", "already in use"),
         ("lan@net2,wan", "already in use"),
         (
-            r#"[{"name": "lan", "ip": "10.0.0.1"}]"#,
-            "unknown field `ip`",
+            r#"[{"name": "lan", "ips": "10.0.0.1"}]"#,
+            "expected a sequence",
         ),
         (
             r#"[{"name": "lan", "mac": "0;K8S_POD_NAME=other"}]"#,

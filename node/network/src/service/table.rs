@@ -19,7 +19,9 @@ pub(super) const TABLE: &str = crate::table::Table::Services.name();
 pub(super) const REMOVE: &str = "table ip trireme\ndelete table ip trireme\n";
 
 /// The packet mark bit that requests SNAT to the node's address, so that replies return through this node.
-const MASQUERADE_MARK: &str = "0x4000";
+const MASQUERADE_MARK: u32 = 0x4000;
+/// A packet with any of these bits has another program's mark. wg-quick's, 0xca6c, contains both of Trireme's NAT marks.
+const FOREIGN_MARK_BITS: u32 = 0x7f;
 
 /// Name of the session affinity map, in which the chains record each client's last endpoint with a timeout.
 pub(super) const AFFINITY: &str = "affinity";
@@ -118,9 +120,10 @@ impl Chain {
             } => {
                 let (first, mark) = match clients {
                     Clients::All => ("", String::new()),
-                    Clients::Masqueraded => {
-                        ("", format!("meta mark set meta mark | {MASQUERADE_MARK} "))
-                    }
+                    Clients::Masqueraded => (
+                        "",
+                        format!("meta mark set meta mark | {MASQUERADE_MARK:#x} "),
+                    ),
                     Clients::NodeLocal => ("jump own_clients\n\t\t", String::new()),
                 };
                 let (front, endpoints, draws, marked) = match lookup {
@@ -351,7 +354,7 @@ pub(super) fn script<A: Address>(
     let _ = write!(
         script,
         "\tchain own_clients {{
-\t\tfib saddr type local meta mark set meta mark | {MASQUERADE_MARK} return
+\t\tfib saddr type local meta mark set meta mark | {MASQUERADE_MARK:#x} return
 \t\tip saddr != {local_pods} drop
 \t}}\n"
     );
@@ -368,7 +371,9 @@ pub(super) fn script<A: Address>(
         // reach the `forward` hook, so their sender would not get an immediate error.
         false => "prerouting priority -90",
     };
-    let marked = format!("meta mark & {MASQUERADE_MARK} == {MASQUERADE_MARK}");
+    let has_mark = |mark: u32| format!("meta mark & {:#x} == {mark:#x}", mark | FOREIGN_MARK_BITS);
+    let marked = has_mark(MASQUERADE_MARK);
+    let is_probe = has_mark(PROBE_MARK);
 
     // Packets that are marked for masquerading are normally SNATed to the node's address. If that address is in the pod
     // CIDR, hosts outside the cluster have no route back to it. In that case, use nftables `masquerade` for
@@ -471,7 +476,7 @@ pub(super) fn script<A: Address>(
 \t}}
 \tchain postrouting {{
 \t\ttype nat hook postrouting priority 100; policy accept;
-\t\tmeta mark & {PROBE_MARK} == {PROBE_MARK} snat to {POD_GATEWAY}
+\t\t{is_probe} snat to {POD_GATEWAY}
 {source_nat}\t}}
 {unknown_chains}}}
 "

@@ -5,7 +5,7 @@
 
 use super::error::CniError;
 use super::plugin::Plugins;
-use super::record::{Attachment, Record};
+use super::record::{Attachment, Record, public_netns};
 use crate::error::FileError;
 use crate::host::checkpoint;
 use crate::host::sync::lock;
@@ -16,17 +16,15 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 use tokio::sync::RwLock;
 use trireme_network::pod::POD_INTERFACE;
-use trireme_network::{NetworkError, namespace};
+use trireme_network::{NetworkError, cni, namespace};
 use trireme_node_lifecycle::cni::Network;
 
 const DIRECTORY: &str = "cni";
 /// DEL never succeeds for some invalid configurations.
 const MAX_DELETION_TIME: SignedDuration = SignedDuration::from_hours(24);
-
-/// Returns the second path of a pod's network namespace. The pods of Cilium and Multus mount only this directory.
-pub(super) fn public_netns(id: &str) -> PathBuf {
-    format!("/var/run/netns/cni-{id:.32}").into()
-}
+/// How long a network namespace is kept for the retries of DEL. Some plugins need it to find their rules, but it also keeps
+/// the pod's physical devices from other pods.
+const MAX_NETNS_RETENTION: SignedDuration = SignedDuration::from_mins(5);
 
 #[derive(Default)]
 struct Locks(Mutex<BTreeMap<String, Weak<RwLock<()>>>>);
@@ -125,6 +123,7 @@ impl Attachments {
         let _exclusive = self.record_locks.get(&record.id).write_owned().await;
         if let Some(earlier_attempt) = self.get(&record.id) {
             self.delete(earlier_attempt).await;
+            namespace::delete(&public_netns(&record.id))?;
         }
 
         let first_secondary = planned
@@ -205,8 +204,8 @@ impl Attachments {
 
     async fn delete(&self, mut record: Record) -> Vec<CniError> {
         let now = trireme_client::now();
-        let is_last_attempt =
-            now.duration_since(*record.deleting_since.get_or_insert(now)) > MAX_DELETION_TIME;
+        let elapsed = now.duration_since(*record.deleting_since.get_or_insert(now));
+        let is_last_attempt = elapsed > MAX_DELETION_TIME;
 
         let mut errors = Vec::new();
         for attachment in std::mem::take(&mut record.attachments).into_iter().rev() {
@@ -224,13 +223,36 @@ impl Attachments {
         }
 
         record.netns = None;
-        errors.extend(
-            namespace::delete(&public_netns(&record.id))
-                .err()
-                .map(CniError::from),
-        );
+        let netns = public_netns(&record.id);
+        let is_needed = !record.attachments.is_empty() && elapsed < MAX_NETNS_RETENTION;
+        let released = match is_needed && namespace::exists(&netns) {
+            true => cni::disconnect(&netns),
+            false => namespace::delete(&netns),
+        };
+        errors.extend(released.err().map(CniError::from));
         errors.extend(self.save(&record).await.err().map(CniError::from));
         errors
+    }
+
+    /// Finds the networks of a new record that fail CHECK although nothing has changed them.
+    pub(super) async fn record_first_checks(&self, id: &str) -> Result<(), CniError> {
+        let _exclusive = self.record_locks.get(id).write_owned().await;
+        let Some(mut record) = self.get(id) else {
+            return Ok(());
+        };
+        for index in 0..record.attachments.len() {
+            if record.check(&record.attachments[index]).await.is_err() {
+                record.attachments[index].fails_check = true;
+                self.save(&record).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Unmounts the network namespaces of all records, without calling DEL.
+    pub fn release_namespaces(&self) -> Result<(), NetworkError> {
+        let mut records = self.select(|_| true).into_iter();
+        records.try_for_each(|record| namespace::delete(&public_netns(&record.id)))
     }
 
     /// Calls CHECK for the networks of a record, unless they have been deleted.

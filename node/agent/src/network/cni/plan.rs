@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use std::collections::BTreeMap;
 use trireme_model::{kinds, meta};
 use trireme_network::pod::POD_INTERFACE;
+use trireme_node_lifecycle::EventRecord;
 use trireme_node_lifecycle::cni::{self, Network, RESOURCE_ANNOTATION, Selection};
 use trireme_node_lifecycle::devices::DeviceIds;
 
@@ -43,6 +44,16 @@ impl NodeNetwork {
 
         plan.selections = cni::selections(pod)?;
         for selection in &plan.selections {
+            for key in selection.ignored.keys() {
+                let message = format!(
+                    "the key {key:?} of the network {} has no effect",
+                    selection.id()
+                );
+                self.context.events.pod(
+                    pod,
+                    EventRecord::warning("NetworkKeyIgnored", message, None),
+                );
+            }
             plan.attachments
                 .push(self.secondary_attachment(selection, &mut devices).await?);
         }
@@ -89,6 +100,7 @@ impl NodeNetwork {
             capability_args: cni::primary_capabilities(pod, &pod_cidrs)?,
             environment_args: String::new(),
             result: None,
+            fails_check: false,
         })
     }
 
@@ -137,6 +149,7 @@ impl NodeNetwork {
             interface: selection.interface.clone(),
             capability_args,
             result: None,
+            fails_check: false,
         })
     }
 

@@ -81,14 +81,9 @@ impl Plugins<'_> {
             .env("CNI_COMMAND", command)
             .env("CNI_PATH", self.search_path())
             .envs(environment.iter().cloned())
-            .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        // An ADD that outlived the agent could finish after the next agent's DEL.
-        //
-        // SAFETY: the closure makes only a system call.
-        unsafe { process.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?)) };
 
         let timeout = if command == "ADD" {
             ADD_TIMEOUT
@@ -106,20 +101,47 @@ impl Plugins<'_> {
     }
 }
 
-/// Kills an unfinished plugin, and the IPAM plugin that it may have started, when it is dropped.
-struct ProcessGroup(Child);
+/// The process group of a plugin and of the IPAM plugin that it may start. It is killed if this value is dropped or the agent
+/// dies, because an ADD that went on could finish after the next DEL.
+struct ProcessGroup {
+    /// A shell that waits for the end of a pipe from the agent.
+    leader: Child,
+}
+
+impl ProcessGroup {
+    fn create() -> io::Result<ProcessGroup> {
+        let leader = Command::new("/bin/sh")
+            .args(["-c", "read _; kill -s KILL 0"])
+            .env_clear()
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .spawn()?;
+        Ok(ProcessGroup { leader })
+    }
+
+    fn id(&self) -> Option<Pid> {
+        self.leader.id().map(|pid| Pid::from_raw(pid as i32))
+    }
+
+    /// Leaves the daemons of a finished plugin running.
+    async fn release(mut self) -> io::Result<()> {
+        self.leader.kill().await
+    }
+}
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        if let Some(pid) = self.0.id() {
-            let _ = killpg(Pid::from_raw(pid as i32), Signal::SIGKILL);
+        if let Some(id) = self.id() {
+            let _ = killpg(id, Signal::SIGKILL);
         }
     }
 }
 
 async fn communicate(mut process: Command, input: String) -> Result<Vec<u8>, Cause> {
-    let mut group = ProcessGroup(process.spawn()?);
-    let child = &mut group.0;
+    let group = ProcessGroup::create()?;
+    let mut child = process
+        .process_group(group.id().map_or(0, Pid::as_raw))
+        .spawn()?;
     let stdin = child.stdin.take();
     let write = async move {
         if let Some(mut stdin) = stdin {
@@ -134,6 +156,7 @@ async fn communicate(mut process: Command, input: String) -> Result<Vec<u8>, Cau
     );
 
     let status = child.wait().await?;
+    group.release().await?;
     if status.success() {
         return Ok(stdout);
     }

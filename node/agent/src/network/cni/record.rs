@@ -8,6 +8,11 @@ use trireme_network::namespace;
 use trireme_network::pod::POD_INTERFACE;
 use trireme_node_lifecycle::cni::{AddResult, Network, Object, Plugin};
 
+/// Returns the path at which plugins get a pod's network namespace. The pods of CNI daemons mount only this directory.
+pub(super) fn public_netns(id: &str) -> PathBuf {
+    format!("/var/run/netns/cni-{id:.32}").into()
+}
+
 /// One network of a pod.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Attachment {
@@ -19,6 +24,9 @@ pub(super) struct Attachment {
     /// The suffix of `CNI_ARGS`.
     pub environment_args: String,
     pub result: Option<AddResult>,
+    /// True if CHECK has failed right after ADD. Some chains, such as those with `sbr`, never pass it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fails_check: bool,
 }
 
 /// Everything that DEL needs, even after the pod, its configurations and its network namespace are gone.
@@ -29,7 +37,7 @@ pub(super) struct Record {
     pub pod_namespace: String,
     pub pod_name: String,
     pub pod_uid: String,
-    /// `None` after the first DEL, because the path may then belong to the pod's next sandbox.
+    /// `None` after the first DEL. A repeated DEL gets the public path, for as long as that is kept.
     pub netns: Option<PathBuf>,
     pub plugin_directories: Vec<PathBuf>,
     /// The networks for which ADD may have been called, and DEL has not succeeded.
@@ -62,9 +70,8 @@ impl Record {
             pod_uid,
             ..
         } = self;
-        let netns = self
-            .netns
-            .clone()
+        let netns = self.netns.clone().unwrap_or_else(|| public_netns(id));
+        let netns = Some(netns)
             .filter(|path| namespace::exists(path))
             .unwrap_or_default();
         let args = format!(
@@ -106,7 +113,10 @@ impl Record {
     }
 
     pub async fn check(&self, attachment: &Attachment) -> Result<(), PluginError> {
-        if attachment.network.supports_check() && attachment.result.is_some() {
+        if attachment.network.supports_check()
+            && attachment.result.is_some()
+            && !attachment.fails_check
+        {
             for plugin in &attachment.network.plugins {
                 self.call("CHECK", attachment, plugin, attachment.result.as_ref())
                     .await?;

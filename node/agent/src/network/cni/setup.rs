@@ -1,9 +1,8 @@
 //! Attaches a pod's network namespace to its CNI networks, and reports them in the pod's status annotation.
 
-use super::attachments::public_netns;
 use super::error::CniError;
 use super::plan::Plan;
-use super::record::{Attachment, Record};
+use super::record::{Attachment, Record, public_netns};
 use crate::network::NodeNetwork;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
@@ -37,7 +36,8 @@ impl NodeNetwork {
             return Ok(addresses);
         }
 
-        let record = self.new_record(pod, &plan, netns);
+        let record = self.new_record(pod, &plan);
+        let id = record.id.clone();
         let pin_routes = || self.pin_cluster_routes(netns);
         let mut attached = self
             .attachments
@@ -69,6 +69,7 @@ impl NodeNetwork {
         for (attachment, selection) in attached.iter().zip(&plan.selections) {
             statuses.push(finish_secondary(attachment, selection, netns)?);
         }
+        self.attachments.record_first_checks(&id).await?;
         if !attached.is_empty() && !manifest::is_static(pod) {
             self.publish_statuses(pod, statuses.into()).await?;
         }
@@ -81,7 +82,7 @@ impl NodeNetwork {
         records.iter().any(Record::has_primary)
     }
 
-    fn new_record(&self, pod: &Pod, plan: &Plan, netns: &Path) -> Record {
+    fn new_record(&self, pod: &Pod, plan: &Plan) -> Record {
         let settings = &self.context.config.network;
         let metadata = &pod.metadata;
         // Retries share an ID, and therefore one record. A corrected configuration gets another ID, so that a late DEL for
@@ -91,11 +92,7 @@ impl NodeNetwork {
             Sha256::digest(json!([metadata.uid, plan.attachments]).to_string())
         );
         Record {
-            netns: Some(if settings.has_pod_network {
-                netns.to_owned()
-            } else {
-                public_netns(&id)
-            }),
+            netns: Some(public_netns(&id)),
             id,
             pod_namespace: metadata.namespace.clone().unwrap_or_default(),
             pod_name: metadata.name.clone().unwrap_or_default(),

@@ -1,6 +1,7 @@
 //! Secondary networks from NetworkAttachmentDefinitions.
 
 use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::extensions::lab::{Lab, NODE, peer, wait_for, wait_for_text};
@@ -73,6 +74,15 @@ fn pods_join_a_chain_of_plugins_and_leave_it() -> Result<()> {
             "{status}"
         );
 
+        // The repair of the pod's primary interface keeps each route where it was.
+        let address = lab.field("server", ".status.podIP")?;
+        let delete = format!("ip link delete $(ip route show {address} | grep -o 'tp[0-9a-f]*')");
+        lab.on_node(NODE, &delete)?;
+        wait_for_text("kubernetes", || {
+            lab.exec("server", "getent hosts kubernetes")
+        })?;
+        ensure!(lab.exec("server", "busybox ip route | busybox grep default")? == default_routes);
+
         // The next agent checks the networks, and deletes them without their definition.
         let netns = format!(
             "{}/netns/{}",
@@ -130,8 +140,7 @@ fn the_mesh_covers_a_secondary_interface_unless_it_is_excluded() -> Result<()> {
 #[test]
 fn gc_lists_the_live_attachments_and_a_failed_del_is_retried() -> Result<()> {
     // Debian 12's plugins predate version 1.1 of the specification.
-    const RECORDER: &str =
-        r#"[ -e "$0.broken" ] && exit 1; cat > "$0.$CNI_COMMAND"; echo '{"cniVersion": "1.1.0"}'"#;
+    const RECORDER: &str = r#"[ -e "$0.broken" ] && exit 1; cat > "$0.$CNI_COMMAND"; echo "$CNI_NETNS" >> "$0.$CNI_COMMAND"; echo '{"cniVersion": "1.1.0"}'"#;
     run(|lab| {
         let recorder = lab.script("recorder", RECORDER)?;
         let request = |command: &str| Ok(std::fs::read_to_string(format!("{recorder}.{command}"))?);
@@ -146,9 +155,32 @@ fn gc_lists_the_live_attachments_and_a_failed_del_is_retried() -> Result<()> {
         std::fs::remove_file(format!("{recorder}.broken"))?;
 
         wait_for_text("prevResult", || request("DEL"))?;
+        wait_for_text("/var/run/netns/cni-", || request("DEL"))?;
         wait_for_text("stays", || request("GC"))?;
         ensure!(!request("GC")?.contains("leaves"));
         Ok(())
+    })
+}
+
+#[test]
+fn a_killed_agent_takes_the_children_of_its_plugins_with_it() -> Result<()> {
+    const PARENT: &str =
+        r#"[ "$CNI_COMMAND" = ADD ] || exit 0; sleep 600 & echo "$!." > "$0.child"; wait"#;
+    run(|lab| {
+        let parent = lab.script("parent", PARENT)?;
+        define(lab, "slow", "1.0.0", &[json!({"type": "parent"})])?;
+        lab.apply(&pod_in(lab, "waiting", "slow"))?;
+        let child = || Ok(std::fs::read_to_string(format!("{parent}.child"))?);
+        wait_for_text(".", child)?;
+
+        let command_line = format!("/proc/{}/cmdline", child()?.trim().trim_end_matches('.'));
+        let is_running = || std::fs::read(&command_line).is_ok_and(|line| !line.is_empty());
+        ensure!(is_running());
+        lab.cluster.stop_machine(NODE, Signal::SIGKILL)?;
+        wait_for("the end of the plugin's child", || {
+            ensure!(!is_running());
+            Ok(())
+        })
     })
 }
 
