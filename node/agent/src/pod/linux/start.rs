@@ -405,7 +405,7 @@ struct TerminationMessage {
 
 impl TerminationMessage {
     fn read(&self, exit: &Exit) -> String {
-        let termination_message = read_start(&self.file, MESSAGE_MAX_BYTES);
+        let termination_message = read_end(&self.file, MESSAGE_MAX_BYTES);
         if !termination_message.is_empty() {
             return termination_message;
         }
@@ -423,11 +423,15 @@ impl TerminationMessage {
     }
 }
 
-fn read_start(path: &Path, limit: u64) -> String {
-    use std::io::Read;
+/// Reads the last `limit` bytes of a file, because the end of a traceback names the error.
+fn read_end(path: &Path, limit: u64) -> String {
+    use std::io::{Read, Seek, SeekFrom};
     let mut bytes = Vec::new();
-    if let Ok(file) = std::fs::File::open(path) {
-        let _ = file.take(limit).read_to_end(&mut bytes);
-    }
+    let _ = std::fs::File::open(path).and_then(|mut file| {
+        file.seek(SeekFrom::Start(
+            file.metadata()?.len().saturating_sub(limit),
+        ))?;
+        file.take(limit).read_to_end(&mut bytes)
+    });
     String::from_utf8_lossy(&bytes).into_owned()
 }
