@@ -5,8 +5,8 @@
 use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaStatus};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::quota::{
-    Amounts, ExtendedUsage, Subject, Tally, charges, is_extended_request, read, usage_ends_at,
-    write,
+    Amounts, ExtendedUsage, Subject, Tally, charges, is_extended_request, limits, read, requests,
+    usage_ends_at, write,
 };
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
@@ -61,7 +61,8 @@ impl Controller for ResourceQuotaController {
             .collect();
 
         // Most pod updates change only the status, which does not affect quota usage.
-        if let Some(Object::Pod(before)) = before
+        if !keys.is_empty()
+            && let Some(Object::Pod(before)) = before
             && let Some(Object::Pod(after)) = after
             && quota_relevant_state(before) == quota_relevant_state(after)
         {
@@ -116,11 +117,14 @@ impl Controller for ResourceQuotaController {
 }
 
 /// Returns the mutable properties of a pod that affect how it is charged to a quota.
-fn quota_relevant_state(pod: &Pod) -> (Option<jiff::Timestamp>, Option<i64>) {
+fn quota_relevant_state(pod: &Pod) -> impl PartialEq {
     let spec = pod.spec.as_deref();
     (
         usage_ends_at(pod),
         spec.and_then(|spec| spec.active_deadline_seconds),
+        // A resize changes these, in the spec or once the node has applied it.
+        requests(pod),
+        limits(pod),
     )
 }
 
