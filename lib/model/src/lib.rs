@@ -30,6 +30,7 @@ pub mod ingress;
 pub mod istio;
 pub mod json;
 pub mod kinds;
+pub mod local_path_provisioner;
 pub mod manifest;
 pub mod meta;
 pub mod metallb;

@@ -33,6 +33,14 @@ pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 /// Finalizer that protects a VolumeAttributesClass while a claim or volume uses it.
 pub const ATTRIBUTES_PROTECTION: &str = "kubernetes.io/vac-protection";
 
+/// Returns true if `path` is named like the directory of a local-path volume. No other directory is ever deleted.
+pub fn is_directory_of(volume: &str, path: &str) -> bool {
+    let last = path.trim_end_matches('/').rsplit('/').next();
+    let rest = last.and_then(|last| last.strip_prefix(volume));
+    let is_named = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('_'));
+    is_named && path.starts_with('/') && !volume.is_empty()
+}
+
 /// Returns the name of the claim that a pod's volume refers to. For an `ephemeral` volume, that is the claim generated
 /// for the pod.
 pub fn claim_of<'a>(pod: &str, volume: &'a Volume) -> Option<Cow<'a, str>> {

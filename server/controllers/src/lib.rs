@@ -25,6 +25,7 @@ mod dra;
 mod encoding;
 mod image;
 mod labels;
+mod local_path;
 mod node_affinity;
 pub mod planted;
 mod pod;

@@ -12,10 +12,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 use trireme_model::kinds::{self, DEFAULT_CLASS_ANNOTATIONS};
 use trireme_model::quantity::Quantity;
-use trireme_model::volumes::{DIRECTORY, LOCAL_PATH, SELECTED_NODE};
+use trireme_model::volumes::SELECTED_NODE;
 use trireme_reconcile::{Action, ObjectKey, Subresource};
 
 use crate::labels::selects;
+use crate::local_path::Provisioner;
 use crate::node_affinity::term_matches;
 use crate::planted::{self, Bug};
 use crate::references::claim_of_volume;
@@ -287,6 +288,7 @@ pub(crate) fn local_path_error(
 /// every node in the class's allowed topologies.
 pub(crate) fn can_provision(
     class: &StorageClass,
+    built_in: Option<&Provisioner>,
     claim: &PersistentVolumeClaim,
     node: &Node,
 ) -> bool {
@@ -301,13 +303,12 @@ pub(crate) fn can_provision(
             })
         });
     allowed
-        && match class.provisioner.as_str() {
-            NO_PROVISIONER => false,
-            LOCAL_PATH => {
-                annotation(&node.metadata, DIRECTORY).is_some()
+        && match built_in {
+            Some(provisioner) => {
+                provisioner.directory(claim, node).is_some()
                     && local_path_error(class, claim).is_none()
             }
-            _ => true,
+            None => class.provisioner != NO_PROVISIONER,
         }
 }
 

@@ -36,7 +36,8 @@ pub(crate) use node_heartbeat::NODE_LEASE_NAMESPACE;
 pub use node_heartbeat::Observation;
 pub(crate) use object::Objects;
 pub use object::{
-    EventSummary, Object, PartialObject, ROOT_CA_CONFIG_MAP, SchedulerConfig, SecretSummary,
+    EventSummary, LocalPathConfig, Object, PartialObject, ROOT_CA_CONFIG_MAP, SchedulerConfig,
+    SecretSummary,
 };
 pub(crate) use pod_metrics::ScalingHistory;
 pub use pod_metrics::{MetricQuery, MetricResponse, PodUsage};

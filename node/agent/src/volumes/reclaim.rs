@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trireme_client::{Change, Informer, InformerOptions, PatchType};
-use trireme_model::volumes::{LOCAL_PATH, NODE_LABEL, VOLUME_PROTECTION};
+use trireme_model::volumes::{LOCAL_PATH, NODE_LABEL, VOLUME_PROTECTION, is_directory_of};
 use trireme_model::{kinds, meta};
 
 /// Delay before retrying the removal of a directory, if the removal failed or a pod still mounts the directory.
@@ -58,15 +58,15 @@ fn directory(volume: &Value) -> Result<Option<PathBuf>, ReclaimError> {
     if volume["spec"]["persistentVolumeReclaimPolicy"] != "Delete" {
         return Ok(None);
     }
-    let path = PathBuf::from(volume["spec"]["local"]["path"].as_str().unwrap_or_default());
-    let last = path.file_name().and_then(|name| name.to_str());
-    // The name of a `local-path` volume's directory always starts with the name of the PersistentVolume. If the path in
-    // the volume's spec does not follow this pattern, do not remove the path.
-    let rest = last.and_then(|last| last.strip_prefix(meta::name(volume)));
-    let own = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('_'));
-    match own && path.is_absolute() && !meta::name(volume).is_empty() {
-        true => Ok(Some(path)),
-        false => Err(ReclaimError::ForeignPath(path)),
+    // Older versions of local-path-provisioner create `hostPath` volumes.
+    let spec = &volume["spec"];
+    let path = spec["local"]["path"]
+        .as_str()
+        .or(spec["hostPath"]["path"].as_str());
+    let path = path.unwrap_or_default();
+    match is_directory_of(meta::name(volume), path) {
+        true => Ok(Some(path.into())),
+        false => Err(ReclaimError::ForeignPath(path.into())),
     }
 }
 

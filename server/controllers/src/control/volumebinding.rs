@@ -11,6 +11,7 @@ mod volume;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use trireme_model::kinds::{self, Kind};
+use trireme_model::local_path_provisioner;
 use trireme_model::volumes::NODE_LABEL;
 use trireme_reconcile::{ObjectKey, Plan};
 
@@ -92,6 +93,17 @@ impl Controller for PersistentVolumeController {
             return unbound(view, |claim| {
                 class_name(claim).is_none_or(|class| class == name)
             });
+        }
+
+        if kind == kinds::DEPLOYMENT
+            && after.is_none()
+            && changed.key().name == local_path_provisioner::DEPLOYMENT
+        {
+            // The built-in provisioner takes over its claims and volumes.
+            let volumes = view.objects.persistent_volumes.iter();
+            let mut keys: Vec<ObjectKey> = volumes.map(|(key, _)| key.clone()).collect();
+            keys.extend(unbound(view, |_| true));
+            return keys;
         }
 
         if kind == kinds::NODE && after.is_none() {

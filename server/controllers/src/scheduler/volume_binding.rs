@@ -15,6 +15,7 @@ use super::cluster::Cluster;
 use super::rejection::{Conflicts, Rejection};
 use super::{SCHEDULER_NAME, volume_zone};
 use crate::labels::selects;
+use crate::local_path::Provisioner;
 use crate::pod::{Pod, is_finished, node_of};
 use crate::references::claims_of;
 use crate::storage::{
@@ -26,6 +27,8 @@ use crate::view::View;
 
 /// An unbound PVC with `WaitForFirstConsumer` binding.
 struct UnboundClaim {
+    /// `None` unless the class has the built-in provisioner.
+    built_in: Option<Provisioner>,
     claim: Arc<PersistentVolumeClaim>,
     class: Arc<StorageClass>,
     /// The node already selected for provisioning, if any.
@@ -172,6 +175,7 @@ impl PodVolumes {
                         .or_else(|| cluster.selected_nodes.get(&key).map(String::as_str))
                         .map(str::to_owned),
                     candidates: candidates(view, claim).into_iter().cloned().collect(),
+                    built_in: Provisioner::of(view, class),
                     capacities: sufficient_capacities(view, class, claim),
                 });
             }
@@ -295,7 +299,12 @@ impl PodVolumes {
             match found {
                 Some(volume) => drop(assigned.insert(name(volume).to_owned())),
                 None if reserved
-                    || !can_provision(&unbound.class, &unbound.claim, node)
+                    || !can_provision(
+                        &unbound.class,
+                        unbound.built_in.as_ref(),
+                        &unbound.claim,
+                        node,
+                    )
                     || selected.is_none() && !unbound.has_capacity(node) =>
                 {
                     return Err(unbound);

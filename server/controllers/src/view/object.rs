@@ -29,6 +29,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 use trireme_model::bootstrap::{self, CLUSTER_INFO};
 use trireme_model::kinds::{self, Kind};
+use trireme_model::local_path_provisioner::{self, CONFIG_MAP as LOCAL_PATH_CONFIG_MAP};
 use trireme_model::meta::{self, Skip};
 use trireme_model::metallb::IpAddressPool;
 use trireme_model::scale;
@@ -172,6 +173,8 @@ typed! {
     SchedulerConfig(SchedulerConfig): CONFIG_MAP named SCHEDULER_CONFIG_MAP, in scheduler_configs: Store;
     /// A ConfigMap named `cluster-info`. The one in `kube-public` is used for cluster discovery.
     ClusterInfo(ConfigMap): CONFIG_MAP named CLUSTER_INFO, in cluster_infos: Store;
+    /// A ConfigMap with the name of local-path-provisioner's configuration.
+    LocalPathConfig(LocalPathConfig): CONFIG_MAP named LOCAL_PATH_CONFIG_MAP, in local_path_configs: Store;
     Lease(Lease): LEASE, in leases: Store;
     ReplicaSet(ReplicaSet): REPLICA_SET, in replica_sets: Store;
     ReplicationController(ReplicationController): REPLICATION_CONTROLLER, in replication_controllers: Store;
@@ -271,6 +274,22 @@ pub struct SecretSummary {
 impl SecretSummary {
     /// The Secret type for service account tokens.
     pub const ACCOUNT_TOKEN: &str = "kubernetes.io/service-account-token";
+}
+
+/// The configuration of local-path-provisioner. An invalid one lists no directories.
+#[derive(Clone, Debug, PartialEq)]
+pub struct LocalPathConfig {
+    pub metadata: ObjectMeta,
+    pub config: local_path_provisioner::Config,
+}
+
+impl Typed for LocalPathConfig {
+    fn read(mut value: Value) -> serde_json::Result<Self> {
+        Ok(Self {
+            config: local_path_provisioner::Config::from_config_map(&value).unwrap_or_default(),
+            metadata: ObjectMeta::read(value["metadata"].take())?,
+        })
+    }
 }
 
 impl Typed for SchedulerConfig {

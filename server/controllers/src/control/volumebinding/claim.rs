@@ -119,7 +119,7 @@ fn bind_matching_volume(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &
                 normal(claim, "WaitForPodScheduled", message)
             }
         };
-        provision::warn_if_unsupported(claim, class, plan);
+        provision::warn_if_unsupported(view, claim, class, plan);
         record_event(event, plan);
     } else {
         provision::provision(view, claim, name, class, plan);

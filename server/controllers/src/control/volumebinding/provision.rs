@@ -9,12 +9,13 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::json;
 use trireme_model::kinds;
 use trireme_model::volumes::{
-    DIRECTORY, LOCAL_PATH, NODE_LABEL, PROVISIONED_BY, SELECTED_NODE, VOLUME_PROTECTION,
+    LOCAL_PATH, NODE_LABEL, PROVISIONED_BY, SELECTED_NODE, VOLUME_PROTECTION,
 };
 use trireme_reconcile::{Action, Intent, Plan, Subresource};
 
 use super::NAME;
 use super::claim::{normal, patch, record_event, warning};
+use crate::local_path::{self, Provisioner};
 use crate::storage::{annotation, local_path_error, requested, selected_node};
 use crate::view::View;
 
@@ -33,11 +34,12 @@ fn report_failure(claim: &PersistentVolumeClaim, class: &str, cause: &str, plan:
 /// Emits a warning if local-path provisioning can never satisfy the PVC, so that the user learns of the problem before
 /// a pod waits for the PVC.
 pub(super) fn warn_if_unsupported(
+    view: &View,
     claim: &PersistentVolumeClaim,
     class: Option<&Arc<StorageClass>>,
     plan: &mut Plan,
 ) {
-    if let Some(class) = class.filter(|class| class.provisioner == LOCAL_PATH)
+    if let Some(class) = class.filter(|class| local_path::is_built_in(view, &class.provisioner))
         && let Some(cause) = local_path_error(class, claim)
     {
         let name = class.metadata.name.as_deref().unwrap_or_default();
@@ -57,9 +59,9 @@ pub(super) fn provision(
         let message = format!("storageclass.storage.k8s.io {name:?} not found");
         return record_event(warning(claim, "ProvisioningFailed", message), plan);
     };
-    if class.provisioner != LOCAL_PATH {
+    let Some(provisioner) = Provisioner::of(view, class) else {
         return delegate_to(&class.provisioner, claim, plan);
-    }
+    };
     if let Some(cause) = local_path_error(class, claim) {
         return report_failure(claim, name, cause, plan);
     }
@@ -69,7 +71,7 @@ pub(super) fn provision(
         return report_failure(claim, name, cause, plan);
     };
     let node = view.node(selected);
-    let directory = node.and_then(|node| annotation(&node.metadata, DIRECTORY));
+    let directory = node.and_then(|node| provisioner.directory(claim, node));
     let Some((node, directory)) = node.zip(directory) else {
         // The selected node cannot host a local-path volume. Remove the PVC's selected-node annotation, so that the
         // scheduler picks another node.
@@ -78,13 +80,10 @@ pub(super) fn provision(
         return plan.push(Intent::new(NAME, cause, patch(claim, without)));
     };
 
-    let parameters = class.parameters.as_ref();
-    let base = parameters.and_then(|parameters| parameters.get("path"));
-    let base = base.map_or(directory, String::as_str);
     let labels = node.metadata.labels.as_ref();
     let hostname = labels.and_then(|labels| labels.get(HOSTNAME));
     let hostname = hostname.map_or(selected, String::as_str);
-    let volume = local_path_volume(claim, class, selected, hostname, base);
+    let volume = local_path_volume(claim, class, selected, hostname, directory);
     let volume_name = volume["metadata"]["name"].as_str().unwrap_or_default();
     let message = format!("Successfully provisioned volume {volume_name} using {LOCAL_PATH}");
     let failure = format!("failed to provision volume with StorageClass {name:?}");

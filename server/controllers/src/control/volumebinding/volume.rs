@@ -6,12 +6,16 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 use trireme_model::kinds;
-use trireme_model::volumes::{LOCAL_PATH, PROVISIONED_BY, VOLUME_PROTECTION};
+use trireme_model::volumes::{
+    LOCAL_PATH, NODE_LABEL, PROVISIONED_BY, VOLUME_PROTECTION, is_directory_of,
+};
 use trireme_reconcile::{Absent, Action, EventRecord, Intent, Plan, Propagation, Subresource};
 
 use super::{NAME, host_node};
 use crate::encoding::{object_value, truncate_to_seconds};
+use crate::local_path;
 use crate::references::claim_of_volume;
+use crate::storage::is_accessible_from;
 use crate::storage::{BOUND_BY_CONTROLLER, annotation, reserved_uid};
 use crate::view::View;
 
@@ -133,6 +137,9 @@ fn reclaim(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
                 propagation: Propagation::Background,
             },
         )),
+        ("Delete", Some(provisioner)) if local_path::is_built_in(view, provisioner) => {
+            take_over(view, volume, plan)
+        }
         // An external provisioner created this PV and is responsible for deleting it, so there is nothing to do here.
         ("Delete", Some(_)) => {}
         ("Delete", None) => {
@@ -148,6 +155,54 @@ fn reclaim(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
             set_phase(view, volume, "Failed", failure, plan);
         }
         _ => {}
+    }
+}
+
+/// Makes a volume of local-path-provisioner one of the built-in provisioner, so that its node deletes the directory.
+fn take_over(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
+    let node = match node_with_directory(view, volume) {
+        Ok(node) => node,
+        Err(cause) => {
+            let message = format!("{cause}; delete the directory and this volume yourself");
+            return set_phase(
+                view,
+                volume,
+                "Failed",
+                Some(("VolumeFailedDelete", message)),
+                plan,
+            );
+        }
+    };
+
+    let mut finalizers = volume.metadata.finalizers.clone().unwrap_or_default();
+    finalizers.push(LOCAL_PATH.to_owned());
+    let patch = json!({"metadata": {
+        "labels": {NODE_LABEL: node},
+        "annotations": {PROVISIONED_BY: LOCAL_PATH},
+        "finalizers": finalizers,
+    }});
+    write(volume, "the PV's provisioner is not installed", patch, plan);
+}
+
+/// Returns the node that has a volume's directory, or the reason why no node may delete it.
+fn node_with_directory<'a>(
+    view: &'a View,
+    volume: &PersistentVolume,
+) -> Result<&'a str, &'static str> {
+    let spec = volume.spec.as_ref();
+    let local = spec.and_then(|spec| Some(&spec.local.as_ref()?.path));
+    let path = local.or_else(|| Some(&spec?.host_path.as_ref()?.path));
+    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    if !path.is_some_and(|path| is_directory_of(name, path)) {
+        return Err("the directory is not named after the volume");
+    }
+
+    let nodes = view.objects.nodes.iter();
+    let mut matching = nodes.filter(|(_, node)| is_accessible_from(volume, node));
+    let has_affinity = spec.is_some_and(|spec| spec.node_affinity.is_some());
+    match (matching.next(), matching.next()) {
+        (Some((key, _)), None) if has_affinity => Ok(&key.name),
+        _ => Err("the volume's node affinity does not select exactly one node"),
     }
 }
 
