@@ -17,6 +17,7 @@ pub mod ambient;
 pub mod bootstrap;
 pub mod certificates;
 pub mod cidr;
+pub mod cluster_dns;
 pub mod complexity;
 pub mod components;
 pub mod cron;

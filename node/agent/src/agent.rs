@@ -281,6 +281,9 @@ pub(crate) async fn run(
         network.clone(),
         pods.clone(),
     ))));
+    tasks.spawn(until_shutdown(Box::pin(crate::network::custom_dns::run(
+        network.clone(),
+    ))));
     tasks.spawn(network_policy::run(network.clone(), shutdown.clone()));
     tasks.spawn(ambient::run(ambient, shutdown.clone()));
     let pod_network = network.pod_network.clone();

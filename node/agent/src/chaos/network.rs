@@ -1,7 +1,7 @@
 //! NetworkChaos, HTTPChaos and DNSChaos. Each fault has its own thread in the pod's network namespace, so that a pod's
 //! traffic cannot delay the agent.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,20 +63,17 @@ async fn hold(injection: &Injection, rules: &FaultRules) -> Result<(), Injection
     }
 }
 
-async fn resolve(peers: &[String]) -> Result<Vec<Peer>, InjectionError> {
+async fn resolve(injection: &Injection, peers: &[String]) -> Result<Vec<Peer>, InjectionError> {
     let mut resolved = Vec::new();
     for peer in peers {
         let (host, prefix, port) = trireme_chaos::split_peer(peer)
             .ok_or_else(|| InjectionError::InvalidPeer(peer.clone()))?;
-        let found =
-            tokio::net::lookup_host((host, 0))
-                .await
-                .map_err(|cause| InjectionError::Resolve {
-                    host: host.to_owned(),
-                    cause,
-                })?;
-        resolved.extend(found.map(|socket_address| Peer {
-            address: socket_address.ip(),
+        let addresses = match injection.manager.network.service_addresses(host) {
+            Some(addresses) => addresses,
+            None => look_up(host).await?,
+        };
+        resolved.extend(addresses.into_iter().map(|address| Peer {
+            address,
             prefix,
             port,
         }));
@@ -84,12 +81,21 @@ async fn resolve(peers: &[String]) -> Result<Vec<Peer>, InjectionError> {
     Ok(resolved)
 }
 
+async fn look_up(host: &str) -> Result<Vec<IpAddr>, InjectionError> {
+    let found = tokio::net::lookup_host((host, 0)).await;
+    let found = found.map_err(|cause| InjectionError::Resolve {
+        host: host.to_owned(),
+        cause,
+    })?;
+    Ok(found.map(|address| address.ip()).collect())
+}
+
 pub(super) async fn impair(
     injection: Arc<Injection>,
     fault: NetworkFault,
 ) -> Result<(), InjectionError> {
-    let egress = resolve(&fault.egress).await?;
-    let ingress = resolve(&fault.ingress).await?;
+    let egress = resolve(&injection, &fault.egress).await?;
+    let ingress = resolve(&injection, &fault.ingress).await?;
     in_pod_network(injection, async move |injection| {
         let rules = match &fault.qdisc {
             None => FaultRules::partition(&injection.id, &egress, &ingress),

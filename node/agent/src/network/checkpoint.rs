@@ -14,6 +14,7 @@ const BOOT_FILE: &str = "boot-id";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Checkpoint {
     Dns,
+    CustomDns,
     Services,
     Policies,
     Routes,
@@ -21,8 +22,9 @@ pub(crate) enum Checkpoint {
 }
 
 impl Checkpoint {
-    pub const ALL: [Checkpoint; 5] = [
+    pub const ALL: [Checkpoint; 6] = [
         Checkpoint::Dns,
+        Checkpoint::CustomDns,
         Checkpoint::Services,
         Checkpoint::Policies,
         Checkpoint::Routes,
@@ -32,6 +34,7 @@ impl Checkpoint {
     pub fn file_name(self) -> &'static str {
         match self {
             Checkpoint::Dns => "dns.json",
+            Checkpoint::CustomDns => "custom-dns.json",
             Checkpoint::Services => "services.nft",
             Checkpoint::Policies => "policies.nft",
             Checkpoint::Routes => "routes.json",

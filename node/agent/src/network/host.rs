@@ -75,6 +75,7 @@ pub(crate) struct HostNetwork {
     pub routes: Mutex<Option<RoutePlan>>,
     /// The DNS records. `None` until they are known.
     pub names: watch::Sender<Option<Arc<Snapshot>>>,
+    pub custom_dns: watch::Sender<dns::CustomRules>,
     firewall: Mutex<Option<FirewallPlan>>,
     /// The plan that was last applied. Applying another one is an update, not a repair.
     applied_firewall: Mutex<Option<FirewallPlan>>,
@@ -118,6 +119,11 @@ impl HostNetwork {
             routes: Mutex::new(checkpoints.read_json(Checkpoint::Routes)),
             names: watch::Sender::new(
                 records.map(|records| Arc::new(Snapshot::new(domain, records))),
+            ),
+            custom_dns: watch::Sender::new(
+                checkpoints
+                    .read_json(Checkpoint::CustomDns)
+                    .unwrap_or_default(),
             ),
             applied_firewall: Mutex::new(firewall.clone()),
             firewall: Mutex::new(firewall),
@@ -219,6 +225,7 @@ impl HostNetwork {
                 let names = self.names.borrow().clone()?;
                 serde_json::to_string(&names.services().collect::<Vec<_>>()).ok()
             }
+            Checkpoint::CustomDns => serde_json::to_string(&*self.custom_dns.borrow()).ok(),
             Checkpoint::Services => self.latest_script(checkpoint, lock(&self.services).script()),
             Checkpoint::Policies => self.latest_script(checkpoint, lock(&self.policies).script()),
             Checkpoint::Routes => serde_json::to_string(lock(&self.routes).as_ref()?).ok(),

@@ -3,6 +3,7 @@
 mod backend;
 mod checkpoint;
 pub(crate) mod cni;
+pub(crate) mod custom_dns;
 pub(crate) mod data_plane;
 mod firewall;
 pub(crate) mod host;
@@ -64,6 +65,12 @@ pub(crate) struct NodeNetwork {
 }
 
 impl NodeNetwork {
+    /// Returns the addresses of a Service whose name is `NAME.NAMESPACE[.svc[.CLUSTER_DOMAIN]]`.
+    pub fn service_addresses(&self, host: &str) -> Option<Vec<std::net::IpAddr>> {
+        let names = self.data_plane.host.names.borrow().clone()?;
+        names.addresses_of(host)
+    }
+
     /// Creates the node's network state from the pod CIDRs and the pods that a previous agent process checkpointed.
     pub fn new(
         context: Arc<NodeContext>,

@@ -2,8 +2,9 @@
 //!
 //! The input is an immutable [`Snapshot`] of the Services, which is replaced on every change. The server implements
 //! version 1.1 of the Kubernetes DNS specification (Services, named ports, headless Services, pod records and reverse
-//! lookups) and forwards all other queries to the node's upstream resolvers.
+//! lookups) and forwards all other queries to the node's upstream resolvers, unless [`CustomRules`] apply.
 
+mod custom;
 mod fault_proxy;
 pub mod metrics;
 mod resolv;
@@ -12,6 +13,7 @@ mod server;
 mod snapshot;
 mod upstream;
 
+pub use custom::CustomRules;
 pub use fault_proxy::{FaultProxy, FaultResponse, FaultSelector};
 pub use resolv::{DnsConfig, DnsPolicy, ResolvConf, nameservers, upstreams};
 #[doc(hidden)]

@@ -424,7 +424,7 @@ fn address_record(name: &Name, address: IpAddr) -> Record {
     record(name, data)
 }
 
-fn record(name: &Name, data: RData) -> Record {
+pub(super) fn record(name: &Name, data: RData) -> Record {
     Record::from_rdata(name.clone(), TTL_SECONDS, data)
 }
 
@@ -449,7 +449,7 @@ fn soa_record(snapshot: &Snapshot) -> Option<Record> {
     Some(Record::from_rdata(domain, TTL_SECONDS, RData::SOA(start)))
 }
 
-fn labels(name: &Name) -> Vec<String> {
+pub(super) fn labels(name: &Name) -> Vec<String> {
     name.iter()
         .map(|label| String::from_utf8_lossy(label).to_ascii_lowercase())
         .collect()

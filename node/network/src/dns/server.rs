@@ -17,6 +17,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::custom::CustomRules;
 use super::metrics::Measurement;
 use super::resolver::{Reply, Resolution, resolve};
 use super::snapshot::Snapshot;
@@ -124,25 +125,40 @@ pub struct Server {
     tasks: Vec<JoinHandle<()>>,
     stop: CancellationToken,
     upstreams: watch::Sender<Vec<SocketAddr>>,
+    custom: watch::Sender<CustomRules>,
 }
 
 struct Shared {
     snapshot: watch::Receiver<Arc<Snapshot>>,
     upstreams: watch::Receiver<Vec<SocketAddr>>,
+    custom: watch::Receiver<CustomRules>,
     forwarded: Semaphore,
     rotation: AtomicUsize,
     stop: CancellationToken,
 }
 
 impl Shared {
-    fn upstreams(&self) -> Vec<SocketAddr> {
-        self.upstreams.borrow().clone()
+    fn upstreams(&self, name: &Name) -> Vec<SocketAddr> {
+        let custom = self.custom.borrow().resolvers(name).map(<[_]>::to_vec);
+        custom.unwrap_or_else(|| self.upstreams.borrow().clone())
     }
 
     fn resolve_locally(&self, request: &DnsRequest) -> Option<Message> {
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
         let snapshot = self.snapshot.borrow().clone();
-        answer_locally(&snapshot, request, rotation)
+        answer_locally(&snapshot, request, rotation).or_else(|| self.answer_from_hosts(request))
+    }
+
+    fn answer_from_hosts(&self, request: &DnsRequest) -> Option<Message> {
+        let query = request.message.queries.first()?;
+        let answers = self
+            .custom
+            .borrow()
+            .answers(query.name(), query.query_type())?;
+        let mut response = request.response(ResponseCode::NoError);
+        response.metadata.authoritative = true;
+        response.add_answers(answers);
+        Some(response)
     }
 }
 
@@ -155,7 +171,8 @@ impl Server {
     ) -> BoxFuture<'static, Result<Server, DnsError>> {
         Box::pin(async move {
             let address = config.address;
-            Server::on_sockets(&Sockets::bind(address)?, config.upstreams, snapshot)
+            let custom = CustomRules::default();
+            Server::on_sockets(&Sockets::bind(address)?, config.upstreams, custom, snapshot)
                 .map_err(|source| DnsError::Listen { address, source })
         })
     }
@@ -164,15 +181,18 @@ impl Server {
     pub fn on_sockets(
         sockets: &Sockets,
         upstreams: Vec<SocketAddr>,
+        custom: CustomRules,
         snapshot: watch::Receiver<Arc<Snapshot>>,
     ) -> io::Result<Server> {
         let tcp = TcpListener::from_std(sockets.tcp.try_clone()?)?;
         let udp = UdpSocket::from_std(sockets.udp.try_clone()?)?;
         let address = tcp.local_addr()?;
         let upstreams = watch::Sender::new(upstreams);
+        let custom = watch::Sender::new(custom);
         let shared = Arc::new(Shared {
             snapshot,
             upstreams: upstreams.subscribe(),
+            custom: custom.subscribe(),
             forwarded: Semaphore::new(MAX_FORWARDED),
             rotation: AtomicUsize::new(0),
             stop: CancellationToken::new(),
@@ -185,11 +205,16 @@ impl Server {
                 tokio::spawn(serve_tcp(tcp, shared)),
             ],
             upstreams,
+            custom,
         })
     }
 
     pub fn set_upstreams(&self, upstreams: Vec<SocketAddr>) {
         self.upstreams.send_replace(upstreams);
+    }
+
+    pub fn set_custom_rules(&self, rules: CustomRules) {
+        self.custom.send_replace(rules);
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -423,21 +448,19 @@ async fn forward(shared: &Shared, request: DnsRequest, udp_bytes: Option<usize>)
     let Ok(_permit) = shared.forwarded.try_acquire() else {
         return failed(&request);
     };
-    let alias = request.message.queries.first().and_then(|query| {
-        let snapshot = shared.snapshot.borrow().clone();
-        match resolve(&snapshot, query.name(), query.query_type(), 0) {
-            Resolution::Alias { aliases, target } => Some((aliases, target, query.query_type())),
-            _ => None,
-        }
-    });
-    match alias {
-        Some((aliases, target, kind)) => {
-            let response = resolve_alias(shared, &request, aliases, target, kind).await;
+    let Some(query) = request.message.queries.first() else {
+        return failed(&request);
+    };
+    let snapshot = shared.snapshot.borrow().clone();
+    match resolve(&snapshot, query.name(), query.query_type(), 0) {
+        Resolution::Alias { aliases, target } => {
+            let response =
+                resolve_alias(shared, &request, aliases, target, query.query_type()).await;
             encode_truncated(response, limit)
         }
-        None => {
-            match upstream::exchange(&shared.upstreams(), &request.bytes, udp_bytes.is_none()).await
-            {
+        _ => {
+            let upstreams = shared.upstreams(query.name());
+            match upstream::exchange(&upstreams, &request.bytes, udp_bytes.is_none()).await {
                 // Relay the response unchanged unless it exceeds the client's size limit.
                 Some(answer) if answer.len() <= limit => answer,
                 Some(answer) => match Message::from_vec(&answer) {
@@ -457,11 +480,19 @@ async fn resolve_alias(
     target: Name,
     kind: RecordType,
 ) -> Message {
+    let of_host = shared.custom.borrow().answers(&target, kind);
+    if let Some(answers) = of_host {
+        let mut response = request.response(ResponseCode::NoError);
+        response.add_answers(aliases).add_answers(answers);
+        return response;
+    }
+
+    let upstreams = shared.upstreams(&target);
     let mut query = Message::query();
     query.metadata.recursion_desired = true;
     query.add_query(hickory_proto::op::Query::query(target, kind));
     let answer = match query.to_vec() {
-        Ok(bytes) => upstream::exchange(&shared.upstreams(), &bytes, false).await,
+        Ok(bytes) => upstream::exchange(&upstreams, &bytes, false).await,
         Err(_) => None,
     };
     let answer = answer.and_then(|answer| Message::from_vec(&answer).ok());

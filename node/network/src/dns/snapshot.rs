@@ -150,6 +150,30 @@ impl Snapshot {
         self.services.get(namespace)?.get(name)
     }
 
+    /// Returns the cluster IPs or, if it is headless, the endpoints of the Service `NAME.NAMESPACE[.svc[.DOMAIN]]`.
+    pub fn addresses_of(&self, host: &str) -> Option<Vec<IpAddr>> {
+        let host = host.trim_end_matches('.').to_ascii_lowercase();
+        let labels: Vec<&str> = host.split('.').collect();
+        let service = match &labels[..] {
+            [name, namespace] | [name, namespace, "svc"] => self.service(namespace, name)?,
+            [name, namespace, "svc", domain @ ..] if domain == self.domain => {
+                self.service(namespace, name)?
+            }
+            _ => return None,
+        };
+        match &service.address {
+            ServiceAddress::Cluster(addresses) => Some(addresses.clone()),
+            ServiceAddress::Headless => Some(
+                service
+                    .endpoints
+                    .iter()
+                    .map(|endpoint| endpoint.address)
+                    .collect(),
+            ),
+            ServiceAddress::ExternalName(_) => None,
+        }
+    }
+
     pub(super) fn has_namespace(&self, namespace: &str) -> bool {
         self.services.contains_key(namespace)
     }

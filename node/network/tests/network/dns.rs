@@ -10,8 +10,8 @@ use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use trireme_network::dns::{
-    EndpointRecord, SERVER_ADDRESS, Server, ServerConfig, ServiceAddress, ServiceRecord, Snapshot,
-    claim_address, release_address,
+    CustomRules, EndpointRecord, SERVER_ADDRESS, Server, ServerConfig, ServiceAddress,
+    ServiceRecord, Snapshot, claim_address, release_address,
 };
 use trireme_network::{run_in, spawn_in_netns};
 
@@ -117,6 +117,14 @@ fn pods_resolve_through_node_dns() {
                     upstreams: vec![],
                 };
                 let without_upstreams = Server::start(without_upstreams, receiver).await.unwrap();
+                without_upstreams.set_custom_rules(CustomRules {
+                    zones: [(
+                        "corp.example".to_owned(),
+                        vec!["127.0.0.1:5300".parse().unwrap()],
+                    )]
+                    .into(),
+                    ..CustomRules::default()
+                });
                 ready.send(()).unwrap();
                 let _ = stopped.await;
                 server.shutdown().await;
@@ -147,6 +155,9 @@ fn pods_resolve_through_node_dns() {
         }
         panic!("no response to {query:?} after {ATTEMPTS} attempts");
     };
+
+    let (response, _) = exchange_at(5353, &new_query("db.corp.example.", RecordType::A));
+    assert_eq!(response.answers[0].data, RData::A(A(ip("198.51.100.9"))));
 
     let exchange = |query: &Message| exchange_at(53, query);
     let (response, _) = exchange(&new_query("web.shop.svc.cluster.local.", RecordType::A));

@@ -2,6 +2,7 @@
 
 mod cpu_manager;
 mod cri;
+mod custom_dns;
 mod failover;
 mod host_paths;
 mod lab;

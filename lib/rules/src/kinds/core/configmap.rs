@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 use trireme_model::istio::mesh_config::MeshConfig;
-use trireme_model::meta;
 use trireme_model::scheduler::{self, Schedulers};
 use trireme_model::status::{Errors, FieldError};
+use trireme_model::{cluster_dns, local_path_provisioner, meta};
 
 use crate::checks::content::{CONTENT_MAX_BYTES, check_key, decoded_bytes, entries, immutable};
 use crate::kinds::rules::{Grants, Rules, age};
@@ -49,6 +49,12 @@ impl Rules for ConfigMap {
     fn warnings(&self, object: &Value) -> Vec<String> {
         if let Some(options) = MeshConfig::text_of(object) {
             return mesh_fields::check_mesh_config(options).1;
+        }
+        if cluster_dns::is_configuration(object) {
+            return cluster_dns::Rules::from_config_map(object).warnings;
+        }
+        if local_path_provisioner::is_configuration(object) {
+            return local_path_provisioner::warnings(object);
         }
         match scheduler::is_configuration(object) {
             true => Schedulers::from_config_map(object).1.warnings,

@@ -157,6 +157,7 @@ impl DataPlane {
             self.settings.clone(),
             self.dns_sockets.clone(),
             host.names.subscribe(),
+            host.custom_dns.subscribe(),
             stop_dns.clone(),
         ));
         let (announced, announcer) = self.start_announcer()?;
@@ -280,6 +281,7 @@ async fn serve_dns(
     settings: Settings,
     sockets: Arc<Sockets>,
     mut names: watch::Receiver<Option<Arc<Snapshot>>>,
+    mut custom: watch::Receiver<dns::CustomRules>,
     stop: tokio_util::sync::CancellationToken,
 ) {
     let first_names = tokio::time::timeout(FIRST_NAMES_TIMEOUT, async {
@@ -290,7 +292,8 @@ async fn serve_dns(
     }
     let none = || Arc::new(Snapshot::unknown(&settings.cluster_domain));
     let (served, snapshot) = watch::channel(names.borrow_and_update().clone().unwrap_or_else(none));
-    let server = match dns::Server::on_sockets(&sockets, upstreams(&settings), snapshot) {
+    let rules = custom.borrow_and_update().clone();
+    let server = match dns::Server::on_sockets(&sockets, upstreams(&settings), rules, snapshot) {
         Ok(server) => server,
         Err(error) => return tracing::error!(%error, "failed to start cluster DNS"),
     };
@@ -300,6 +303,7 @@ async fn serve_dns(
         tokio::select! {
             () = stop.cancelled() => return server.shutdown().await,
             Ok(()) = names.changed() => drop(served.send_replace(names.borrow().clone().unwrap_or_else(none))),
+            Ok(()) = custom.changed() => server.set_custom_rules(custom.borrow().clone()),
             _ = resolver_checks.tick() => server.set_upstreams(upstreams(&settings)),
         }
     }

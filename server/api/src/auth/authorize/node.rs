@@ -4,6 +4,7 @@
 
 mod graph;
 
+use trireme_model::cluster_dns;
 use trireme_model::selector::{FieldSelector, LabelSelector};
 use trireme_model::volumes::NODE_LABEL;
 use trireme_model::{ambient, kinds, meta};
@@ -92,7 +93,10 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
                     || is_volume_secret(graph, node, request))
         }
         ("", "configmaps", "") => {
-            reads && is_referenced(graph, node, request, ReferenceKind::ConfigMap)
+            let has_dns_rules = request.namespace == Some(cluster_dns::NAMESPACE)
+                && requested_name(request) == cluster_dns::CONFIG_MAP;
+            reads
+                && (has_dns_rules || is_referenced(graph, node, request, ReferenceKind::ConfigMap))
         }
         ("", "serviceaccounts", "") => {
             request.verb == "get"
