@@ -36,7 +36,11 @@ pub fn select(source: Source, filter: &Filter, results: &mut Results) -> Result<
             } else {
                 Outcome::Skipped
             };
-            results.add(outcome, &describe(&object), &reason.to_string());
+            let note = match trireme_import::lost_settings(&object) {
+                Some(lost) => format!("{reason}; {lost}"),
+                None => reason.to_string(),
+            };
+            results.add(outcome, &describe(&object), &note);
             continue;
         }
         items.push(Item {
@@ -50,19 +54,7 @@ pub fn select(source: Source, filter: &Filter, results: &mut Results) -> Result<
             object,
         });
     }
-
-    if !items.iter().any(is_local_path_provisioner) {
-        for item in &mut items {
-            item.changes
-                .extend(trireme_import::use_built_in_provisioner(&mut item.object));
-        }
-    }
     Ok(items)
-}
-
-fn is_local_path_provisioner(item: &Item) -> bool {
-    built_in_kind(&item.object) == "Deployment"
-        && meta::name(&item.object) == "local-path-provisioner"
 }
 
 /// Returns the steps of the import, in the order of their execution.

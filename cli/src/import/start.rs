@@ -19,7 +19,8 @@ pub async fn start(
     is_dry_run: bool,
     results: &mut Results,
 ) -> Result<()> {
-    check_filter(target, filter).await?;
+    let namespaces = target.list(kinds::NAMESPACE, |_| true).await?;
+    check_filter(target, filter, &namespaces).await?;
     let nodes = target.list(kinds::NODE, |_| true).await?;
     let mut started_uids = BTreeSet::new();
     let mut held_uids = BTreeSet::new();
@@ -30,7 +31,9 @@ pub async fn start(
             let obstacle = match controller_uid(&object) {
                 Some(uid) if held_uids.contains(uid) => Some("its controller is held".to_owned()),
                 Some(uid) if started_uids.contains(uid) => None,
-                _ if filter.excludes(&object) => Some("it matches --exclude".to_owned()),
+                _ if filter.excludes_with_namespace(&object, &namespaces) => {
+                    Some("it matches --exclude".to_owned())
+                }
                 _ => missing_node(&object, &nodes),
             };
 
@@ -49,7 +52,11 @@ pub async fn start(
 }
 
 /// Fails if a pattern matches nothing, because a misspelled `--exclude` would start what should stay held.
-async fn check_filter(target: &mut Target<'_>, filter: &Filter) -> Result<()> {
+async fn check_filter(
+    target: &mut Target<'_>,
+    filter: &Filter,
+    namespaces: &[Value],
+) -> Result<()> {
     if filter.exclude.is_empty() {
         if !filter.include.is_empty() {
             bail!("--include only makes exceptions; to start nothing else, add --exclude '*'");
@@ -57,7 +64,7 @@ async fn check_filter(target: &mut Target<'_>, filter: &Filter) -> Result<()> {
         return Ok(());
     }
 
-    let mut held = Vec::new();
+    let mut held = namespaces.to_vec();
     for kind in HELD_KINDS {
         held.extend(target.list(kind, is_imported).await?);
     }

@@ -69,7 +69,6 @@ const ADD_ONS: [AddOn; 11] = [
         title: "local-path-provisioner",
         namespaces: &["kube-system", "local-path-storage"],
         components: &["local-path-provisioner"],
-        objects: &["ConfigMap/local-path-config"],
         ..IN_KUBE_SYSTEM
     },
     AddOn {

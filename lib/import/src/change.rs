@@ -31,8 +31,12 @@ pub enum Change {
     DefaultStorageClass,
     /// The deletion policy of a VolumeSnapshotContent becomes `Retain`.
     SnapshotRetained,
-    /// A StorageClass of local-path-provisioner gets Trireme's provisioner.
+    /// A StorageClass of local-path-provisioner is served by Trireme's provisioner.
     BuiltInProvisioner,
+    /// Trireme's provisioner uses a part of local-path-provisioner's configuration.
+    ProvisionerDirectories,
+    /// Trireme's DNS server uses a part of CoreDNS's custom configuration.
+    BuiltInDns,
     /// A Service loses its load balancer's address and finalizer.
     NewLoadBalancer,
     /// The source may still use an address pool.
@@ -60,7 +64,9 @@ impl fmt::Display for Change {
             Change::VolumeRetained => "its reclaim policy is now Retain, because the source may still use the data",
             Change::DefaultStorageClass => "gets the target's default StorageClass, unless a volume binds it first; set its storageClassName to prevent that",
             Change::SnapshotRetained => "its deletion policy is now Retain, because the source may still use the snapshot",
-            Change::BuiltInProvisioner => "its provisioner is now Trireme's, which replaces local-path-provisioner",
+            Change::BuiltInProvisioner => "Trireme's provisioner serves it unless local-path-provisioner is installed, and honours no parameter but nodePath",
+            Change::ProvisionerDirectories => "Trireme's provisioner creates volumes in its directories, but runs none of its scripts; note that uninstalling k3s deletes /var/lib/rancher/k3s",
+            Change::BuiltInDns => "cluster DNS follows its forward and hosts plugins",
             Change::NewLoadBalancer => "loses the address and the finalizer of the source's load balancer",
             Change::SharedAddressPool => "start it only when the source no longer announces its addresses",
             Change::NewClusterIp => "gets a new address, because its own is taken or outside the Service CIDR",

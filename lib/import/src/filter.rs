@@ -92,6 +92,16 @@ impl Filter {
         self.exclude.iter().any(|pattern| pattern.matches(object)) && !self.includes(object)
     }
 
+    /// Like [`Filter::excludes`], but also returns true if the object's namespace among `namespaces` is excluded.
+    pub fn excludes_with_namespace(&self, object: &Value, namespaces: &[Value]) -> bool {
+        let is_own = |namespace: &&Value| meta::name(namespace) == meta::namespace(object);
+        match namespaces.iter().find(is_own) {
+            _ if self.includes(object) => false,
+            Some(namespace) if self.excludes(namespace) => true,
+            _ => self.excludes(object),
+        }
+    }
+
     pub(crate) fn includes(&self, object: &Value) -> bool {
         self.include.iter().any(|pattern| pattern.matches(object))
     }
@@ -108,5 +118,30 @@ impl Filter {
     pub fn unmatched(&self, objects: &[Value]) -> Option<&Pattern> {
         let mut patterns = self.include.iter().chain(&self.exclude);
         patterns.find(|pattern| !objects.iter().any(|object| pattern.matches(object)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_excluded_namespace_excludes_its_objects() {
+        let namespaces = ["shop", "staging"].map(
+            |name| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}),
+        );
+        let filter = Filter {
+            exclude: vec!["Namespace/staging".parse().unwrap()],
+            include: vec!["Pod/debug".parse().unwrap()],
+        };
+        let excludes = |namespace: &str, name: &str| {
+            let metadata = json!({"namespace": namespace, "name": name});
+            let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
+            filter.excludes_with_namespace(&pod, &namespaces)
+        };
+        assert!(excludes("staging", "web"));
+        assert!(!excludes("staging", "debug") && !excludes("shop", "web"));
     }
 }

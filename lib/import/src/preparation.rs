@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind};
-use trireme_model::{import_hold, meta, volumes};
+use trireme_model::{cluster_dns, import_hold, local_path_provisioner, meta};
 
 use crate::change::Change;
 use crate::object::{built_in_kind, group, has_finished, is_custom_resource, items, remove_fields};
@@ -49,6 +49,13 @@ pub fn prepare(object: &mut Value) -> Vec<Change> {
             changes.push(remove_token(object))
         }
         "Service" if is_load_balancer(object) => changes.push(detach_load_balancer(object)),
+        "ConfigMap" if cluster_dns::is_configuration(object) => changes.push(Change::BuiltInDns),
+        "ConfigMap" if local_path_provisioner::is_configuration(object) => {
+            changes.push(Change::ProvisionerDirectories)
+        }
+        "StorageClass" if object["provisioner"] == local_path_provisioner::NAME => {
+            changes.push(Change::BuiltInProvisioner)
+        }
         "PersistentVolume" => changes.extend(prepare_volume(object)),
         "PersistentVolumeClaim" => changes.extend(prepare_claim(object)),
         "VolumeSnapshotContent" if object["spec"]["deletionPolicy"] == "Delete" => {
@@ -71,15 +78,6 @@ pub fn prepare(object: &mut Value) -> Vec<Change> {
     remove_fields(object, "/metadata", &REMOVED_METADATA);
     remove_observed_status(object);
     changes
-}
-
-/// Moves a StorageClass from local-path-provisioner to Trireme's provisioner. Other objects are not changed.
-pub fn use_built_in_provisioner(object: &mut Value) -> Option<Change> {
-    if built_in_kind(object) != "StorageClass" || object["provisioner"] != "rancher.io/local-path" {
-        return None;
-    }
-    object["provisioner"] = volumes::LOCAL_PATH.into();
-    Some(Change::BuiltInProvisioner)
 }
 
 fn deletes_claims(stateful_set: &Value) -> bool {

@@ -204,7 +204,7 @@ class Rules(unittest.TestCase):
         create("local-path", {})
         self.copy("StorageClass")
         stored = self.target.get(f"{CLASSES}/local-path")
-        self.assertEqual((stored["reclaimPolicy"], stored["provisioner"]), ("Retain", "trireme.dev/local-path"))
+        self.assertEqual((stored["reclaimPolicy"], stored["provisioner"]), ("Retain", "rancher.io/local-path"))
 
     def test_a_bare_pod_waits_for_its_node(self) -> None:
         self.source.send("POST", "/api/v1/nodes", manifest("v1", "Node", "old"))
