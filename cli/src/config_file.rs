@@ -475,6 +475,13 @@ mod tests {
     }
 
     #[test]
+    fn a_restore_uses_the_data_directory_of_the_server() {
+        let main = "server: {data: /srv/server}\nnode: {data: /srv/node}";
+        assert_eq!(added("backup restore x", main, ""), "--data /srv/server");
+        assert_eq!(added("backup restore x --data /other", main, ""), "");
+    }
+
+    #[test]
     fn errors_name_the_file_and_the_key() {
         for (text, key) in [
             ("tls_san: x", "tls_san"),

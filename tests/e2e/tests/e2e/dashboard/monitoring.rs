@@ -223,7 +223,9 @@ pub fn check_referenced_series_exist(shop: &Shop) -> Result<()> {
         scraped += &shop.kubectl(&format!("get --raw {path}"))?;
     }
     let samples = scraped.lines().filter(|line| !line.starts_with('#'));
-    let served: BTreeSet<&str> = samples.flat_map(names).collect();
+    let mut served: BTreeSet<&str> = samples.flat_map(names).collect();
+    // Only a server with an audit log exports this metric. The API server's audit test checks its name.
+    served.insert("apiserver_audit_error_total");
     let read = |name| anyhow::Ok(std::fs::read_to_string(file(name)?)?);
     let dashboard: Value = serde_json::from_str(&read("grafana.json")?)?;
     let alerts: Value = serde_yaml_ng::from_str(&read("alerts.yaml")?)?;
