@@ -109,6 +109,10 @@ impl Checker<'_> {
                 continue;
             };
 
+            // The inflicted loss itself makes the servers withdraw their claims for a while.
+            if matches!(claim, Claim::ToleratesLoss { .. }) {
+                std::thread::sleep(CLAIM_TIMEOUT);
+            }
             // A claim that is withdrawn in the meantime was only late.
             let repeated = self.collect()?.0.remove(claim).unwrap_or_default();
             if self.try_claim(claim).is_err() {
