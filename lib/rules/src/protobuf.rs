@@ -48,8 +48,20 @@ pub fn is_envelope(bytes: &[u8]) -> bool {
 /// Decodes a Kubernetes protobuf body (`k8s\0` followed by `runtime.Unknown`) into a JSON object that includes
 /// `apiVersion` and `kind`.
 pub fn decode(bytes: &[u8]) -> Result<Value, Error> {
+    decode_with_default(bytes, "", "")
+}
+
+/// Like [`decode`], with the `apiVersion` and the `kind` to assume where the envelope has none.
+pub fn decode_with_default(bytes: &[u8], api_version: &str, kind: &str) -> Result<Value, Error> {
     let body = bytes.strip_prefix(MAGIC).ok_or(Error::NotAnEnvelope)?;
-    let envelope = Envelope::read(body)?;
+    let mut envelope = Envelope::read(body)?;
+    if envelope.api_version.is_empty() {
+        envelope.api_version = api_version.to_owned();
+    }
+    if envelope.kind.is_empty() {
+        envelope.kind = kind.to_owned();
+    }
+
     if envelope.content_type.starts_with("application/json") {
         return serde_json::from_slice(envelope.raw)
             .map_err(|error| Error::Malformed(error.to_string()));

@@ -564,7 +564,7 @@ impl ResourceRequest<'_> {
             .begin_write("create", &self.target, body)
             .await?;
 
-        let decoded = body::decode_for_kind(&self.target.kind, self.headers(), body)?;
+        let decoded = body::decode_for_kind(&self.target.kind, &self.request)?;
         let options = self.write_options("CreateOptions")?;
         let binds = self.target.kind == *kinds::BINDING && self.target.name.is_empty();
         if self.target.kind.is_virtual() && options.validation == FieldValidation::Strict {
@@ -623,7 +623,7 @@ impl ResourceRequest<'_> {
         self.caller
             .begin_write("update", &self.target, body)
             .await?;
-        let decoded = body::decode_for_kind(&self.target.kind, self.headers(), body)?;
+        let decoded = body::decode_for_kind(&self.target.kind, &self.request)?;
         let request = UpdateRequest {
             target: self.target.clone(),
             object: decoded.object,
@@ -723,7 +723,7 @@ impl ResourceRequest<'_> {
         let value = if body.is_empty() {
             Value::Null
         } else {
-            body::decode(self.headers(), body)?.object
+            body::decode(&self.request)?.object
         };
         DeleteOptions::parse(&value, &self.params)
     }

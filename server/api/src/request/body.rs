@@ -1,13 +1,14 @@
 //! Request bodies: JSON, YAML and Kubernetes' protobuf envelope.
 
 use bytes::Bytes;
-use http::{HeaderMap, header};
-use trireme_model::kinds::Kind;
+use http::{HeaderMap, Request, header};
+use trireme_model::kinds::{Kind, Kinds};
 use trireme_model::status::Status;
 use trireme_model::{Value, complexity, manifest, schema};
 use trireme_rules::protobuf;
 
 use crate::request::offload;
+use crate::request::route::{self, RequestInfo};
 
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const ACCEPTED: &[&str] = &["application/json", "application/yaml", PROTOBUF];
@@ -58,27 +59,24 @@ pub(crate) fn media_type(headers: &HeaderMap) -> String {
 }
 
 /// Decodes the body of a write, accepting only the media types that the kind supports.
-pub(crate) fn decode_for_kind(
-    kind: &Kind,
-    headers: &HeaderMap,
-    body: &Bytes,
-) -> Result<Decoded, Status> {
-    let binary = protobuf::is_envelope(body) || media_type(headers) == PROTOBUF;
+pub(crate) fn decode_for_kind(kind: &Kind, request: &Request<Bytes>) -> Result<Decoded, Status> {
+    let binary = protobuf::is_envelope(request.body()) || media_type(request.headers()) == PROTOBUF;
     if kind.is_from_crd() && binary {
         return Err(Status::unsupported_media_type(CUSTOM_RESOURCE_TYPES));
     }
-    decode(headers, body)
+    decode(request)
 }
 
-pub(crate) fn decode(headers: &HeaderMap, body: &Bytes) -> Result<Decoded, Status> {
-    let media_type = media_type(headers);
+pub(crate) fn decode(request: &Request<Bytes>) -> Result<Decoded, Status> {
+    let body = request.body();
+    let media_type = media_type(request.headers());
     if protobuf::is_envelope(body) {
-        return decode_protobuf(body);
+        return decode_protobuf(request);
     }
     match media_type.as_str() {
         "application/json" => decode_json(body),
         "application/yaml" => decode_yaml(body),
-        PROTOBUF => decode_protobuf(body),
+        PROTOBUF => decode_protobuf(request),
         _ => Err(Status::unsupported_media_type(ACCEPTED)),
     }
 }
@@ -93,7 +91,25 @@ pub(crate) fn decode_yaml(body: &[u8]) -> Result<Decoded, Status> {
     Decoded::new(document.value, document.duplicates)
 }
 
-fn decode_protobuf(body: &[u8]) -> Result<Decoded, Status> {
-    let object = protobuf::decode(body).map_err(|error| Status::bad_request(error.to_string()))?;
+/// Decodes a protobuf body. Its envelope need not name the type that the endpoint takes, and Cilium's client does not.
+fn decode_protobuf(request: &Request<Bytes>) -> Result<Decoded, Status> {
+    let segments = route::segments(request.uri().path()).unwrap_or_default();
+    let info = RequestInfo::parse(request, &segments);
+    let kinds = Kinds::built_in();
+    let resource = kinds.find(info.group, info.version, info.resource);
+    let own_version = resource
+        .map(|kind| kind.api_version().to_string())
+        .unwrap_or_default();
+    let (api_version, kind) = match (info.verb, info.subresource) {
+        ("delete" | "deletecollection", _) => ("v1", "DeleteOptions"),
+        (_, "binding") => ("v1", "Binding"),
+        (_, "eviction") => ("policy/v1", "Eviction"),
+        (_, "scale") => ("autoscaling/v1", "Scale"),
+        (_, "token") => ("authentication.k8s.io/v1", "TokenRequest"),
+        _ => (own_version.as_str(), resource.map_or("", Kind::kind)),
+    };
+
+    let object = protobuf::decode_with_default(request.body(), api_version, kind);
+    let object = object.map_err(|error| Status::bad_request(error.to_string()))?;
     Decoded::new(object, Vec::new())
 }

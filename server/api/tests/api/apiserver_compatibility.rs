@@ -66,6 +66,26 @@ async fn go_client_round_trip_is_a_no_op() {
 }
 
 #[tokio::test]
+async fn a_protobuf_body_without_a_type_has_the_type_of_its_endpoint() {
+    let cluster = Cluster::start().await;
+    let typed = protobuf::encode(&pod("a")).unwrap();
+    // The envelope's first field is the type, and the byte after its tag is its length.
+    let untyped = [&typed[..4], &typed[6 + usize::from(typed[5])..]].concat();
+    let created = cluster
+        .send(Some(admin()), "POST", PODS, &[], untyped)
+        .await
+        .ok();
+    assert_eq!(created["kind"], "Pod");
+
+    let path = format!("{PODS}/a");
+    let empty_options = typed[..4].to_vec();
+    cluster
+        .send(Some(admin()), "DELETE", &path, &[], empty_options)
+        .await
+        .ok();
+}
+
+#[tokio::test]
 async fn a_watch_can_be_read_in_protobuf() {
     let cluster = Cluster::start().await;
     let created = cluster.call("POST", PODS, pod("a")).await.ok();

@@ -141,8 +141,7 @@ pub(crate) fn begin(
     if !request.body().is_empty() && !info.resource.is_empty() && !info.is_long_running() {
         // Decoding by media type fails for patches, which have their own media types. In that case, parse the body as
         // YAML, which also accepts JSON.
-        let decoded = body::decode(request.headers(), request.body())
-            .or_else(|_| body::decode_yaml(request.body()));
+        let decoded = body::decode(request).or_else(|_| body::decode_yaml(request.body()));
         if let Ok(decoded) = decoded {
             entry.record_request(&decoded.object);
         }
