@@ -1,6 +1,7 @@
 //! The shim processes: the container shim, the exec helper, and the init process of a shared PID namespace. Each
 //! process is a re-exec of this binary and stays single-threaded until its calls to libcontainer have finished.
 
+mod destinations;
 mod diagnosis;
 mod exec;
 mod executor;

@@ -18,6 +18,7 @@ use crate::cgroup::{Cgroup, Limits};
 use crate::error::ContainerError;
 use crate::overlay;
 use crate::process::ProcessIdentity;
+use crate::shim::destinations;
 use crate::shim::diagnosis::Diagnosis;
 use crate::shim::executor::ExecReport;
 use crate::shim::idmapped_mounts::MountStaging;
@@ -75,6 +76,7 @@ pub(crate) fn start(
     create_working_directory(spec, &rootfs, staging.owner())?;
     let reachable = staging.with_namespace_fds(spec)?;
     let mut config = bundle::config(&reachable, &rootfs, &binds)?;
+    destinations::resolve_all(&mut config, &rootfs);
     config["process"]["oomScoreAdj"] = allowed_oom_score(spec.oom_score_adj).into();
     if spec.handler.is_some() {
         bundle::adapt_for_handler(&mut config, spec);

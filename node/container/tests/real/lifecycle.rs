@@ -14,6 +14,7 @@ cases![
     start_errors_are_descriptive,
     a_failed_hook_is_quoted,
     create_errors_are_descriptive,
+    mounts_follow_dangling_symlinks,
     logs_rotate,
     orphans_do_not_delay_exit,
 ];
@@ -226,6 +227,17 @@ async fn a_failed_hook_is_quoted() {
         .await
         .expect_err("started");
     assert!(error.to_string().ends_with(": no driver"), "{error}");
+    fixture.finish().await;
+}
+
+async fn mounts_follow_dangling_symlinks() {
+    let fixture = Fixture::new().await;
+    let mut spec = fixture.spec("links", "test -s /srv/file && test -s /srv/link/etc/passwd");
+    std::os::unix::fs::symlink("/absent", spec.layers[0].join("srv/link")).expect("link");
+    std::os::unix::fs::symlink("../other/file", spec.layers[0].join("srv/file")).expect("link");
+    spec.mounts.push(bind("/etc", "/srv/link/etc", true));
+    spec.mounts.push(bind("/etc/passwd", "/srv/file", true));
+    assert_eq!(fixture.run(&spec).await.0, 0);
     fixture.finish().await;
 }
 
