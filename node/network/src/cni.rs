@@ -5,6 +5,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 use std::process::Command;
 
+use netlink_packet_route::route::RouteHeader;
+
 use crate::netlink::{Netlink, Route, RouteDetail};
 use crate::pod::{POD_GATEWAY, POD_GATEWAY_IPV6, POD_INTERFACE};
 use crate::{Address, Cidr, NetworkError, nft, run_in, sysctl};
@@ -12,6 +14,8 @@ use crate::{Address, Cidr, NetworkError, nft, run_in, sysctl};
 /// A routing table in the pod's namespace that no rule selects. It lists the destinations of [`pin_routes`] on the loopback
 /// interface, because the kernel deletes the routes themselves with the pod's interface.
 const PINNED_TABLE: u8 = 84;
+/// The routing table in the pod's namespace that keeps the primary network's default route for [`pin_replies`].
+const REPLY_TABLE: u8 = 85;
 
 /// Adds routes that keep traffic to `destinations` on its current path when the pod's default route changes.
 pub fn pin_routes<A: Address>(netns: &Path, destinations: &[Cidr<A>]) -> Result<(), NetworkError> {
@@ -48,7 +52,32 @@ pub fn pin_routes<A: Address>(netns: &Path, destinations: &[Cidr<A>]) -> Result<
     })?
 }
 
-/// Adds the routes of [`pin_routes`] again, via the gateway of `default`. Returns true if the pod has such routes, and its
+/// Keeps packets from the pod's primary address, which is in one of `pod_cidrs`, on the current default route. Connections
+/// that the pod opens still follow the main table, which selects their source address.
+pub fn pin_replies<A: Address>(netns: &Path, pod_cidrs: &[Cidr<A>]) -> Result<(), NetworkError> {
+    run_in(netns, || {
+        let mut pod = Netlink::open()?;
+        // This address is in no subnet of a pod, and is neither multicast nor link-local.
+        let distant_address = A::from_number(1 << (A::BITS - 3));
+        let Some(current) = pod.route_to(distant_address)? else {
+            return Ok(());
+        };
+        let default = Route {
+            destination: Cidr::new(A::from_number(0), 0).expect("0 is a valid prefix length"),
+            ..current
+        };
+        pod.add_route_in(REPLY_TABLE, &default, RouteDetail::default())?;
+
+        for cidr in pod_cidrs {
+            // The pods of one bridge reach each other without the gateway.
+            pod.add_source_rule(*cidr, Some(*cidr), RouteHeader::RT_TABLE_MAIN)?;
+            pod.add_source_rule(*cidr, None, REPLY_TABLE)?;
+        }
+        Ok(())
+    })?
+}
+
+/// Adds the routes of [`pin_routes`] and [`pin_replies`] again, via the gateway of `default`. Returns true if the pod has such routes, and its
 /// default route was moved with [`set_default_route`].
 pub(crate) fn restore_pinned_routes<A: Address>(
     pod: &mut Netlink,
@@ -61,6 +90,10 @@ pub(crate) fn restore_pinned_routes<A: Address>(
             ..*default
         };
         pod.add_route(&route, RouteDetail::default())?;
+    }
+
+    if !listed.is_empty() {
+        pod.add_route_in(REPLY_TABLE, default, RouteDetail::default())?;
     }
 
     let is_default = |route: &Route<A>| route.destination == default.destination;

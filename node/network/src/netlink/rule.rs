@@ -40,6 +40,33 @@ impl Netlink {
         tolerate(added, &[libc::EEXIST])
     }
 
+    /// Adds the rule `from SOURCE [to DESTINATION] lookup TABLE`. Succeeds if it exists already, and does nothing on a kernel
+    /// without policy routing.
+    pub fn add_source_rule<A: Address>(
+        &mut self,
+        source: Cidr<A>,
+        destination: Option<Cidr<A>>,
+        table: u8,
+    ) -> Result<(), NetworkError> {
+        let mut message = rule_message::<A>(table);
+        message.header.src_len = source.prefix();
+        message
+            .attributes
+            .push(RuleAttribute::Source(source.network().into()));
+        if let Some(destination) = destination {
+            message.header.dst_len = destination.prefix();
+            message
+                .attributes
+                .push(RuleAttribute::Destination(destination.network().into()));
+        }
+        let added = self.change(
+            format!("add the routing rule from {source} to table {table}"),
+            RouteNetlinkMessage::NewRule(message),
+            NLM_F_CREATE | NLM_F_EXCL,
+        );
+        tolerate(added, &[libc::EEXIST, libc::EOPNOTSUPP, libc::EAFNOSUPPORT])
+    }
+
     /// Deletes every rule that [`Netlink::add_rule`] added for `table`.
     pub fn delete_rules<A: Address>(&mut self, table: u8) -> Result<(), NetworkError> {
         // Repeat the delete request until the kernel finds no matching routing rule, because each request deletes only

@@ -11,7 +11,9 @@ use std::net::IpAddr;
 use std::path::Path;
 use trireme_client::PatchType;
 use trireme_model::kinds;
-use trireme_network::cni::{pin_probe_routes, pin_routes, restrict_link_local, set_default_route};
+use trireme_network::cni::{
+    pin_probe_routes, pin_replies, pin_routes, restrict_link_local, set_default_route,
+};
 use trireme_network::pod::POD_INTERFACE;
 use trireme_network::{Address, Addresses, Cidr, NetworkError};
 use trireme_node_lifecycle::cni::{STATUS_ANNOTATION, Selection};
@@ -103,7 +105,8 @@ impl NodeNetwork {
         }
     }
 
-    /// Keeps the traffic to pods, Services, DNS and the node on the primary network, whatever routes are added later.
+    /// Keeps the traffic to pods, Services, DNS and the node, and all replies, on the primary network, whatever routes
+    /// are added later.
     fn pin_cluster_routes(&self, netns: &Path) -> Result<(), NetworkError> {
         let config = &self.context.config;
         if !config.network.has_pod_network {
@@ -112,12 +115,15 @@ impl NodeNetwork {
 
         let hosts = || self.addresses().iter().chain([config.cluster_dns]);
         if let Some((pods, services)) = config.ipv4_cidrs() {
-            let mut destinations = vec![pods, services];
+            let mut destinations = vec![pods];
             destinations.extend(self.additional_cluster_cidrs());
+            pin_replies(netns, &destinations)?;
+            destinations.push(services);
             destinations.extend(hosts().filter_map(Address::from_ip).map(Cidr::single));
             pin_routes(netns, &destinations)?;
         }
         if let Some(ipv6) = *self.ipv6.borrow() {
+            pin_replies(netns, &[ipv6.cluster])?;
             let mut destinations = vec![ipv6.cluster, ipv6.services];
             destinations.extend(hosts().filter_map(Address::from_ip).map(Cidr::single));
             pin_routes(netns, &destinations)?;
