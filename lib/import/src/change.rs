@@ -39,6 +39,12 @@ pub enum Change {
     BuiltInDns,
     /// A Service loses its load balancer's address and finalizer.
     NewLoadBalancer,
+    /// A Service names a pool of nodes of k3s's ServiceLB.
+    NodePoolIgnored,
+    /// A LoadBalancer Service has a port of the built-in ingress gateway.
+    GatewayPortsTaken,
+    /// A Secret has the S3 settings of k3s's snapshots.
+    BackupSettingsIgnored,
     /// The source may still use an address pool.
     SharedAddressPool,
     /// The target allocates new cluster IPs for a Service.
@@ -68,6 +74,9 @@ impl fmt::Display for Change {
             Change::ProvisionerDirectories => "Trireme's provisioner creates volumes in its directories, but runs none of its scripts; note that uninstalling k3s deletes /var/lib/rancher/k3s",
             Change::BuiltInDns => "cluster DNS follows its forward and hosts plugins",
             Change::NewLoadBalancer => "loses the address and the finalizer of the source's load balancer",
+            Change::NodePoolIgnored => "its label lbpool has no effect, so every node exposes it unless it gets an address from an IPAddressPool",
+            Change::GatewayPortsTaken => "ports 80 and 443 of the nodes belong to the built-in gateway, so disable ingress-gateway or create an IPAddressPool",
+            Change::BackupSettingsIgnored => "does not configure backups; give the servers --s3-bucket and its related flags",
             Change::SharedAddressPool => "start it only when the source no longer announces its addresses",
             Change::NewClusterIp => "gets a new address, because its own is taken or outside the Service CIDR",
             Change::NewHealthCheckNodePort => "gets a new health check node port, because its own is taken or outside the range",

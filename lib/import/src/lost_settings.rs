@@ -1,16 +1,140 @@
-//! The settings of a replaced add-on that have no effect in the target.
+//! The settings of a replaced add-on or a node that have no effect in the target.
+
+use std::collections::BTreeSet;
 
 use serde_json::Value;
 use trireme_model::cluster_dns::{self, Rules};
+use trireme_model::json::text;
 use trireme_model::meta;
 
-use crate::object::built_in_kind;
+use crate::object::{built_in_kind, group, items};
+
+/// The flags of k3s that only connect a machine to its cluster, or whose effect is in the Node itself.
+#[rustfmt::skip]
+const JOIN_FLAGS: [&str; 12] = [
+    "agent-token", "agent-token-file", "cluster-init", "data-dir", "node-label", "node-name", "node-taint", "server", "token",
+    "token-file", "write-kubeconfig", "write-kubeconfig-mode",
+];
+/// The prefixes of the node labels that a kubelet or k3s sets.
+const AUTOMATIC_LABELS: [&str; 8] = [
+    "beta.kubernetes.io/",
+    "kubernetes.io/",
+    "node.kubernetes.io/instance-type",
+    "node-role.kubernetes.io/control-plane",
+    "node-role.kubernetes.io/etcd",
+    "node-role.kubernetes.io/master",
+    "p2p.k3s.cattle.io/",
+    "feature.node.kubernetes.io/",
+];
+const ENABLE_SERVICE_LB: &str = "svccontroller.k3s.cattle.io/enablelb";
+/// The Addons of the manifests that k3s installs itself.
+#[rustfmt::skip]
+const BUNDLED_MANIFESTS: [&str; 13] = [
+    "aggregated-metrics-reader", "auth-delegator", "auth-reader", "ccm", "coredns", "local-storage", "metrics-apiservice",
+    "metrics-server-deployment", "metrics-server-service", "resource-reader", "rolebindings", "runtimes", "traefik",
+];
+const UNENCRYPTED: &str =
+    "its pod traffic was encrypted, so give the new nodes `--pod-network wireguard`";
 
 /// Describes the settings in a skipped object that the user must move by hand.
 pub fn lost_settings(object: &Value) -> Option<String> {
-    if built_in_kind(object) != "ConfigMap" || meta::namespace(object) != cluster_dns::NAMESPACE {
-        return None;
+    let lost = match (group(object), meta::kind(object)) {
+        ("helm.cattle.io", "HelmChart" | "HelmChartConfig") => vec![
+            "nothing installs or upgrades its chart, so manage the release with Helm, and pass the values of this object".to_owned(),
+        ],
+        ("k3s.cattle.io", "Addon") => Vec::from_iter(of_manifest(object)),
+        _ => match built_in_kind(object) {
+            "Node" => of_node(object),
+            "ConfigMap" if is_encrypting_flannel(object) => vec![UNENCRYPTED.to_owned()],
+            "ConfigMap" if meta::namespace(object) == cluster_dns::NAMESPACE => of_core_dns(object)?,
+            _ => Vec::new(),
+        },
+    };
+    (!lost.is_empty()).then(|| lost.join("; "))
+}
+
+fn of_manifest(addon: &Value) -> Option<String> {
+    let is_bundled = BUNDLED_MANIFESTS.contains(&meta::name(addon));
+    let path = addon["spec"]["source"].as_str().filter(|_| !is_bundled)?;
+    Some(format!(
+        "nothing applies {path:?} again, so apply its later changes with kubectl"
+    ))
+}
+
+fn is_encrypting_flannel(config_map: &Value) -> bool {
+    let config = config_map["data"]["net-conf.json"].as_str();
+    config.is_some_and(|config| config.contains("wireguard") || config.contains("ipsec"))
+}
+
+fn of_node(node: &Value) -> Vec<String> {
+    let mut lost = Vec::new();
+    let mut list = |description: &str, names: Vec<String>| {
+        if !names.is_empty() {
+            lost.push(format!("{description} {}", names.join(", ")));
+        }
+    };
+    list("the new node needs its labels", own_labels(node));
+    list("the new node needs its taints", own_taints(node));
+    list(
+        "the new machine needs the equivalents of k3s's flags",
+        k3s_flags(node),
+    );
+
+    if meta::label(node, ENABLE_SERVICE_LB).is_some() {
+        lost.push(format!(
+            "{ENABLE_SERVICE_LB} has no effect, so label the nodes that must not expose LoadBalancer Services with \
+             node.kubernetes.io/exclude-from-external-load-balancers"
+        ));
     }
+    let backend = meta::annotation(node, "flannel.alpha.coreos.com/backend-type");
+    if matches!(backend, Some("wireguard" | "ipsec")) {
+        lost.push(UNENCRYPTED.to_owned());
+    }
+    lost
+}
+
+fn own_labels(node: &Value) -> Vec<String> {
+    let labels = node["metadata"]["labels"].as_object().into_iter().flatten();
+    labels
+        .filter(|(key, _)| {
+            !AUTOMATIC_LABELS
+                .iter()
+                .any(|prefix| key.starts_with(prefix))
+        })
+        .filter(|(key, _)| !key.starts_with("svccontroller.k3s.cattle.io/"))
+        .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()))
+        .collect()
+}
+
+fn own_taints(node: &Value) -> Vec<String> {
+    let taints = items(&node["spec"]["taints"]).iter();
+    taints
+        .filter(|taint| !text(taint, "key").starts_with("node.kubernetes.io/"))
+        .map(|taint| {
+            format!(
+                "{}={}:{}",
+                text(taint, "key"),
+                text(taint, "value"),
+                text(taint, "effect")
+            )
+        })
+        .collect()
+}
+
+/// Returns the names of the flags that k3s has recorded, including the keys of its configuration file. Their values can be
+/// secret.
+fn k3s_flags(node: &Value) -> Vec<String> {
+    let recorded = meta::annotation(node, "k3s.io/node-args").unwrap_or_default();
+    let arguments: Vec<String> = serde_json::from_str(recorded).unwrap_or_default();
+    let names: BTreeSet<&str> = arguments
+        .iter()
+        .filter_map(|argument| argument.strip_prefix("--")?.split('=').next())
+        .filter(|name| !JOIN_FLAGS.contains(name))
+        .collect();
+    names.into_iter().map(|name| format!("--{name}")).collect()
+}
+
+fn of_core_dns(object: &Value) -> Option<Vec<String>> {
     let corefile = object["data"]["Corefile"].as_str()?;
     let mut rules = Rules::default();
     rules.add_corefile(corefile);
@@ -32,7 +156,7 @@ pub fn lost_settings(object: &Value) -> Option<String> {
             .any(|part| warning.contains(part))
     };
     lost.extend(rules.warnings.into_iter().filter(is_custom));
-    (!lost.is_empty()).then(|| lost.join("; "))
+    Some(lost)
 }
 
 #[cfg(test)]
@@ -40,6 +164,49 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_node_loses_only_what_its_administrator_has_set() {
+        let mut node = json!({"apiVersion": "v1", "kind": "Node", "spec": {}, "metadata": {
+            "labels": {"kubernetes.io/os": "linux", "node-role.kubernetes.io/etcd": "true"},
+            "annotations": {"k3s.io/node-args": r#"["server", "--cluster-init", "--token", "********"]"#},
+        }});
+        assert_eq!(lost_settings(&node), None);
+
+        node["metadata"]["labels"] = json!({"disk": "ssd", ENABLE_SERVICE_LB: "true"});
+        node["metadata"]["annotations"] = json!({
+            "k3s.io/node-args": r#"["server", "--cluster-domain", "k.example", "--etcd-s3-secret-key=hunter2"]"#,
+            "flannel.alpha.coreos.com/backend-type": "wireguard",
+        });
+        node["spec"]["taints"] = json!([{"key": "gpu", "value": "1", "effect": "NoSchedule"}]);
+        let lost = lost_settings(&node).unwrap();
+        for part in [
+            "disk=ssd",
+            "gpu=1:NoSchedule",
+            "--cluster-domain, --etcd-s3-secret-key;",
+            "exclude-from",
+            "wireguard",
+        ] {
+            assert!(lost.contains(part), "{lost}");
+        }
+        assert!(!lost.contains("hunter2"), "{lost}");
+    }
+
+    #[test]
+    fn only_the_users_own_manifests_are_named() {
+        let lost = |name: &str| {
+            let spec = json!({"source": format!("/manifests/{name}.yaml")});
+            lost_settings(
+                &json!({"apiVersion": "k3s.cattle.io/v1", "kind": "Addon", "metadata": {"name": name}, "spec": spec}),
+            )
+        };
+        assert_eq!(lost("metrics-server-service"), None);
+        assert!(
+            lost("traefik-config")
+                .unwrap()
+                .contains("traefik-config.yaml")
+        );
+    }
 
     #[test]
     fn only_an_edited_corefile_loses_settings() {

@@ -48,7 +48,13 @@ pub fn prepare(object: &mut Value) -> Vec<Change> {
         "Secret" if object["type"] == "kubernetes.io/service-account-token" => {
             changes.push(remove_token(object))
         }
-        "Service" if is_load_balancer(object) => changes.push(detach_load_balancer(object)),
+        "Secret" if object["type"] == "etcd.k3s.cattle.io/s3-config-secret" => {
+            changes.push(Change::BackupSettingsIgnored)
+        }
+        "Service" if is_load_balancer(object) => {
+            changes.push(detach_load_balancer(object));
+            changes.extend(lost_exposure(object));
+        }
         "ConfigMap" if cluster_dns::is_configuration(object) => changes.push(Change::BuiltInDns),
         "ConfigMap" if local_path_provisioner::is_configuration(object) => {
             changes.push(Change::ProvisionerDirectories)
@@ -78,6 +84,16 @@ pub fn prepare(object: &mut Value) -> Vec<Change> {
     remove_fields(object, "/metadata", &REMOVED_METADATA);
     remove_observed_status(object);
     changes
+}
+
+/// Returns the ways in which a LoadBalancer Service is exposed differently than by k3s's ServiceLB.
+fn lost_exposure(service: &Value) -> impl Iterator<Item = Change> + use<> {
+    let has_pool = meta::label(service, "svccontroller.k3s.cattle.io/lbpool").is_some();
+    let mut ports = items(&service["spec"]["ports"]).iter();
+    let has_gateway_port = ports.any(|port| port["port"] == 80 || port["port"] == 443);
+    let pool = has_pool.then_some(Change::NodePoolIgnored);
+    pool.into_iter()
+        .chain(has_gateway_port.then_some(Change::GatewayPortsTaken))
 }
 
 fn deletes_claims(stateful_set: &Value) -> bool {
