@@ -20,7 +20,7 @@ Requires: glibc >= %{glibc_version}
 Requires: nftables
 Requires(post): coreutils
 Recommends: ca-certificates, e2fsprogs, iproute
-Suggests: git-core, nfs-utils, openssh-clients, wireguard-tools
+Suggests: git-core, iscsi-initiator-utils, nfs-utils, openssh-clients, wireguard-tools
 
 %description
 Control plane, node agent and CLI. Servers replicate cluster state with Raft,

@@ -6,6 +6,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/release/downloads.sh
 directory="$PEERS/kernel-amd64"
+GUEST_PACKAGES=(apparmor nfs-common nfs-kernel-server rpcbind libtirpc-common netbase wireguard-tools e2fsprogs xfsprogs
+  open-iscsi tgt lvm2)
 
 download_kernel() {
   local image
@@ -26,11 +28,12 @@ download_kernel() {
 download_vm() {
   echo 'kernel: downloading Linux, QEMU and the tools of the guest from Debian'
   download_kernel
-  unpack_with_missing_dependencies guest \
-    apparmor nfs-common nfs-kernel-server rpcbind libtirpc-common netbase wireguard-tools e2fsprogs xfsprogs
+  unpack_with_missing_dependencies guest "${GUEST_PACKAGES[@]}"
+  echo "${GUEST_PACKAGES[*]}" > packages
   rm -rf guest/usr/share/{doc,locale,man}
   unpack_with_missing_dependencies emulator qemu-system-x86 qemu-system-common qemu-system-data seabios
 }
 
+[ "$(cat "$directory/packages" 2> /dev/null)" = "${GUEST_PACKAGES[*]}" ] || rm -rf "$directory"
 create_once "$directory" download_vm >&2
 echo "$directory"

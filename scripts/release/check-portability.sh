@@ -12,8 +12,8 @@ check_architecture "$architecture"
 GLIBC_LIBRARIES='lib(c|m)\.so\.6|libdl\.so\.2|libpthread\.so\.0|librt\.so\.1|ld-linux-(x86-64\.so\.2|aarch64\.so\.1)'
 declare -A INTERPRETERS=([amd64]=/lib64/ld-linux-x86-64.so.2 [arm64]=/lib/ld-linux-aarch64.so.1)
 COMMON_PACKAGES='nftables|ca-certificates|coreutils|e2fsprogs|wireguard-tools'
-DEB_PACKAGES="$COMMON_PACKAGES|libc6 \(>= $MIN_GLIBC\)|iproute2|git|nfs-common|openssh-client"
-RPM_PACKAGES="$COMMON_PACKAGES|glibc >= $MIN_GLIBC|/bin/sh|iproute|git-core|nfs-utils|openssh-clients"
+DEB_PACKAGES="$COMMON_PACKAGES|libc6 \(>= $MIN_GLIBC\)|iproute2|git|nfs-common|open-iscsi|openssh-client"
+RPM_PACKAGES="$COMMON_PACKAGES|glibc >= $MIN_GLIBC|/bin/sh|iproute|git-core|nfs-utils|iscsi-initiator-utils|openssh-clients"
 # RHEL 9 has RPM 4.16.
 RPM_FEATURES='rpmlib\((CompressedFileNames|FileDigests|PayloadFilesHavePrefix|PayloadIsZstd)\) .*'
 # Ubuntu 22.04 has systemd 249.

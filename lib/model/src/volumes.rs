@@ -62,6 +62,10 @@ pub fn digest(text: &str) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
+/// The attacher of iSCSI PersistentVolumes, whose handle is the volume's name. Their VolumeAttachments only keep other nodes
+/// from mounting the volume, so the attach/detach controller marks them as attached itself.
+pub const ISCSI_ATTACHER: &str = "iscsi.trireme.dev";
+
 const ATTACHMENT_PREFIX: &str = "csi-";
 
 /// Returns the VolumeAttachment name for a CSI volume and a node. The name is computed in the same way as in

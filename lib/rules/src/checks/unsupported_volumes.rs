@@ -7,7 +7,7 @@ use trireme_model::kinds::Kind;
 use super::pod_warnings::pod_spec;
 
 /// The fields of a volume that nodes support.
-const VOLUME_FIELDS: [&str; 12] = [
+const VOLUME_FIELDS: [&str; 13] = [
     "name",
     "configMap",
     "csi",
@@ -16,6 +16,7 @@ const VOLUME_FIELDS: [&str; 12] = [
     "ephemeral",
     "hostPath",
     "image",
+    "iscsi",
     "nfs",
     "persistentVolumeClaim",
     "projected",
@@ -34,6 +35,10 @@ pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
         ));
     }
     for (index, volume) in items(&spec["volumes"]).iter().enumerate() {
+        warnings.extend(multipath_warning(
+            volume,
+            &format!("{path}.volumes[{index}]"),
+        ));
         let mut warn = |field: String| {
             warnings.push(format!(
                 "{path}.volumes[{index}].{field}: this volume type is not supported, so the pod will not start"
@@ -49,6 +54,13 @@ pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
         }
     }
     warnings
+}
+
+/// Returns a warning if the volume or PersistentVolume spec at `path` has several iSCSI portals.
+pub fn multipath_warning(volume: &Value, path: &str) -> Option<String> {
+    items(&volume["iscsi"]["portals"]).first().map(|_| {
+        format!("{path}.iscsi.portals: multipath is not supported; a node uses the first portal that accepts its login")
+    })
 }
 
 fn other_fields<'a>(object: &'a Value, known: &'a [&str]) -> impl Iterator<Item = &'a String> {
@@ -69,7 +81,7 @@ mod tests {
     fn only_unsupported_sources_are_named() {
         let volumes = json!([
             {"name": "a", "emptyDir": {}},
-            {"name": "b", "iscsi": {}},
+            {"name": "b", "rbd": {}},
             {"name": "c", "projected": {"sources": [{"secret": {}}, {"podCertificate": {}}]}},
         ]);
         let deployment = json!({"spec": {"template": {"spec": {"volumes": volumes}}}});
@@ -81,7 +93,7 @@ mod tests {
         assert_eq!(
             fields,
             [
-                "spec.template.spec.volumes[1].iscsi",
+                "spec.template.spec.volumes[1].rbd",
                 "spec.template.spec.volumes[2].projected.sources[1].podCertificate"
             ]
         );

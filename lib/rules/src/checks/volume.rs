@@ -126,6 +126,7 @@ fn source(volume: &Value, path: &str, errors: &mut Errors) {
                 one_of(source, &path, "pullPolicy", &supported, errors);
             }
         }
+        "iscsi" => iscsi(source, &path, errors),
         "nfs" => nfs(source, &path, errors),
         "csi" => driver(source, &path, "driver", errors),
         _ => {}
@@ -187,6 +188,32 @@ pub fn nfs(source: &Value, path: &str, errors: &mut Errors) {
     } else if !input.starts_with('/') {
         let detail = "must be an absolute path";
         errors.push(FieldError::invalid(format!("{path}.path"), input, detail));
+    }
+}
+
+pub fn iscsi(source: &Value, path: &str, errors: &mut Errors) {
+    required(source, path, "targetPortal", errors);
+    required(source, path, "iqn", errors);
+    for field in ["iqn", "initiatorName"] {
+        let name = text(source, field);
+        let has_type = ["iqn.", "eui.", "naa."]
+            .iter()
+            .any(|prefix| name.starts_with(prefix));
+        if !name.is_empty() && (!has_type || name.contains(char::is_whitespace)) {
+            let detail = "must be valid format starting with iqn, eui, or naa";
+            errors.push(FieldError::invalid(format!("{path}.{field}"), name, detail));
+        }
+    }
+
+    if let Some(lun) = source["lun"].as_i64()
+        && !(0..=255).contains(&lun)
+    {
+        let detail = "must be between 0 and 255, inclusive";
+        errors.push(FieldError::invalid(format!("{path}.lun"), lun, detail));
+    }
+    let uses_chap = source["chapAuthDiscovery"] == true || source["chapAuthSession"] == true;
+    if uses_chap && source["secretRef"].is_null() {
+        errors.push(FieldError::required(format!("{path}.secretRef"), ""));
     }
 }
 

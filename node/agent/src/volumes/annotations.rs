@@ -14,7 +14,7 @@ pub(super) fn group(volume: &PersistentVolume) -> Option<u32> {
     annotation(volume, GROUP)?.parse().ok()
 }
 
-/// Returns the mount options of an NFS export or a local volume. The annotation overrides `spec.mountOptions`.
+/// Returns the mount options of an NFS, iSCSI or local volume. The annotation overrides `spec.mountOptions`.
 pub(super) fn mount_options(volume: &PersistentVolume) -> Vec<String> {
     if let Some(list) = annotation(volume, MOUNT_OPTIONS) {
         let options = list.split(',').filter(|option| !option.is_empty());

@@ -1,4 +1,4 @@
-//! Raw block volumes, backed by a CSI driver or a local disk.
+//! Raw block volumes, backed by a CSI driver, an iSCSI LUN or a local disk.
 //!
 //! The container gets its own device node for the volume, and the container's device cgroup allows access to the
 //! device.

@@ -54,7 +54,7 @@ pub(super) enum ClaimError {
     VolumeDeleted,
     #[error("the volume's directory is on another node, {0:?}")]
     OnOtherNode(String),
-    #[error("only local and CSI volumes support volumeMode Block")]
+    #[error("only local, CSI and iSCSI volumes support volumeMode Block")]
     UnsupportedBlockMode,
     #[error("Mount options are not supported for volume type")]
     UnsupportedMountOptions,
@@ -222,7 +222,10 @@ pub(super) async fn prepare(
     let mut local_mount = None;
     let mut is_static = false;
     let path = match Remote::of_claim(&persistent, read_only) {
-        Some(remote) => remote::mount(manager, directory, pod, &volume.name, remote).await?,
+        Some(remote) => {
+            read_only |= matches!(&remote, Remote::Iscsi(disk) if disk.is_read_only());
+            remote::mount(manager, directory, pod, &volume.name, remote).await?
+        }
         None => {
             let source = source(&persistent, directory, &manager.context.config.name)?;
             let path = source.path().to_owned();
@@ -249,7 +252,8 @@ pub(super) async fn prepare(
     };
 
     let spec = persistent.spec.as_ref();
-    let is_relabelable = spec.is_some_and(|spec| spec.csi.is_some() || spec.local.is_some());
+    let is_relabelable =
+        spec.is_some_and(|spec| spec.csi.is_some() || spec.iscsi.is_some() || spec.local.is_some());
     let found = ResolvedVolume {
         path,
         read_only,
@@ -444,7 +448,7 @@ fn check(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(),
     if holder != claim.metadata.uid.as_deref() {
         return Err(ClaimError::BoundToOtherClaim);
     }
-    if is_block(volume) && spec.csi.is_none() && spec.local.is_none() {
+    if is_block(volume) && spec.csi.is_none() && spec.iscsi.is_none() && spec.local.is_none() {
         return Err(ClaimError::UnsupportedBlockMode);
     }
     Ok(())

@@ -27,7 +27,7 @@ pub(crate) fn relabel_path(directory: &PodDirectory, volume: &Volume) -> Option<
     let is_exempt = volume.host_path.is_some()
         || volume.nfs.is_some()
         || volume.image.is_some()
-        || (volume.csi.is_some() && is_read_only(volume));
+        || ((volume.csi.is_some() || volume.iscsi.is_some()) && is_read_only(volume));
     (!is_exempt).then(|| host_path(directory, volume))
 }
 

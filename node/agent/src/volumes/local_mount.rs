@@ -81,7 +81,7 @@ impl LocalMount {
         {
             return Err(io::Error::other(format!("invalid fsType {fs_type:?}")));
         }
-        tracing::info!(device = %device.display(), fs_type, "formatting a blank local volume");
+        tracing::info!(device = %device.display(), fs_type, "formatting a blank volume");
         run(Command::new(format!("mkfs.{fs_type}")).arg(device))
     }
 

@@ -8,6 +8,7 @@ pub(crate) mod csi;
 mod exclusive;
 pub(crate) mod host_paths;
 pub(crate) mod image;
+mod iscsi;
 pub(crate) mod label;
 mod local_mount;
 mod local_path;
@@ -126,9 +127,11 @@ pub(crate) fn host_path(directory: &PodDirectory, volume: &Volume) -> PathBuf {
 pub(crate) fn is_read_only(volume: &Volume) -> bool {
     let csi_read_only = volume.csi.as_ref().and_then(|source| source.read_only);
     let nfs_read_only = volume.nfs.as_ref().and_then(|source| source.read_only);
+    let iscsi_read_only = volume.iscsi.as_ref().and_then(|source| source.read_only);
     // A volume whose content comes from the API server is read-only for containers, because only the node agent may
     // write to it.
-    payload::is_api_volume(volume) || csi_read_only == Some(true) || nfs_read_only == Some(true)
+    payload::is_api_volume(volume)
+        || [csi_read_only, nfs_read_only, iscsi_read_only].contains(&Some(true))
 }
 
 /// Returns the pod's `fsGroup`.
@@ -371,7 +374,7 @@ pub(crate) async fn replace_unmounted(
     messages
 }
 
-/// Returns true if one of the pod's CSI, NFS and disk volumes is not mounted.
+/// Returns true if one of the pod's remote and disk volumes is not mounted.
 pub(crate) fn has_missing_mounts(directory: &PodDirectory, pod: &Pod) -> bool {
     let entries = remote::Entry::all(directory).into_iter();
     let remote_paths = entries.map(|(_, entry)| entry.record.remote.target_path(directory));
@@ -477,7 +480,7 @@ async fn try_tear_down(
     Ok(())
 }
 
-/// Deletes a pod's volume directories on this node. Fails while the pod still has CSI mounts, NFS mounts or prepared
+/// Deletes a pod's volume directories on this node. Fails while the pod still has remote mounts or prepared
 /// ResourceClaims. The data of hostPath and PersistentVolumeClaim volumes is kept.
 pub(crate) fn remove(directory: &PodDirectory) -> io::Result<()> {
     if !remote::Entry::all(directory).is_empty() || dra::has_claims(directory) {
@@ -528,6 +531,7 @@ pub(crate) fn plugin_name(volume: &Volume) -> &'static str {
         (volume.host_path.is_some(), "kubernetes.io/host-path"),
         (volume.csi.is_some(), "kubernetes.io/csi"),
         (volume.nfs.is_some(), "kubernetes.io/nfs"),
+        (volume.iscsi.is_some(), "kubernetes.io/iscsi"),
         (claim::is_claim(volume), "persistentvolumeclaim"),
     ];
     plugins

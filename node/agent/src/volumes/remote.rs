@@ -1,4 +1,4 @@
-//! Mount records for CSI and NFS volumes. A record is a file in the pod directory that tracks how far a volume's mount
+//! Mount records for CSI, iSCSI and NFS volumes. A record is a file in the pod directory that tracks how far a volume's mount
 //! has progressed.
 //!
 //! The record is written before any mount step, and removed once the volume is fully unmounted. After a crash, the
@@ -6,6 +6,7 @@
 
 use super::block;
 use super::csi::{self, CsiError, MountRequest};
+use super::iscsi::{self, Disk, IscsiError};
 use super::nfs::{self, Export, NfsError};
 use crate::error::FileError;
 use crate::host::checkpoint::{self, PodDirectory};
@@ -16,16 +17,18 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use trireme_model::volumes::status_name;
+use trireme_model::volumes::{ISCSI_ATTACHER, status_name};
 use trireme_node_lifecycle::csi::{CsiVolume, VolumeModeError};
 
-/// A failure to mount or unmount a CSI or NFS volume.
+/// A failure to mount or unmount a remote volume.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RemoteError {
     #[error(transparent)]
     UnsupportedMode(#[from] VolumeModeError),
     #[error(transparent)]
     Csi(#[from] CsiError),
+    #[error(transparent)]
+    Iscsi(#[from] IscsiError),
     #[error(transparent)]
     NfsMount(#[from] NfsError),
     #[error(transparent)]
@@ -50,11 +53,12 @@ fn describe_unmount_failures(failures: &[(String, RemoteError)]) -> String {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Remote {
     Driver(CsiVolume),
+    Iscsi(Disk),
     Nfs(Export),
 }
 
 impl Remote {
-    /// Returns the source of an inline NFS or CSI volume.
+    /// Returns the source of an inline CSI, iSCSI or NFS volume.
     pub fn of_pod(pod: &Pod, volume: &Volume) -> Option<Remote> {
         if let Some(source) = &volume.nfs {
             let export = Export {
@@ -67,10 +71,13 @@ impl Remote {
                 export.read_only(source.read_only == Some(true)),
             ));
         }
+        if let Some(source) = &volume.iscsi {
+            return Some(Remote::Iscsi(Disk::inline(pod, &volume.name, source)));
+        }
         CsiVolume::inline(pod, volume).map(Remote::Driver)
     }
 
-    /// Returns the source of an NFS or CSI PersistentVolume.
+    /// Returns the source of a CSI, iSCSI or NFS PersistentVolume.
     pub fn of_claim(volume: &PersistentVolume, read_only: bool) -> Option<Remote> {
         let spec = volume.spec.as_ref()?;
         if let Some(source) = &spec.nfs {
@@ -82,15 +89,20 @@ impl Remote {
             };
             return Some(Remote::Nfs(export.read_only(read_only)));
         }
+        if let Some(disk) = Disk::persistent(volume, read_only) {
+            return Some(Remote::Iscsi(disk));
+        }
         CsiVolume::persistent(volume, read_only).map(Remote::Driver)
     }
 
-    /// Returns the host path at which this CSI or NFS volume is mounted for the pod. For a raw block volume, returns
+    /// Returns the host path at which this remote volume is mounted for the pod. For a raw block volume, returns
     /// the path of its device.
     pub fn target_path(&self, pod: &PodDirectory) -> PathBuf {
         match self {
             Remote::Driver(volume) if volume.block => block::publish_path(pod, &volume.name),
             Remote::Driver(volume) => csi_mount_path(pod, &volume.name),
+            Remote::Iscsi(disk) if disk.block => block::publish_path(pod, &disk.name),
+            Remote::Iscsi(disk) => pod.volumes().join("kubernetes.io~iscsi").join(&disk.name),
             Remote::Nfs(export) => nfs_mount_path(pod, &export.name),
         }
     }
@@ -105,7 +117,7 @@ pub(super) fn nfs_mount_path(pod: &PodDirectory, name: &str) -> PathBuf {
     pod.volumes().join("kubernetes.io~nfs").join(name)
 }
 
-/// How far the mount of a CSI or NFS volume has progressed.
+/// How far the mount of a remote volume has progressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Step {
     /// Nothing has been staged or mounted yet.
@@ -136,7 +148,7 @@ impl Record {
     }
 }
 
-/// The recorded mount state of one CSI or NFS volume of a pod, and the file in which that state is stored.
+/// The recorded mount state of one remote volume of a pod, and the file in which that state is stored.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub record: Record,
@@ -189,15 +201,15 @@ impl Entry {
         self.file.exists()
     }
 
-    /// Returns the mount records of other pods on this node that use the same CSI volume. `node` is the node's data
+    /// Returns the other mount records on this node for the same CSI volume or iSCSI session. `node` is the node's data
     /// directory.
     pub fn others(&self, node: &Path) -> Vec<Record> {
-        let Remote::Driver(volume) = &self.record.remote else {
-            return Vec::new();
-        };
-        let is_same = |entry: &Entry| match &entry.record.remote {
-            Remote::Driver(other) => other.driver == volume.driver && other.handle == volume.handle,
-            Remote::Nfs(_) => false,
+        let is_same = |entry: &Entry| match (&self.record.remote, &entry.record.remote) {
+            (Remote::Driver(volume), Remote::Driver(other)) => {
+                other.driver == volume.driver && other.handle == volume.handle
+            }
+            (Remote::Iscsi(disk), Remote::Iscsi(other)) => disk.shares_session_with(other),
+            _ => false,
         };
         let entries = all_entries(node).into_iter();
         entries
@@ -222,6 +234,7 @@ pub(crate) fn in_use(node: &Path) -> BTreeSet<String> {
         .filter(|entry| entry.record.attached)
         .filter_map(|entry| match entry.record.remote {
             Remote::Driver(volume) => Some(status_name(&volume.driver, &volume.handle)),
+            Remote::Iscsi(disk) => Some(status_name(ISCSI_ATTACHER, &disk.name)),
             Remote::Nfs(_) => None,
         })
         .collect()
@@ -243,13 +256,14 @@ pub(super) async fn mount(
 
     let driver_spec = match &remote {
         Remote::Driver(volume) => csi::driver_spec(manager, &volume.driver).await?,
-        Remote::Nfs(_) => None,
+        Remote::Iscsi(_) | Remote::Nfs(_) => None,
     };
     let attached = match &remote {
         Remote::Driver(volume) => {
             volume.check(driver_spec.as_ref())?;
             volume.requires_attach(driver_spec.as_ref())
         }
+        Remote::Iscsi(disk) => disk.is_persistent,
         Remote::Nfs(_) => false,
     };
 
@@ -286,6 +300,7 @@ pub(super) async fn mount(
             };
             request.mount(&mut entry).await?;
         }
+        Remote::Iscsi(disk) => iscsi::mount(manager, pod, disk, &mut entry, &target).await?,
         Remote::Nfs(export) => {
             entry.set_step(Step::Begun)?;
             nfs::mount(export, &target).await?;
@@ -295,7 +310,7 @@ pub(super) async fn mount(
     Ok(target)
 }
 
-/// Unmounts all of a pod's CSI and NFS volumes. If one volume fails to unmount, the other volumes are still unmounted.
+/// Unmounts all of a pod's CSI, iSCSI and NFS volumes. If one volume fails to unmount, the other volumes are still unmounted.
 pub(super) async fn release(
     manager: &VolumeManager,
     directory: &PodDirectory,
@@ -326,6 +341,7 @@ async fn unmount(
     match &entry.record.remote {
         _ if entry.record.step == Step::Wanted => entry.remove()?,
         Remote::Driver(volume) => csi::unmount(manager, volume, entry, &target).await?,
+        Remote::Iscsi(disk) => iscsi::unmount(manager, disk, entry, &target).await?,
         Remote::Nfs(_) => {
             nfs::unmount(&target)
                 .await

@@ -1,4 +1,4 @@
-//! Attach/detach controller: creates a VolumeAttachment for a CSI volume on each node where a pod needs the volume, and
+//! Attach/detach controller: creates a VolumeAttachment for a CSI or iSCSI volume on each node where a pod needs the volume, and
 //! deletes the VolumeAttachment when no pod on that node needs the volume any more.
 //!
 //! The reconciliation key is the PV name. The CSI driver's external attacher acts on the VolumeAttachment, and the node
@@ -13,7 +13,7 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use serde_json::{Value, json};
 use trireme_model::import_hold;
 use trireme_model::kinds::{self, Kind};
-use trireme_model::volumes::{attachment_name, is_attachment_name, status_name};
+use trireme_model::volumes::{ISCSI_ATTACHER, attachment_name, is_attachment_name, status_name};
 use trireme_reconcile::{
     Absent, Action, EventRecord, Intent, ObjectKey, Plan, Propagation, Subresource,
 };
@@ -36,14 +36,36 @@ pub(crate) struct AttachDetachController;
 /// The pods that need a volume, by node name.
 type PodsByNode<'a> = BTreeMap<&'a str, Vec<&'a Arc<Pod>>>;
 
-/// A PersistentVolume that is backed by a CSI driver. `in_status` is the name that identifies the volume in a node's
+/// A PersistentVolume that is backed by a CSI driver or by iSCSI. `in_status` is the name that identifies the volume in a node's
 /// `volumesAttached` and `volumesInUse`.
-struct CsiVolume<'a> {
+struct Disk<'a> {
     volume: &'a PersistentVolume,
     name: &'a str,
     driver: &'a str,
     handle: &'a str,
     in_status: String,
+}
+
+impl<'a> Disk<'a> {
+    fn of(volume: &'a PersistentVolume) -> Option<Disk<'a>> {
+        let name = volume.metadata.name.as_deref()?;
+        let disk = |driver, handle| Disk {
+            volume,
+            name,
+            driver,
+            handle,
+            in_status: status_name(driver, handle),
+        };
+        match csi_source(volume) {
+            Some(source) => Some(disk(&source.driver, &source.volume_handle)),
+            None => volume
+                .spec
+                .as_ref()?
+                .iscsi
+                .as_ref()
+                .map(|_| disk(ISCSI_ATTACHER, name)),
+        }
+    }
 }
 
 impl Controller for AttachDetachController {
@@ -105,10 +127,7 @@ impl Controller for AttachDetachController {
 
     fn reconcile(&self, view: &View, key: &ObjectKey, _seed: u64) -> Plan {
         let mut plan = Plan::default();
-        let Some((volume, source)) = view
-            .volume(&key.name)
-            .and_then(|volume| Some((volume, csi_source(volume)?)))
-        else {
+        let Some(disk) = view.volume(&key.name).and_then(|volume| Disk::of(volume)) else {
             // The PV no longer exists. The CSI attacher blocks the normal deletion of an attached PV, so any
             // VolumeAttachments that remain are from a PV that was force-deleted. Delete them.
             let remaining = view.attachments_of(&key.name);
@@ -126,13 +145,6 @@ impl Controller for AttachDetachController {
             return plan;
         };
 
-        let disk = CsiVolume {
-            volume,
-            name: &key.name,
-            driver: &source.driver,
-            handle: &source.volume_handle,
-            in_status: status_name(&source.driver, &source.volume_handle),
-        };
         let users = users(view, &disk);
         for attachment in view.attachments_of(&key.name) {
             if attachment.metadata.deletion_timestamp.is_some() {
@@ -168,7 +180,7 @@ fn attached_to(view: &View, node: &str) -> Vec<ObjectKey> {
         .collect()
 }
 
-fn users<'a>(view: &'a View, disk: &CsiVolume<'_>) -> PodsByNode<'a> {
+fn users<'a>(view: &'a View, disk: &Disk<'_>) -> PodsByNode<'a> {
     let mut users = PodsByNode::new();
     let driver = view.csi_driver(disk.driver);
     if driver.is_some_and(|driver| driver.spec.attach_required == Some(false)) {
@@ -197,7 +209,7 @@ fn allows_multi_attach(volume: &PersistentVolume) -> bool {
 
 /// Creates a VolumeAttachment for every node that needs the volume, unless the volume's access modes forbid attaching
 /// it to another node.
-fn attach(view: &View, disk: &CsiVolume<'_>, users: &PodsByNode<'_>, plan: &mut Plan) {
+fn attach(view: &View, disk: &Disk<'_>, users: &PodsByNode<'_>, plan: &mut Plan) {
     let mut attached_nodes: Vec<&str> = view
         .attachments_of(disk.name)
         .map(|attachment| &*attachment.spec.node_name)
@@ -264,7 +276,7 @@ fn emit_attach_failure(pods: &[&Arc<Pod>], message: &str, cause: &str, plan: &mu
     }
 }
 
-fn is_reported_attached(node: &Node, disk: &CsiVolume<'_>) -> bool {
+fn is_reported_attached(node: &Node, disk: &Disk<'_>) -> bool {
     let attached = node
         .status
         .as_ref()
@@ -274,7 +286,7 @@ fn is_reported_attached(node: &Node, disk: &CsiVolume<'_>) -> bool {
 
 /// Returns a patch that adds the volume to the node's `status.volumesAttached` if `listed` is true, and otherwise
 /// removes the volume from that list. The entry allows the node to mount the volume.
-fn patch_volumes_attached(node: &Node, disk: &CsiVolume<'_>, listed: bool) -> Action {
+fn patch_volumes_attached(node: &Node, disk: &Disk<'_>, listed: bool) -> Action {
     let metadata = &node.metadata;
     let status = node.status.as_ref();
     let attached = status.and_then(|status| status.volumes_attached.as_ref());
@@ -312,11 +324,18 @@ fn patch_volumes_attached(node: &Node, disk: &CsiVolume<'_>, listed: bool) -> Ac
 /// the node's `status.volumesAttached`. A failure is reported as events on the pods that need the volume.
 fn report_attach_result(
     view: &View,
-    disk: &CsiVolume<'_>,
+    disk: &Disk<'_>,
     attachment: &VolumeAttachment,
     pods: &[&Arc<Pod>],
     plan: &mut Plan,
 ) {
+    let is_attached = attachment
+        .status
+        .as_ref()
+        .is_some_and(|status| status.attached);
+    if disk.driver == ISCSI_ATTACHER && !is_attached {
+        return plan.push(mark_attached(attachment));
+    }
     let Some(status) = &attachment.status else {
         return;
     };
@@ -350,6 +369,18 @@ fn report_attach_result(
     }
 }
 
+fn mark_attached(attachment: &VolumeAttachment) -> Intent {
+    let metadata = &attachment.metadata;
+    let action = Action::Patch {
+        kind: kinds::VOLUME_ATTACHMENT.clone(),
+        namespace: String::new(),
+        name: metadata.name.clone().unwrap_or_default(),
+        subresource: Subresource::Status,
+        patch: json!({"metadata": {"uid": metadata.uid}, "status": {"attached": true}}),
+    };
+    Intent::new(NAME, "the node logs in to the iSCSI target itself", action)
+}
+
 /// Returns when the node stopped being ready, or `None` if it is ready.
 fn not_ready_since(node: &Node) -> Option<jiff::Timestamp> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
@@ -364,7 +395,7 @@ fn not_ready_since(node: &Node) -> Option<jiff::Timestamp> {
 }
 
 /// Detaches a volume that no pod on the node needs, once the node has unmounted it or is considered lost.
-fn detach(view: &View, disk: &CsiVolume<'_>, attachment: &VolumeAttachment, plan: &mut Plan) {
+fn detach(view: &View, disk: &Disk<'_>, attachment: &VolumeAttachment, plan: &mut Plan) {
     let name = &attachment.spec.node_name;
     let Some(node) = view.node(name) else {
         let mut intent = delete_attachment(attachment, format!("node {name} no longer exists"));

@@ -1,17 +1,19 @@
-//! Tests of features that need a Linux distribution's kernel: AppArmor, SELinux, NFS, NUMA, and cgroup v2 without any v1
+//! Tests of features that need a Linux distribution's kernel: AppArmor, SELinux, NFS, iSCSI, NUMA, and cgroup v2 without any v1
 //! hierarchy. Debian's kernel runs in a QEMU virtual machine, which is the cluster's only node. The cluster's server
 //! runs outside the virtual machine.
 
 mod apparmor;
 mod cgroups;
-mod fixture;
-mod machine;
+pub mod fixture;
+pub mod iscsi;
+pub mod machine;
 mod netem;
 mod nfs;
 mod numa;
 mod resources;
 mod runtimes;
 mod selinux;
+pub mod server;
 mod wireguard;
 
 use std::time::Instant;
@@ -93,6 +95,16 @@ fn with_two_sockets_and_other_runtimes() -> Result<()> {
             ("gVisor", runtimes::gvisor),
         ],
     )
+}
+
+#[test]
+#[ignore = "boots a kernel in an emulator, which takes minutes"]
+fn with_iscsi() -> Result<()> {
+    let guest = Guest {
+        setup_script: iscsi::START_INITIATOR,
+        ..Guest::default()
+    };
+    run_on_emulated_node(&guest, &[("iSCSI", iscsi::check_all)])
 }
 
 /// Boots an emulated node and runs each part of the test on it. If a part fails, the remaining parts still run, because

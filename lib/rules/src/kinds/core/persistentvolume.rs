@@ -7,7 +7,7 @@ use trireme_model::status::{Errors, FieldError};
 use trireme_model::validate::{FieldFormat, FieldFormats, scheduling};
 
 use super::persistentvolumeclaim::{access_modes, class, phase};
-use crate::checks::{check_immutable, claim, volume};
+use crate::checks::{check_immutable, claim, unsupported_volumes, volume};
 use crate::defaulting::{child, default, default_text};
 use crate::kinds::rules::{Rules, age};
 use crate::printing::Column;
@@ -28,7 +28,7 @@ const NON_SOURCE_FIELDS: [&str; 9] = [
 ];
 
 /// The volume sources that nodes can mount.
-const SUPPORTED_SOURCES: [&str; 4] = ["csi", "hostPath", "local", "nfs"];
+const SUPPORTED_SOURCES: [&str; 5] = ["csi", "hostPath", "iscsi", "local", "nfs"];
 const RECYCLE_WARNING: &str = "spec.persistentVolumeReclaimPolicy: Recycle is not supported, so a released volume keeps its data and becomes Failed";
 
 pub(in crate::kinds) struct PersistentVolume;
@@ -65,6 +65,7 @@ impl Rules for PersistentVolume {
         if spec["persistentVolumeReclaimPolicy"] == "Recycle" {
             warnings.push(RECYCLE_WARNING.to_owned());
         }
+        warnings.extend(unsupported_volumes::multipath_warning(spec, "spec"));
         for (source, _) in sources(spec) {
             if !SUPPORTED_SOURCES.contains(&source) {
                 warnings.push(format!(
@@ -162,6 +163,7 @@ impl Rules for PersistentVolume {
         match sources.first() {
             Some(("hostPath", source)) => volume::host_path(source, "spec.hostPath", errors),
             Some(("nfs", source)) => volume::nfs(source, "spec.nfs", errors),
+            Some(("iscsi", source)) => volume::iscsi(source, "spec.iscsi", errors),
             Some(("csi", source)) => volume::csi(source, "spec.csi", errors),
             Some(("local", source)) => {
                 volume::absolute_path(source, "spec.local", errors);
@@ -318,6 +320,6 @@ mod tests {
     fn only_unsupported_settings_cause_a_warning() {
         assert!(warnings("nfs", "Retain").is_empty());
         assert_eq!(warnings("nfs", "Recycle"), [RECYCLE_WARNING]);
-        assert!(warnings("iscsi", "Retain")[0].starts_with("spec.iscsi: "));
+        assert!(warnings("rbd", "Retain")[0].starts_with("spec.rbd: "));
     }
 }

@@ -1,11 +1,12 @@
-//! Waits for a CSI driver's controller to attach a volume to this node.
+//! Waits until a volume is attached to this node.
 
 use super::MountRequest;
 use super::error::{CsiError, ReadError};
 use super::registration::refresh_node_info;
 use crate::context::mailbox::PodMessage;
 use crate::context::pod_index::PodSnapshot;
-use k8s_openapi::api::core::v1::Node;
+use crate::volumes::VolumeManager;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use trireme_model::kinds;
 use trireme_model::typed::Typed;
 use trireme_model::volumes::{attachment_name, status_name};
 use trireme_node_lifecycle::Report;
-use trireme_node_lifecycle::csi::{exceeds_attach_limit, may_mount};
+use trireme_node_lifecycle::csi::{CsiVolume, exceeds_attach_limit, may_mount};
 
 /// How long to wait for a volume to be attached, as in the kubelet. After the timeout, the CSI controller continues to
 /// attach the volume, so the pod's next mount attempt may find the volume attached.
@@ -40,9 +41,33 @@ fn is_terminating(snapshot: &PodSnapshot) -> bool {
 /// Waits until a CSI volume is attached to this node. Returns the attachment metadata that must be passed to the driver
 /// as `publish_context`.
 pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, String>, CsiError> {
-    let manager = request.manager;
-    let volume = request.volume;
-    let volume_name = status_name(&volume.driver, &volume.handle);
+    let CsiVolume { driver, handle, .. } = request.volume;
+    let waiting = wait_until_attached(request.manager, request.pod, driver, handle);
+    let describe = || not_attached(request.manager, driver, handle).to_string();
+    let waited = request.warn_if_slow(waiting, describe).await;
+    if matches!(waited, Err(CsiError::NotAttached { .. })) {
+        let uid = request.pod.metadata.uid.as_deref().unwrap_or_default();
+        reject_pod_if_over_limit(request, uid).await;
+    }
+    waited?;
+    publish_context(request).await
+}
+
+fn not_attached(manager: &VolumeManager, driver: &str, handle: &str) -> CsiError {
+    CsiError::NotAttached {
+        driver: driver.to_owned(),
+        attachment: attachment_name(driver, handle, &manager.context.config.name),
+    }
+}
+
+/// Waits until the Node lists a volume both as in use and as attached.
+pub(in crate::volumes) async fn wait_until_attached(
+    manager: &VolumeManager,
+    pod: &Pod,
+    driver: &str,
+    handle: &str,
+) -> Result<(), CsiError> {
+    let volume_name = status_name(driver, handle);
     let mut reported = manager.drivers.reported.subscribe();
     let mut node = manager.context.node.clone();
     let attach_completed = async {
@@ -60,7 +85,7 @@ pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, 
         attached.await.is_ok()
     };
 
-    let uid = request.pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let snapshot = manager.pods.get(uid).map(|handle| handle.snapshot);
     let terminating = async {
         match snapshot {
@@ -68,29 +93,15 @@ pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, 
             None => std::future::pending().await,
         }
     };
-    let not_attached = || CsiError::NotAttached {
-        driver: volume.driver.clone(),
-        attachment: name(request),
-    };
 
-    let waiting = async {
-        tokio::select! {
-            attached = attach_completed => match attached {
-                true => Ok(()),
-                false => Err(CsiError::ShuttingDown),
-            },
-            () = terminating => Err(CsiError::PodTerminating),
-            () = tokio::time::sleep(ATTACH_TIMEOUT) => Err(not_attached()),
-        }
-    };
-    let waited = request
-        .warn_if_slow(waiting, || not_attached().to_string())
-        .await;
-    if matches!(waited, Err(CsiError::NotAttached { .. })) {
-        reject_pod_if_over_limit(request, uid).await;
+    tokio::select! {
+        attached = attach_completed => match attached {
+            true => Ok(()),
+            false => Err(CsiError::ShuttingDown),
+        },
+        () = terminating => Err(CsiError::PodTerminating),
+        () = tokio::time::sleep(ATTACH_TIMEOUT) => Err(not_attached(manager, driver, handle)),
     }
-    waited?;
-    publish_context(request).await
 }
 
 /// Fails the pod and refreshes the CSINode object if the node cannot attach another volume (KEP-4876).

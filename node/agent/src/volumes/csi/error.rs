@@ -21,7 +21,7 @@ pub(crate) enum CsiError {
     Driver(#[from] PluginError),
     #[error("failed to read CSIDriver {name:?}: {cause}")]
     ReadDriverObject { name: String, cause: ReadError },
-    #[error("failed to get secret {namespace}/{name} for the CSI driver: {cause}")]
+    #[error("failed to get secret {namespace}/{name} for the volume: {cause}")]
     ReadSecret {
         namespace: String,
         name: String,

@@ -14,6 +14,7 @@ pub(crate) mod registration;
 pub(crate) mod republish;
 mod volume_data;
 
+pub(super) use attachment::wait_until_attached;
 pub(crate) use error::CsiError;
 
 use super::block;
@@ -123,7 +124,11 @@ impl Drivers {
 
     /// Locks a volume against other operations until the guard is dropped.
     async fn lock_volume(&self, volume: &CsiVolume) -> OwnedMutexGuard<()> {
-        let name = status_name(&volume.driver, &volume.handle);
+        self.lock(status_name(&volume.driver, &volume.handle)).await
+    }
+
+    /// Takes the lock of a CSI volume or an iSCSI target.
+    pub(super) async fn lock(&self, name: String) -> OwnedMutexGuard<()> {
         let volume_lock = {
             let mut busy = lock(&self.volume_locks);
             busy.retain(|_, volume_lock| Arc::strong_count(volume_lock) > 1);
@@ -171,8 +176,8 @@ fn staging(manager: &VolumeManager, driver: &Driver, volume: &CsiVolume) -> Opti
     (driver.capabilities.stages && !volume.inline).then(path)
 }
 
-/// Fetches the Secret that is passed to a driver call.
-async fn secrets(
+/// Fetches the Secret that a volume refers to.
+pub(super) async fn secrets(
     manager: &VolumeManager,
     reference: Option<&SecretReference>,
 ) -> Result<BTreeMap<String, String>, CsiError> {

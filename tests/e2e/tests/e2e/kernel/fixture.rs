@@ -2,30 +2,26 @@
 //! virtual machine that is the cluster's only node. It also provides kubectl helpers for pods on that node.
 
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use e2e::cluster::trireme;
-use e2e::{Kubectl, Registry, eventually};
+use e2e::{Kubectl, eventually};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::kernel::machine::{ADDRESS, GATEWAY, Guest, Machine, Process, TIMEOUT, output};
+use crate::kernel::machine::{ADDRESS, GATEWAY, Guest, Machine, TIMEOUT};
+use crate::kernel::server::{EGRESS, MESH, Server};
 
 pub const DATA: &str = "/var/lib/trireme/node";
-const MESH: &str = "--namespace=istio-system";
-const EGRESS: &str = "deployment/istio-egressgateway";
 
 pub struct Fixture {
     pub machine: Machine,
     pub kubectl: Kubectl,
-    image: String,
-    pub token: String,
-    _server: Process,
-    _registry: Registry,
+    pub server: Server,
+    /// The script that prepares the guest and starts the node agent.
+    boot_script: String,
     // The fixture's temporary directory. This field is declared last, so that the directory is removed only after the
     // server and the virtual machine that store files in it are dropped.
-    _scratch: TempDir,
+    pub scratch: TempDir,
 }
 
 impl Fixture {
@@ -35,62 +31,42 @@ impl Fixture {
             .tempdir_in(e2e::test_directory())?;
         let machine = Machine::boot(downloads, scratch.path(), guest)?;
 
-        // Enable IP forwarding, so that the QEMU guest can reach the image registry. The setting affects only the
-        // test's private network namespace.
-        std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
-        let registry = Registry::start(1, None)?;
-        let image = registry.push_busybox("busybox", "v1", None)?;
-        let data = scratch.path().join("server");
-        let server = Process::start(
-            Command::new(trireme()?)
-                .args(["server", "--bootstrap", "--name", "server", "--address"])
-                .arg(GATEWAY.to_string())
-                .arg("--data")
-                .arg(&data),
-            &scratch.path().join("server.log"),
-        )?;
-
-        let (token, _) = eventually("the server issues a join token", TIMEOUT, || {
-            output(
-                Command::new(trireme()?)
-                    .args(["token", "create", "--data"])
-                    .arg(&data),
-            )
-        })?;
-        let kubectl = Kubectl::new("1.37", &data.join("kubeconfig"), scratch.path())?;
-        for gateway in [EGRESS, "deployment/istio-ingressgateway"] {
-            eventually("the gateway is scaled to zero", TIMEOUT, || {
-                kubectl.ok(&["scale", MESH, gateway, "--replicas=0"])
-            })?;
-        }
-
-        let Guest {
-            setup_script,
-            node_flags,
-            ..
-        } = guest;
-        let host = registry.host();
-        machine.run(&format!(
-            "{setup_script}
-            echo 'mirrors: {{\"{host}\": {{endpoint: [\"http://{host}\"]}}}}' > /etc/registries.yaml
-            trireme node --join {GATEWAY}:6443 --token '{token}' --address {ADDRESS} --data {DATA} \
-                --registries /etc/registries.yaml {node_flags} > /node.log 2>&1 &"
-        ))?;
+        let server = Server::start(GATEWAY, scratch.path())?;
+        let boot_script = format!(
+            "{}\n{}\ntrireme node {} --address {ADDRESS} {} > /node.log 2>&1 &",
+            guest.setup_script,
+            server.mirror_script(),
+            server.node_flags(),
+            guest.node_flags
+        );
+        machine.run(&boot_script)?;
 
         let fixture = Fixture {
-            kubectl,
+            kubectl: server.kubectl.clone(),
             machine,
-            image,
-            token,
-            _server: server,
-            _registry: registry,
-            _scratch: scratch,
+            server,
+            boot_script,
+            scratch,
         };
         let ready = fixture.wait(&["--for=create", "node/guest"]);
-        let ready = ready.and_then(|()| fixture.wait(&["--for=condition=Ready", "node/guest"]));
+        let ready = ready.and_then(
+            |()| match guest.node_flags.contains("--disable-pod-network") {
+                true => Ok(()),
+                false => fixture.wait(&["--for=condition=Ready", "node/guest"]),
+            },
+        );
         ready.with_context(|| fixture.diagnostics())?;
         println!("the node runs Linux {}", fixture.machine.run("uname -r")?);
         Ok(fixture)
+    }
+
+    /// Reboots the node, and waits until its agent has reported the new boot.
+    pub fn reboot(&self) -> Result<()> {
+        self.machine.reboot()?;
+        self.machine.run(&self.boot_script)?;
+        let boot = self.machine.run("cat /proc/sys/kernel/random/boot_id")?;
+        let is_reported = format!("--for=jsonpath={{.status.nodeInfo.bootID}}={boot}");
+        self.wait(&[&is_reported, "node/guest"])
     }
 
     /// Runs `kubectl wait` with the given arguments. That command uses a watch, whereas polling would take CPU time
@@ -117,9 +93,11 @@ impl Fixture {
                 .context("container is not an object")?;
             fields.entry("name").or_insert("main".into());
             fields.entry("command").or_insert(json!(["sleep", "9999"]));
-            fields.insert("image".to_owned(), self.image.as_str().into());
+            fields.insert("image".to_owned(), self.server.image.as_str().into());
         }
-        spec["restartPolicy"] = "Never".into();
+        if spec["restartPolicy"].is_null() {
+            spec["restartPolicy"] = "Never".into();
+        }
         spec["terminationGracePeriodSeconds"] = 1.into();
         self.apply(
             &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}),
@@ -132,12 +110,15 @@ impl Fixture {
 
     /// Creates a PersistentVolume from `spec` and a claim bound to it, both named `name`.
     pub fn claim(&self, name: &str, mut spec: Value) -> Result<()> {
+        if spec["volumeMode"].is_null() {
+            spec["volumeMode"] = "Filesystem".into();
+        }
         spec["capacity"] = json!({"storage": "1Gi"});
         spec["accessModes"] = json!(["ReadWriteMany"]);
         self.apply(&json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec}))?;
         self.apply(
             &json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name},
-            "spec": {"volumeName": name, "storageClassName": "", "accessModes": ["ReadWriteMany"],
+            "spec": {"volumeName": name, "volumeMode": spec["volumeMode"], "storageClassName": "", "accessModes": ["ReadWriteMany"],
                 "resources": {"requests": {"storage": "1Gi"}}}}),
         )
     }

@@ -1,6 +1,7 @@
 //! A QEMU virtual machine with Debian's kernel, attached to the test's private network. `guest/disk.sh` builds its
 //! disk.
 
+use std::cell::RefCell;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -71,13 +72,14 @@ pub struct Guest<'a> {
     pub kernel_args: &'a str,
     /// The programs to install next to Trireme.
     pub programs: &'a [PathBuf],
-    /// A script that runs before the node agent starts.
+    /// A script that runs at each boot, before the node agent starts.
     pub setup_script: &'a str,
     pub node_flags: &'a str,
 }
 
 pub struct Machine {
-    _emulator: Process,
+    command: RefCell<Command>,
+    emulator: RefCell<Option<Process>>,
     console: PathBuf,
 }
 
@@ -124,14 +126,29 @@ impl Machine {
             .args(["-netdev", "tap,id=cable,ifname=guest,script=no,downscript=no"])
             .args(["-device", "virtio-net-pci,netdev=cable,romfile="]);
 
-        let console = scratch.join("console");
         let machine = Machine {
-            _emulator: Process::start(&mut command, &console)?,
-            console,
+            command: RefCell::new(command),
+            emulator: RefCell::new(None),
+            console: scratch.join("console"),
         };
-        eventually("the machine has booted", TIMEOUT, || machine.run("true"))
-            .with_context(|| machine.console())?;
+        machine.power_on()?;
         Ok(machine)
+    }
+
+    fn power_on(&self) -> Result<()> {
+        let emulator = Process::start(&mut self.command.borrow_mut(), &self.console)?;
+        self.emulator.replace(Some(emulator));
+        eventually("the machine has booted", TIMEOUT, || self.run("true"))
+            .with_context(|| self.console())?;
+        Ok(())
+    }
+
+    /// Cuts the power and boots again. No process is stopped first, but the file systems are synced, because the root file
+    /// system has no journal.
+    pub fn reboot(&self) -> Result<()> {
+        self.run("sync; fsfreeze --freeze /")?;
+        self.emulator.take();
+        self.power_on()
     }
 
     /// Runs a shell script in the guest and returns its output. Fails if any command fails.

@@ -21,7 +21,7 @@ pub fn check_all(fixture: &Fixture) -> Result<()> {
     server_failure(fixture)
 }
 
-fn mounting(mut volume: Value) -> Value {
+pub fn mounting(mut volume: Value) -> Value {
     volume["name"] = "data".into();
     json!({"volumes": [volume], "containers": [{"volumeMounts": [{"name": "data", "mountPath": "/data"}]}]})
 }
@@ -78,7 +78,7 @@ fn shared(fixture: &Fixture) -> Result<()> {
     Ok(())
 }
 
-fn wait_for_mount_failure(fixture: &Fixture, pod: &str, expected: &str) -> Result<()> {
+pub fn wait_for_mount_failure(fixture: &Fixture, pod: &str, expected: &str) -> Result<()> {
     let selector = format!("--field-selector=reason=FailedMount,involvedObject.name={pod}");
     let (events, _) = eventually(&format!("{pod} reports why it is waiting"), TIMEOUT, || {
         // Wait for the pod's events with `kubectl get --watch`, which runs until its request timeout expires. Unlike

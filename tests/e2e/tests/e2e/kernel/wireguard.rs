@@ -35,7 +35,7 @@ pub fn check_all(fixture: &Fixture) -> Result<()> {
         "{LINK}
         $ip netns exec second sh -c 'mount -t cgroup2 cgroup /sys/fs/cgroup; exec trireme node --name second --join {GATEWAY} \
           --token {} --address 198.51.100.2 --data /second' >> /node.log 2>&1 &",
-        fixture.token
+        fixture.server.token
     ))?;
     fixture.wait(&["--for=create", "node/second"])?;
     kubectl("annotate nodes --all trireme.dev/pod-network=wireguard")?;

@@ -274,7 +274,13 @@ fn volume(volume: &Value) -> Option<Volume> {
         "nodeExpandSecretRef",
     ];
     let secrets = secrets.iter().map(|field| &spec["csi"][*field]);
+    let secrets = secrets.chain([&spec["iscsi"]["secretRef"]]);
     let secrets = secrets.filter(|secret| secret.is_object());
+    // An iSCSI volume's Secret is in the claim's namespace by default.
+    let namespace = |secret| match text(secret, "namespace") {
+        namespace if namespace.is_empty() => text(claim, "namespace"),
+        namespace => namespace,
+    };
     claim.is_object().then(|| Volume {
         claim: Reference {
             kind: ReferenceKind::Claim,
@@ -282,7 +288,7 @@ fn volume(volume: &Value) -> Option<Volume> {
             name: text(claim, "name"),
         },
         secrets: secrets
-            .map(|secret| (text(secret, "namespace"), text(secret, "name")))
+            .map(|secret| (namespace(secret), text(secret, "name")))
             .collect(),
     })
 }
@@ -327,6 +333,7 @@ fn references(pod: &Value) -> Vec<Reference> {
             ReferenceKind::Secret,
             &volume["csi"]["nodePublishSecretRef"]["name"],
         );
+        add(ReferenceKind::Secret, &volume["iscsi"]["secretRef"]["name"]);
         add(ReferenceKind::ConfigMap, &volume["configMap"]["name"]);
         add(
             ReferenceKind::Claim,

@@ -32,8 +32,9 @@ ln -s ../bin/busybox "$root/sbin/modprobe"
 guest_programs() {
   PATH=$root/usr/bin:$root/usr/sbin:$root/sbin command -v "$@"
 }
-mapfile -t local_tools < <(command -v nft ip tc blkid; guest_programs wg resize2fs mkfs.ext4 mkfs.xfs)
-mapfile -t guest_tools < <(guest_programs apparmor_parser mount.nfs rpc.statd rpcbind exportfs rpc.mountd rpc.nfsd)
+mapfile -t local_tools < <(command -v nft ip tc blkid mount; guest_programs wg resize2fs mkfs.ext4 mkfs.xfs)
+mapfile -t guest_tools < <(guest_programs apparmor_parser mount.nfs rpc.statd rpcbind exportfs rpc.mountd rpc.nfsd \
+  iscsiadm iscsid lvm)
 cp "$@" "${local_tools[@]}" "$root/usr/local/bin/"
 cp "$here/init" "$root/"
 libraries=$root/lib/x86_64-linux-gnu:$root/usr/lib/x86_64-linux-gnu
