@@ -14,11 +14,12 @@ cluster|Partitions, clock jumps, failovers of full nodes and generated manifests
 large-cluster|Heartbeats and leader changes with hundreds of nodes and thousands of pods
 manual|The installation and operations pages, run on machines with systemd, and the API documentation
 mesh|Generated Istio objects and traffic, judged by Envoy; h2spec and Autobahn
-network|IPv6, host firewalls, network managers and the rotation of mesh certificates
+network|IPv6, host firewalls, network managers, reachability with CNI plugins, and the rotation of mesh certificates
 kubernetes|Parity with kube-apiserver, the controllers and the kubelet; imports from Kubernetes
 etcd|Parity of the etcd API with etcd; Patroni, CoreDNS and kube-apiserver as its clients
 clients|The Go, Java and JavaScript clients, and Spark
-kernel|AppArmor, SELinux, NFS, WireGuard, NUMA and cgroup v2, on a stock kernel in QEMU
+kernel|AppArmor, SELinux, NFS, iSCSI, WireGuard, NUMA and cgroup v2, on a stock kernel in QEMU
+add-ons|Cilium, Longhorn, Multus, Velero and other add-ons, from the folder TRIREME_ADD_ONS
 arm64|The unit tests for arm64, in an emulator
 fuzz|Parsers, with coverage-guided fuzzing
 advisories|Known vulnerabilities in dependencies
@@ -42,12 +43,13 @@ SCENARIO_TESTS=$(e2e chaos)
 JEPSEN_TESTS=$(e2e jepsen)
 STORE_TESTS=$(e2e data_directory)
 UPGRADE_TESTS=$(e2e upgrade 'etcd::import::release_.*' 'jepsen::late_servers_finds_.*')
-NETWORK_TESTS=$(e2e admission ambient firewalls host ipv6 workshop)
+NETWORK_TESTS=$(e2e admission ambient firewalls host ipv6 reachability workshop)
 MESH_TESTS='(package(trireme-mesh) | package(envoy-parity))'
 KUBERNETES_TESTS=$(e2e custom import)
 ETCD_TESTS=$(e2e etcd)
 CLIENT_TESTS=$(e2e client_libraries grpc)
 KERNEL_TESTS=$(e2e kernel)
+ADD_ON_TESTS=$(e2e third_party)
 LARGE_CLUSTER_TESTS=$(e2e large_cluster)
 MANUAL_TESTS=$(e2e maintenance manual racks)
 
@@ -145,7 +147,7 @@ suite_upgrades() {
 
 suite_cluster() {
   local others="$SCENARIO_TESTS | $JEPSEN_TESTS | $STORE_TESTS | $UPGRADE_TESTS | $NETWORK_TESTS | $KUBERNETES_TESTS
-    | $ETCD_TESTS | $CLIENT_TESTS | $KERNEL_TESTS | $LARGE_CLUSTER_TESTS | $MANUAL_TESTS"
+    | $ETCD_TESTS | $CLIENT_TESTS | $KERNEL_TESTS | $ADD_ON_TESTS | $LARGE_CLUSTER_TESTS | $MANUAL_TESTS"
   prepare
   step 'cluster' ignored_tests "package(e2e) & not ($others)"
 }
@@ -198,6 +200,12 @@ suite_kernel() {
   # Unoptimized binaries are too slow in an emulator.
   use_release_binaries
   step 'kernel' ignored_tests "$KERNEL_TESTS"
+}
+
+suite_add_ons() {
+  prepare kernel
+  use_release_binaries
+  step 'add-ons' ignored_tests "$ADD_ON_TESTS"
 }
 
 suite_arm64() {

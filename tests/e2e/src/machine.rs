@@ -245,6 +245,21 @@ impl Rack {
         Ok(self.machine(name)?.address.clone())
     }
 
+    /// Copies the files of a directory of the host to a machine.
+    pub fn copy_directory(&mut self, name: &str, from: &Path, to: &str) -> Result<()> {
+        let target = self
+            .machine(name)?
+            .home
+            .join("root")
+            .join(to.trim_start_matches('/'));
+        fs::create_dir_all(&target)?;
+        for entry in fs::read_dir(from)? {
+            let entry = entry?;
+            fs::copy(entry.path(), target.join(entry.file_name()))?;
+        }
+        Ok(())
+    }
+
     pub fn power_on(&mut self, name: &str) -> Result<()> {
         let machine = self.machine(name)?;
         let console = machine.home.join("console");
