@@ -8,6 +8,7 @@ use super::block;
 use super::csi::{self, CsiError, MountRequest};
 use super::iscsi::{self, Disk, IscsiError};
 use super::nfs::{self, Export, NfsError};
+use super::ownership::FsGroup;
 use crate::error::FileError;
 use crate::host::checkpoint::{self, PodDirectory};
 use crate::host::machine;
@@ -300,7 +301,7 @@ pub(super) async fn mount(
             };
             request.mount(&mut entry).await?;
         }
-        Remote::Iscsi(disk) => iscsi::mount(manager, pod, disk, &mut entry, &target).await?,
+        Remote::Iscsi(disk) => mount_iscsi(manager, pod, disk, &mut entry, &target).await?,
         Remote::Nfs(export) => {
             entry.set_step(Step::Begun)?;
             nfs::mount(export, &target).await?;
@@ -308,6 +309,37 @@ pub(super) async fn mount(
         }
     }
     Ok(target)
+}
+
+async fn mount_iscsi(
+    manager: &VolumeManager,
+    pod: &Pod,
+    disk: &Disk,
+    entry: &mut Entry,
+    target: &Path,
+) -> Result<(), RemoteError> {
+    if disk.is_persistent {
+        csi::wait_until_attached(manager, pod, ISCSI_ATTACHER, &disk.name).await?;
+    }
+    let _guard = manager.drivers.lock(disk.iqn().to_owned()).await;
+    entry.set_step(Step::Begun)?;
+
+    let secret = csi::secrets(manager, disk.required_secret()).await?;
+    let mounted = other_disks(manager, entry, Record::is_mounted);
+    iscsi::mount(disk, target, secret, FsGroup::of(pod), &mounted).await?;
+    Ok(entry.set_step(Step::Mounted)?)
+}
+
+/// Returns the other iSCSI volumes of an entry's session whose records match.
+fn other_disks(manager: &VolumeManager, entry: &Entry, matches: fn(&Record) -> bool) -> Vec<Disk> {
+    let others = entry.others(&manager.context.config.data).into_iter();
+    others
+        .filter(matches)
+        .filter_map(|record| match record.remote {
+            Remote::Iscsi(disk) => Some(disk),
+            _ => None,
+        })
+        .collect()
 }
 
 /// Unmounts all of a pod's CSI, iSCSI and NFS volumes. If one volume fails to unmount, the other volumes are still unmounted.
@@ -341,7 +373,15 @@ async fn unmount(
     match &entry.record.remote {
         _ if entry.record.step == Step::Wanted => entry.remove()?,
         Remote::Driver(volume) => csi::unmount(manager, volume, entry, &target).await?,
-        Remote::Iscsi(disk) => iscsi::unmount(manager, disk, entry, &target).await?,
+        Remote::Iscsi(disk) => {
+            let _guard = manager.drivers.lock(disk.iqn().to_owned()).await;
+            let others = other_disks(manager, entry, |other| other.step >= Step::Begun);
+            iscsi::unmount(disk, &target, &others).await?;
+            if disk.block {
+                block::remove_publish_path(&target);
+            }
+            entry.remove()?;
+        }
         Remote::Nfs(_) => {
             nfs::unmount(&target)
                 .await

@@ -2,12 +2,9 @@
 
 mod session;
 
-use super::csi::{self, CsiError};
 use super::local_mount::LocalMount;
 use super::ownership::FsGroup;
-use super::remote::{Entry, Record, Remote, Step};
-use super::{VolumeManager, annotations, block, blocking, is_mounted};
-use crate::error::FileError;
+use super::{annotations, blocking, is_mounted};
 use k8s_openapi::api::core::v1::{
     ISCSIPersistentVolumeSource, ISCSIVolumeSource, PersistentVolume, Pod, SecretReference,
 };
@@ -20,7 +17,6 @@ use std::io;
 use std::net::Ipv6Addr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use trireme_model::volumes::ISCSI_ATTACHER;
 
 const DEFAULT_PORT: u16 = 3260;
 /// The keys of a CHAP Secret, which are also the names of open-iscsi's settings. The first two are required.
@@ -34,8 +30,6 @@ const CHAP_KEYS: [&str; 4] = [
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum IscsiError {
     #[error(transparent)]
-    Cluster(#[from] CsiError),
-    #[error(transparent)]
     Session(#[from] SessionError),
     #[error("the CHAP Secret has no key {0}")]
     MissingKey(&'static str),
@@ -45,8 +39,6 @@ pub(crate) enum IscsiError {
     MountedReadOnly,
     #[error("{} is still in use on this node, so the node stays connected to it", .0.display())]
     DeviceInUse(PathBuf),
-    #[error(transparent)]
-    Record(#[from] FileError),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -130,6 +122,17 @@ impl Disk {
         }
     }
 
+    pub fn iqn(&self) -> &str {
+        &self.target.iqn
+    }
+
+    /// Returns the Secret that a login needs, or `None` if the node is logged in.
+    pub fn required_secret(&self) -> Option<&SecretReference> {
+        self.chap_secret
+            .as_ref()
+            .filter(|_| self.target.session().is_none())
+    }
+
     pub fn shares_session_with(&self, other: &Disk) -> bool {
         self.target.shares_session_with(&other.target)
     }
@@ -176,61 +179,34 @@ fn chap_settings(
     Ok(secret)
 }
 
-/// Returns the LUNs of the records that have reached a step.
-fn disks(records: &[Record], has_reached: impl Fn(&Record) -> bool) -> Vec<&Disk> {
-    let reached = records.iter().filter(|record| has_reached(record));
-    reached
-        .filter_map(|record| match &record.remote {
-            Remote::Iscsi(disk) => Some(disk),
-            _ => None,
-        })
-        .collect()
-}
-
+/// Mounts a LUN, or its device, at `path`. `secret` is the content of [`Disk::required_secret`], and `mounted` has the
+/// volumes that other pods have mounted through the same session.
 pub(super) async fn mount(
-    manager: &VolumeManager,
-    pod: &Pod,
     disk: &Disk,
-    entry: &mut Entry,
     path: &Path,
+    secret: BTreeMap<String, String>,
+    group: Option<FsGroup>,
+    mounted: &[Disk],
 ) -> Result<(), IscsiError> {
-    if disk.is_persistent {
-        csi::wait_until_attached(manager, pod, ISCSI_ATTACHER, &disk.name).await?;
-    }
-    let _guard = manager.drivers.lock(disk.target.iqn.clone()).await;
-    entry.set_step(Step::Begun)?;
-
     let session = match disk.target.session() {
         Some(session) => session,
-        None => {
-            let credentials = match &disk.chap_secret {
-                Some(secret) => chap_settings(csi::secrets(manager, Some(secret)).await?)?,
-                None => BTreeMap::new(),
-            };
-            disk.target.log_in(&credentials).await?
-        }
+        None if disk.chap_secret.is_some() => disk.target.log_in(&chap_settings(secret)?).await?,
+        None => disk.target.log_in(&BTreeMap::new()).await?,
     };
     let device = session.scan(disk.lun).await?;
 
-    let path = path.to_owned();
+    let mount_point = path.to_owned();
     if disk.block {
-        blocking(move || bind_device(device, &path)).await?;
-    } else {
-        let others = entry.others(&manager.context.config.data);
-        let is_shared = disks(&others, Record::is_mounted)
-            .iter()
-            .any(|other| other.lun == disk.lun);
-        let file_system = disk.file_system(&device);
-        let read_only = disk.is_read_only();
-        let group = FsGroup::of(pod);
-        let mounted_path = path.clone();
-        blocking(move || mount_file_system(file_system, &mounted_path, read_only, is_shared))
-            .await?;
-        if !read_only {
-            prepare_for_writing(path, group, is_shared).await?;
-        }
+        return Ok(blocking(move || bind_device(device, &mount_point)).await?);
     }
-    Ok(entry.set_step(Step::Mounted)?)
+    let is_shared = mounted.iter().any(|other| other.lun == disk.lun);
+    let file_system = disk.file_system(&device);
+    let read_only = disk.is_read_only();
+    blocking(move || mount_file_system(file_system, &mount_point, read_only, is_shared)).await?;
+    if !read_only {
+        prepare_for_writing(path.to_owned(), group, is_shared).await?;
+    }
+    Ok(())
 }
 
 fn bind_device(device: PathBuf, path: &Path) -> io::Result<()> {
@@ -288,15 +264,9 @@ async fn prepare_for_writing(
     Ok(())
 }
 
-/// Unmounts a pod's volume and removes its record. The last pod of a LUN removes the device, and the last pod of a
-/// target ends the session, unless the host has opened it.
-pub(super) async fn unmount(
-    manager: &VolumeManager,
-    disk: &Disk,
-    entry: &Entry,
-    path: &Path,
-) -> Result<(), IscsiError> {
-    let _guard = manager.drivers.lock(disk.target.iqn.clone()).await;
+/// Unmounts a pod's volume. `others` has the volumes of other pods that use the same session. The last pod of a LUN
+/// removes the device, and the last pod of a target ends the session, unless the host has opened it.
+pub(super) async fn unmount(disk: &Disk, path: &Path, others: &[Disk]) -> Result<(), IscsiError> {
     let mounted_path = path.to_owned();
     blocking(move || {
         while is_mounted(&mounted_path)? {
@@ -306,13 +276,8 @@ pub(super) async fn unmount(
     })
     .await?;
     // Removing the mount point also removes the copies of the mount in other mount namespaces.
-    match disk.block {
-        true => block::remove_publish_path(path),
-        false => drop(fs::remove_dir(path)),
-    }
+    let _ = fs::remove_dir(path).or_else(|_| fs::remove_file(path));
 
-    let others = entry.others(&manager.context.config.data);
-    let others = disks(&others, |record| record.step >= Step::Begun);
     if others.iter().all(|other| other.lun != disk.lun)
         && let Some(session) = disk.target.own_session().await?
     {
@@ -324,7 +289,7 @@ pub(super) async fn unmount(
     if others.is_empty() {
         disk.target.log_out().await?;
     }
-    Ok(entry.remove()?)
+    Ok(())
 }
 
 /// Fails if a device is mounted anywhere or held by another device. Removing it would then lose writes.
