@@ -23,6 +23,7 @@ if [ -n "${TRIREME_TIMES_LOG:-}" ]; then
   exec {out}>&1 {err}>&2
   status=0
   TIMEFORMAT='%U %S'
+  # shellcheck disable=SC2261 # `out` and `err` are file descriptors.
   elapsed=$({ time "$@" >&"$out" 2>&"$err"; } 2>&1) || status=$?
   printf '%s %s%s\n' "$elapsed" "$name" "$kind" >> "$TRIREME_TIMES_LOG"
   exit "$status"

@@ -285,6 +285,8 @@ group_test() {
       minio-server-2025.01.20.14.49.07-hbcca054_1 minio
     provide actionlint conda_programs 1fff5ee0d83045ef90104ca83f52b4c44feb4ab2036fc7903fe9733f50721209 \
       actionlint-1.7.12-h8bc977c_0 actionlint
+    provide shellcheck conda_programs 09335c4ce927c3c47ffbe4f13c18b21cc0bf7b661dba8f7caba699f9e9f26bf3 \
+      shellcheck-0.11.0-ha770c72_1 shellcheck
   fi
 }
 

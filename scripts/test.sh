@@ -2,7 +2,7 @@
 # Runs one tier of the tests, and prints the result and the duration of each step. See "Tests" in CONTRIBUTING.md.
 # Usage: scripts/test.sh quick | lint | e2e | targets | long [SUITE]
 set -uo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/.." || exit
 source scripts/environment.sh
 source scripts/steps.sh
 source scripts/suites.sh
@@ -53,6 +53,7 @@ lint() {
   step 'tidy' cargo run --locked --quiet --package xtask -- tidy
   step 'licences' cargo run --locked --quiet --package xtask -- licences
   step 'workflows' scripts/workflows.sh
+  step 'shell scripts' scripts/shellcheck.sh
   step 'Python' scripts/python.sh lint
   step 'build budget' scripts/build-budget.sh
   step 'clippy' cargo clippy --locked --workspace --all-targets -- -D warnings

@@ -19,7 +19,7 @@ create_once() {
     [ ! -d "$1" ] || exit 0
     rm -rf "$1.partial"
     mkdir "$1.partial"
-    cd "$1.partial"
+    cd "$1.partial" || exit
     "${@:2}"
     mv "$1.partial" "$1"
   ) 9> "$1.lock"

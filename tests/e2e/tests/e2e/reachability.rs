@@ -357,7 +357,8 @@ fn connect(machines: &Machines, place: Place, connections: &[Connection]) -> Res
         let prefix = format!("{target} ");
         let answer = output.lines().find_map(|line| line.strip_prefix(&prefix));
         let seen = answer.and_then(|answer| answer.strip_prefix(&format!("{server} ")));
-        if !seen.is_some_and(|seen| source.as_ref().is_none_or(|source| seen == source)) {
+        let is_right = seen.is_some_and(|seen| source.as_ref().is_none_or(|source| seen == source));
+        if !is_right {
             failures.push(format!(
                 "{place:?} to {server} by {way:?}: {answer:?}, expected the source {source:?}"
             ));
