@@ -57,9 +57,7 @@ pub fn pin_routes<A: Address>(netns: &Path, destinations: &[Cidr<A>]) -> Result<
 pub fn pin_replies<A: Address>(netns: &Path, pod_cidrs: &[Cidr<A>]) -> Result<(), NetworkError> {
     run_in(netns, || {
         let mut pod = Netlink::open()?;
-        // This address is in no subnet of a pod, and is neither multicast nor link-local.
-        let distant_address = A::from_number(1 << (A::BITS - 3));
-        let Some(current) = pod.route_to(distant_address)? else {
+        let Some(current) = pod.route_to(distant_address::<A>())? else {
             return Ok(());
         };
         let default = Route {
@@ -77,13 +75,51 @@ pub fn pin_replies<A: Address>(netns: &Path, pod_cidrs: &[Cidr<A>]) -> Result<()
     })?
 }
 
-/// Adds the routes of [`pin_routes`] and [`pin_replies`] again, via the gateway of `default`. Returns true if the pod has such routes, and its
-/// default route was moved with [`set_default_route`].
+/// Returns an address that only a default route covers: it is not private, link-local or multicast.
+fn distant_address<A: Address>() -> A {
+    A::from_number(1 << (A::BITS - 3))
+}
+
+/// Decides which network has the default route, once the secondary networks are attached. Returns `None` if the primary
+/// network had none, and true if a secondary network has taken it.
+///
+/// A route that was taken is removed from the primary network for good, so that traffic for a VPN cannot fall back to it.
+pub fn settle_default_route<A: Address>(netns: &Path) -> Result<Option<bool>, NetworkError> {
+    run_in(netns, || {
+        let mut pod = Netlink::open()?;
+        let Some(primary) = pod.own_routes_in::<A>(REPLY_TABLE)?.pop() else {
+            return Ok(None);
+        };
+        let current = pod.route_to(distant_address::<A>())?;
+        // IPv6 merges two default routes into one, and spreads the connections over both.
+        let is_taken = current.is_none_or(|route| route.link != primary.link)
+            || pod.has_multipath_default_route::<A>()?;
+
+        if is_taken {
+            pod.delete_any_route(&primary)?;
+        } else {
+            let listed = Route {
+                gateway: None,
+                link: pod.link("lo")?.index,
+                ..primary
+            };
+            pod.add_route_in(PINNED_TABLE, &listed, RouteDetail::default())?;
+        }
+        Ok(Some(is_taken))
+    })?
+}
+
+/// Adds the routes of [`pin_routes`] and [`pin_replies`] again, via the gateway of `default`. Returns true if the pod has
+/// such routes. They include the default route unless a secondary network has taken it.
 pub(crate) fn restore_pinned_routes<A: Address>(
     pod: &mut Netlink,
     default: &Route<A>,
 ) -> Result<bool, NetworkError> {
     let listed = pod.own_routes_in::<A>(PINNED_TABLE)?;
+    if listed.is_empty() {
+        return Ok(false);
+    }
+
     for entry in &listed {
         let route = Route {
             destination: entry.destination,
@@ -91,13 +127,8 @@ pub(crate) fn restore_pinned_routes<A: Address>(
         };
         pod.add_route(&route, RouteDetail::default())?;
     }
-
-    if !listed.is_empty() {
-        pod.add_route_in(REPLY_TABLE, default, RouteDetail::default())?;
-    }
-
-    let is_default = |route: &Route<A>| route.destination == default.destination;
-    Ok(!listed.is_empty() && pod.own_routes::<A>()?.iter().any(is_default))
+    pod.add_route_in(REPLY_TABLE, default, RouteDetail::default())?;
+    Ok(true)
 }
 
 /// Sets all interfaces of a network namespace down, so that their addresses can be used again.

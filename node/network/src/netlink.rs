@@ -550,6 +550,30 @@ impl Netlink {
         )
     }
 
+    /// Deletes a route from the main table, whichever program has added it. Succeeds if it does not exist.
+    pub fn delete_any_route<A: Address>(&mut self, route: &Route<A>) -> Result<(), NetworkError> {
+        let mut message = route_message(RouteHeader::RT_TABLE_MAIN, route);
+        message.header.protocol = RouteProtocol::Unspec;
+        message.header.scope = RouteScope::NoWhere;
+        let operation = format!("delete the route to {}", route.destination);
+        let deleted = self.change(operation, RouteNetlinkMessage::DelRoute(message), 0);
+        tolerate(deleted, &[libc::ESRCH])
+    }
+
+    /// Returns true if any table has a default route with several gateways.
+    pub fn has_multipath_default_route<A: Address>(&mut self) -> Result<bool, NetworkError> {
+        let mut message = RouteMessage::default();
+        message.header.address_family = AddressFamily::from(A::FAMILY_NUMBER);
+        let replies = self
+            .request(RouteNetlinkMessage::GetRoute(message), NLM_F_DUMP)
+            .map_err(NetworkError::netlink("list the routes"))?;
+        let mut routes = replies
+            .iter()
+            .filter_map(|reply| read_route::<A>(reply, None));
+        // Such a route has no interface of its own.
+        Ok(routes.any(|route| route.destination.prefix() == 0 && route.link == 0))
+    }
+
     /// Deletes all default routes of an IP family from the main table, including those of other programs.
     pub fn delete_default_routes<A: Address>(&mut self) -> Result<(), NetworkError> {
         let mut any_default = RouteMessage::default();
@@ -562,7 +586,8 @@ impl Netlink {
             let request = RouteNetlinkMessage::DelRoute(any_default.clone());
             let deleted = self.change("delete a default route".to_owned(), request, 0);
             if deleted.is_err() {
-                return tolerate(deleted, &[libc::ESRCH]);
+                // In IPv6, the last request matches the kernel's own entry for unreachable addresses.
+                return tolerate(deleted, &[libc::ESRCH, libc::ENOENT]);
             }
         }
     }

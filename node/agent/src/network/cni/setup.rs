@@ -7,12 +7,13 @@ use crate::network::NodeNetwork;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use trireme_client::PatchType;
 use trireme_model::kinds;
 use trireme_network::cni::{
     pin_probe_routes, pin_replies, pin_routes, restrict_link_local, set_default_route,
+    settle_default_route,
 };
 use trireme_network::pod::POD_INTERFACE;
 use trireme_network::{Address, Addresses, Cidr, NetworkError};
@@ -71,6 +72,9 @@ impl NodeNetwork {
         for (attachment, selection) in attached.iter().zip(&plan.selections) {
             statuses.push(finish_secondary(attachment, selection, netns)?);
         }
+        if !attached.is_empty() {
+            self.settle_default_routes(pod, netns)?;
+        }
         self.attachments.record_first_checks(&id).await?;
         if !attached.is_empty() && !manifest::is_static(pod) {
             self.publish_statuses(pod, statuses.into()).await?;
@@ -128,6 +132,24 @@ impl NodeNetwork {
             destinations.extend(hosts().filter_map(Address::from_ip).map(Cidr::single));
             pin_routes(netns, &destinations)?;
         }
+        Ok(())
+    }
+
+    fn settle_default_routes(&self, pod: &Pod, netns: &Path) -> Result<(), NetworkError> {
+        let ipv4 = settle_default_route::<Ipv4Addr>(netns)?;
+        let ipv6 = settle_default_route::<Ipv6Addr>(netns)?;
+        let family = match ipv4.zip(ipv6) {
+            Some((true, false)) => "IPv6",
+            Some((false, true)) => "IPv4",
+            _ => return Ok(()),
+        };
+        let message = format!(
+            "No secondary network has the {family} default route, so {family} traffic leaves through the primary network"
+        );
+        self.context.events.pod(
+            pod,
+            EventRecord::warning("DefaultRouteSplit", message, None),
+        );
         Ok(())
     }
 

@@ -102,6 +102,72 @@ fn pods_join_a_chain_of_plugins_and_leave_it() -> Result<()> {
 }
 
 #[test]
+fn a_default_route_never_returns_to_the_primary_network() -> Result<()> {
+    const OUTSIDE: [&str; 2] = ["203.0.113.1", "2001:db8:9::1"];
+    let environment = [
+        ("TRIREME_CLUSTER_CIDR", "10.42.0.0/16,fd42::/56"),
+        ("TRIREME_SERVICE_CIDR", "10.43.0.0/16,fd43::/112"),
+    ];
+    Lab::run_with("1", "1", &environment, |lab| {
+        lab.restart_agent(NODE, &["--cni-bin-dir", &peer("cni")])?;
+        let ranges = json!([[{"subnet": "198.51.100.0/24"}], [{"subnet": "fd78::/64"}]]);
+        let ipam = json!({"type": "host-local", "dataDir": lab.path("ipam"), "ranges": ranges});
+        let mut vpn = json!({"type": "bridge", "bridge": "vpn0", "ipam": ipam});
+        define(lab, "plain", "1.0.0", &[vpn.clone()])?;
+        vpn["bridge"] = "vpn1".into();
+        vpn["ipam"]["routes"] =
+            json!([{"dst": "0.0.0.0/0", "gw": "198.51.100.1"}, {"dst": "::/0", "gw": "fd78::1"}]);
+        define(lab, "routed", "1.0.0", &[vpn])?;
+
+        let via =
+            |gateways: Value| json!([{"name": "plain", "default-route": gateways}]).to_string();
+        let pods = [
+            (
+                "annotated",
+                via(json!(["198.51.100.1", "fd78::1"])),
+                ["net1", "net1"],
+            ),
+            ("routed", "routed".to_owned(), ["net1", "net1"]),
+            ("split", via(json!(["198.51.100.1"])), ["net1", "eth0"]),
+            ("plain", "plain".to_owned(), ["eth0", "eth0"]),
+        ];
+        for (name, networks, _) in &pods {
+            lab.apply(&pod_in(lab, name, networks))?;
+        }
+        lab.wait_for_event("split", "IPv6 traffic leaves through the primary network")?;
+
+        for (name, _, expected) in pods {
+            lab.wait_until_ready(name)?;
+            let uid = lab.field(name, ".metadata.uid")?;
+            let netns = format!("{}/netns/{uid}", lab.machine(NODE, "data")?);
+            let in_pod = |script: &str| e2e::drift::shell(netns.as_ref(), script);
+            let check = |interfaces: [&str; 2]| {
+                for (address, interface) in OUTSIDE.into_iter().zip(interfaces) {
+                    let route = in_pod(&format!("ip route get fibmatch {address} || true"))?;
+                    ensure!(
+                        route.contains("eth0") == (interface == "eth0"),
+                        "{name}: {route}"
+                    );
+                }
+                Ok(())
+            };
+            check(expected)?;
+            for script in [
+                "ip link delete eth0",
+                "ip link delete net1; ip link delete eth0",
+            ] {
+                in_pod(script)?;
+                wait_for("the repair", || {
+                    in_pod("ip -6 route show table 85 | grep eth0")
+                })?;
+                check(expected)?;
+            }
+        }
+        lab.delete_pods()
+    })
+}
+
+#[test]
 fn the_mesh_covers_a_secondary_interface_unless_it_is_excluded() -> Result<()> {
     run(|lab| {
         define(lab, "lan", "1.0.0", &[bridge(lab)])?;
