@@ -10,15 +10,62 @@ const MAX_SYMLINKS: usize = 40;
 
 /// Replaces the destination of each mount in a bundle's configuration with the path that it leads to in `rootfs`.
 pub(crate) fn resolve_all(config: &mut Value, rootfs: &Path) {
+    let Some(mounts) = config["mounts"].as_array_mut() else {
+        return;
+    };
     let mut mounted = Vec::new();
-    for mount in config["mounts"].as_array_mut().into_iter().flatten() {
-        let destination = Path::new(mount["destination"].as_str().unwrap_or_default());
-        let resolved = resolve(rootfs, destination, &mounted).unwrap_or(destination.to_owned());
-        if let Some(path) = resolved.to_str() {
+    let mut redirected = Vec::new();
+    for (index, mount) in mounts.iter_mut().enumerate() {
+        let given = destination(mount).to_owned();
+        let resolved = resolve(rootfs, &given, &mounted).unwrap_or(given.clone());
+        if let Some(path) = resolved.to_str().filter(|_| resolved != given) {
             mount["destination"] = path.into();
+            redirected.push(index);
         }
         mounted.push(resolved);
     }
+
+    // A symlink can lead below a later mount, which would hide the volume.
+    for index in redirected.into_iter().rev() {
+        let path = destination(&mounts[index]).to_owned();
+        let is_parent =
+            |mount: &Value| path != destination(mount) && path.starts_with(destination(mount));
+        if let Some(offset) = mounts[index..].iter().rposition(is_parent) {
+            mounts[index..=index + offset].rotate_left(1);
+        }
+    }
+}
+
+fn destination(mount: &Value) -> &Path {
+    Path::new(mount["destination"].as_str().unwrap_or_default())
+}
+
+/// Returns the directory of the host that has a path of the container, which is `rootfs` or the source of a writable bind
+/// mount, and the path within that directory. Call it after [`resolve_all`].
+pub(crate) fn locate(config: &Value, rootfs: &Path, path: &Path) -> Option<(PathBuf, PathBuf)> {
+    let mounts = config["mounts"].as_array()?;
+    let mounted: Vec<PathBuf> = mounts
+        .iter()
+        .map(|mount| destination(mount).to_owned())
+        .collect();
+    let path = resolve(rootfs, path, &mounted)?;
+    let Some(mount) = mounts
+        .iter()
+        .rfind(|mount| path.starts_with(destination(mount)))
+    else {
+        return Some((rootfs.to_owned(), path));
+    };
+
+    let has_option = |name: &str| {
+        mount["options"]
+            .as_array()
+            .is_some_and(|options| options.iter().any(|option| option == name))
+    };
+    let is_writable_bind =
+        (has_option("bind") || has_option("rbind")) && !has_option("ro") && !has_option("rro");
+    let source = mount["source"].as_str().filter(|_| is_writable_bind)?;
+    let within = path.strip_prefix(destination(mount)).ok()?;
+    Some((PathBuf::from(source), Path::new("/").join(within)))
 }
 
 /// Follows the symlinks in `path` as if `rootfs` were the root. Returns `None` for a loop, and for a path that enters one
@@ -90,5 +137,13 @@ mod tests {
         resolve_all(&mut config, rootfs.path());
         let expected = cases.map(|(_, resolved)| json!({"destination": resolved}));
         assert_eq!(config["mounts"], json!(expected));
+
+        let mut config =
+            json!({"mounts": [{"destination": "/var/run/data"}, {"destination": "/run"}]});
+        resolve_all(&mut config, rootfs.path());
+        assert_eq!(
+            config["mounts"],
+            json!([{"destination": "/run"}, {"destination": "/run/data"}])
+        );
     }
 }

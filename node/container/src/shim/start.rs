@@ -73,10 +73,10 @@ pub(crate) fn start(
         spec.selinux.files.as_deref(),
     )?;
     let binds = prepare_binds(directory, &staging, spec, &rootfs, &shared)?;
-    create_working_directory(spec, &rootfs, staging.owner())?;
     let reachable = staging.with_namespace_fds(spec)?;
     let mut config = bundle::config(&reachable, &rootfs, &binds)?;
     destinations::resolve_all(&mut config, &rootfs);
+    create_working_directory(spec, &config, &rootfs, staging.owner())?;
     config["process"]["oomScoreAdj"] = allowed_oom_score(spec.oom_score_adj).into();
     if spec.handler.is_some() {
         bundle::adapt_for_handler(&mut config, spec);
@@ -257,22 +257,22 @@ fn prepare_binds(
     Ok(binds)
 }
 
-/// Creates the container's working directory in the rootfs, because the image may not contain it. Does nothing if the
-/// working directory is inside a volume.
+/// Creates the container's working directory, because the image or the volume may not contain it.
 fn create_working_directory(
     spec: &ContainerSpec,
+    config: &serde_json::Value,
     rootfs: &Path,
     owner: Option<u32>,
 ) -> Result<(), ContainerError> {
-    if spec.cwd.as_os_str().is_empty()
-        || spec
-            .mounts
-            .iter()
-            .any(|m| spec.cwd.starts_with(&m.destination))
-    {
+    let Some((root, path)) = destinations::locate(config, rootfs, &spec.cwd) else {
+        return Ok(());
+    };
+    let created = subpath::create_directories(&root, &path, owner);
+    if root != rootfs {
+        // A volume can deny root access, or have symlinks that resolve only in the container. A missing directory fails later.
         return Ok(());
     }
-    subpath::create_directories(rootfs, &spec.cwd, owner).map_err(|e| {
+    created.map_err(|e| {
         ContainerError::create(format!(
             "failed to create working directory {:?}: {}",
             spec.cwd,

@@ -15,6 +15,7 @@ cases![
     a_failed_hook_is_quoted,
     create_errors_are_descriptive,
     mounts_follow_dangling_symlinks,
+    working_directory_is_created_in_a_volume,
     logs_rotate,
     orphans_do_not_delay_exit,
 ];
@@ -238,6 +239,18 @@ async fn mounts_follow_dangling_symlinks() {
     spec.mounts.push(bind("/etc", "/srv/link/etc", true));
     spec.mounts.push(bind("/etc/passwd", "/srv/file", true));
     assert_eq!(fixture.run(&spec).await.0, 0);
+    fixture.finish().await;
+}
+
+async fn working_directory_is_created_in_a_volume() {
+    let fixture = Fixture::new().await;
+    let volume = tempfile::tempdir().expect("directory");
+    let mut spec = fixture.spec("working", "touch file");
+    spec.mounts
+        .push(bind(volume.path().to_str().expect("path"), "/data", false));
+    spec.cwd = "/data/new".into();
+    assert_eq!(fixture.run(&spec).await.0, 0);
+    assert!(volume.path().join("new/file").exists());
     fixture.finish().await;
 }
 
