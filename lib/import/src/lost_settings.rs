@@ -1,6 +1,6 @@
 //! The settings of a replaced add-on or a node that have no effect in the target.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use trireme_model::cluster_dns::{self, Rules};
@@ -15,14 +15,12 @@ const JOIN_FLAGS: [&str; 12] = [
     "agent-token", "agent-token-file", "cluster-init", "data-dir", "node-label", "node-name", "node-taint", "server", "token",
     "token-file", "write-kubeconfig", "write-kubeconfig-mode",
 ];
-/// The prefixes of the node labels that a kubelet or k3s sets.
-const AUTOMATIC_LABELS: [&str; 8] = [
+/// The prefixes of the node labels that a kubelet or k3s sets, and that are set again or select nothing.
+const AUTOMATIC_LABELS: [&str; 6] = [
     "beta.kubernetes.io/",
     "kubernetes.io/",
     "node.kubernetes.io/instance-type",
-    "node-role.kubernetes.io/control-plane",
     "node-role.kubernetes.io/etcd",
-    "node-role.kubernetes.io/master",
     "p2p.k3s.cattle.io/",
     "feature.node.kubernetes.io/",
 ];
@@ -80,6 +78,11 @@ fn of_node(node: &Value) -> Vec<String> {
         k3s_flags(node),
     );
 
+    list(
+        "the new machine needs the equivalents of k3s's variables",
+        k3s_variables(node),
+    );
+
     if meta::label(node, ENABLE_SERVICE_LB).is_some() {
         lost.push(format!(
             "{ENABLE_SERVICE_LB} has no effect, so label the nodes that must not expose LoadBalancer Services with \
@@ -134,6 +137,27 @@ fn k3s_flags(node: &Value) -> Vec<String> {
     names.into_iter().map(|name| format!("--{name}")).collect()
 }
 
+/// Returns the names of the environment variables that k3s has recorded.
+fn k3s_variables(node: &Value) -> Vec<String> {
+    let recorded = meta::annotation(node, "k3s.io/node-env").unwrap_or_default();
+    let variables: BTreeMap<String, Value> = serde_json::from_str(recorded).unwrap_or_default();
+    let is_join_variable = |name: &str| {
+        [
+            "TOKEN",
+            "K3S_URL",
+            "K3S_DATA_DIR",
+            "K3S_KUBECONFIG",
+            "K3S_NODE_NAME",
+        ]
+        .iter()
+        .any(|part| name.contains(part))
+    };
+    variables
+        .into_keys()
+        .filter(|name| !is_join_variable(name))
+        .collect()
+}
+
 fn of_core_dns(object: &Value) -> Option<Vec<String>> {
     let corefile = object["data"]["Corefile"].as_str()?;
     let mut rules = Rules::default();
@@ -146,14 +170,23 @@ fn of_core_dns(object: &Value) -> Option<Vec<String>> {
         lost.push(format!("copy its own forward and hosts plugins to the ConfigMap {target}, or cluster DNS lacks them"));
     }
     if object["data"]["NodeHosts"].is_string() {
-        lost.push("cluster DNS does not resolve the names of nodes".to_owned());
+        lost.push(
+            "cluster DNS lacks the entries of NodeHosts, which include the names of nodes"
+                .to_owned(),
+        );
     }
 
     // The other warnings concern the plugins of the default configuration, which are built in.
     let is_custom = |warning: &String| {
-        !["\"kubernetes ", "\"import ", "NodeHosts"]
-            .iter()
-            .any(|part| warning.contains(part))
+        ![
+            "\"kubernetes ",
+            "\"import ",
+            "NodeHosts",
+            "block \"import\"",
+            "/etc/coredns/custom/",
+        ]
+        .iter()
+        .any(|part| warning.contains(part))
     };
     lost.extend(rules.warnings.into_iter().filter(is_custom));
     Some(lost)
@@ -213,7 +246,7 @@ mod tests {
         let lost = |plugin: &str| {
             let corefile = format!(
                 ".:53 {{\nerrors\nhealth {{\nlameduck 5s\n}}\nkubernetes cluster.local {{\npods insecure\n}}\n\
-                 forward . /etc/resolv.conf\n{plugin}\n}}"
+                 forward . /etc/resolv.conf\n{plugin}\n}}\nimport /etc/coredns/custom/*.server"
             );
             let metadata = json!({"namespace": "kube-system", "name": "coredns"});
             let data = json!({"Corefile": corefile});

@@ -43,7 +43,19 @@ pub fn is_configuration(config_map: &Value) -> bool {
 impl Config {
     pub fn from_config_map(config_map: &Value) -> serde_json::Result<Config> {
         let text = config_map["data"][CONFIG_KEY].as_str().unwrap_or("{}");
-        serde_json::from_str(text.trim_start_matches('\u{feff}'))
+        let config: Config = serde_json::from_str(text.trim_start_matches('\u{feff}'))?;
+
+        let configs = config.storage_class_configs.values().chain([&config]);
+        let relative = configs
+            .flat_map(|config| &config.node_path_map)
+            .flat_map(|entry| &entry.paths)
+            .find(|path| !path.starts_with('/'));
+        if let Some(path) = relative {
+            return Err(serde::de::Error::custom(format!(
+                "the path {path:?} is not absolute"
+            )));
+        }
+        Ok(config)
     }
 
     /// Returns the directories for a class's volumes on a node. If there are none, the node takes no such volumes.

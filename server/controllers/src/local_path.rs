@@ -56,7 +56,7 @@ impl Provisioner {
         let parameter = |name| Some(self.class.parameters.as_ref()?.get(name)?.as_str());
         let requested = parameter(PATH_PARAMETER).or(parameter(rancher::NODE_PATH_PARAMETER));
         let Some(stored) = &self.config else {
-            return Some(requested.unwrap_or(default));
+            return Some(requested.unwrap_or(default)).filter(|path| path.starts_with('/'));
         };
 
         let class = self.class.metadata.name.as_deref()?;

@@ -1,4 +1,4 @@
-//! Admission for the import verb: only the plugins that keep the store consistent.
+//! Admission for the import verb: only the plugins that keep the store consistent, and warnings.
 //!
 //! Apart from the object's namespace and CRD, no plugin needs another object of the same import. A dry run therefore has
 //! the same result as the real run.
@@ -8,8 +8,8 @@ use trireme_model::status::Status;
 use trireme_rules::validate;
 
 use super::{
-    crd, host_ownership, ingress_class_history, metallb, namespace_lifecycle, priority, service,
-    validation,
+    crd, host_ownership, ingress_class_history, ingress_warnings, istio_warnings, metallb,
+    namespace_lifecycle, priority, service, validation,
 };
 use crate::admission::{BuiltinPlugin, Review};
 
@@ -26,6 +26,8 @@ pub(crate) fn admit(review: &mut Review<'_>) -> Result<(), Status> {
     run(&host_ownership::HostClaims, review)?;
     run(&service::ServiceAllocator, review)?;
     validate_object(review)?;
+    istio_warnings::add_object_warnings(review);
+    ingress_warnings::add_annotation_warnings(review);
     run(&metallb::LoadBalancerConfiguration, review)?;
     run(&priority::PriorityClasses, review)?;
     run(&host_ownership::Settings, review)?;

@@ -52,14 +52,8 @@ fn warnings(lookup: &Lookup<'_>, ingress: &Value) -> Result<Vec<String>, Status>
         }
     }
 
-    let annotations = meta::annotations(ingress);
-    let access_control: Vec<&str> = annotations
-        .iter()
-        .filter(|(name, value)| is_access_control(name, value))
-        .map(|(name, _)| name.as_str())
-        .collect();
-    if !access_control.is_empty() {
-        return Ok(vec![access_control_message(&access_control)]);
+    if let Some(warning) = access_control_warning(ingress) {
+        return Ok(vec![warning]);
     }
 
     if let Some(class) =
@@ -70,16 +64,7 @@ fn warnings(lookup: &Lookup<'_>, ingress: &Value) -> Result<Vec<String>, Status>
         ));
     }
 
-    let unsupported = annotations.keys().map(String::as_str);
-    let unsupported: Vec<&str> = unsupported
-        .filter(|name| Annotations::is_unsupported(name))
-        .collect();
-    if !unsupported.is_empty() {
-        found.push(format!(
-            "unsupported annotations have no effect: {}",
-            unsupported.join(", ")
-        ));
-    }
+    found.extend(unsupported_warning(ingress));
 
     if !spec["defaultBackend"].is_null() {
         lookup.check_backend("spec.defaultBackend", &spec["defaultBackend"], &mut found)?;
@@ -112,6 +97,41 @@ fn warnings(lookup: &Lookup<'_>, ingress: &Value) -> Result<Vec<String>, Status>
         }
     }
     Ok(found)
+}
+
+fn access_control_warning(ingress: &Value) -> Option<String> {
+    let annotations = meta::annotations(ingress);
+    let names: Vec<&str> = annotations
+        .iter()
+        .filter(|(name, value)| is_access_control(name, value))
+        .map(|(name, _)| name.as_str())
+        .collect();
+    (!names.is_empty()).then(|| access_control_message(&names))
+}
+
+fn unsupported_warning(ingress: &Value) -> Option<String> {
+    let annotations = meta::annotations(ingress);
+    let names = annotations.keys().map(String::as_str);
+    let names: Vec<&str> = names
+        .filter(|name| Annotations::is_unsupported(name))
+        .collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "unsupported annotations have no effect: {}",
+            names.join(", ")
+        )
+    })
+}
+
+/// Adds the warnings about the annotations of an Ingress whose class may not exist yet.
+pub(super) fn add_annotation_warnings(review: &mut Review<'_>) {
+    let ingress = review.object();
+    if review.kind() == INGRESS
+        && let Some(warning) =
+            access_control_warning(ingress).or_else(|| unsupported_warning(ingress))
+    {
+        review.warn(format!("if the built-in gateway serves it: {warning}"));
+    }
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

@@ -43,24 +43,30 @@ impl BuiltinPlugin for Warnings {
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
+        add_object_warnings(review);
         let kind = &review.write.kind;
-        for warning in validate::warnings(kind, &review.object) {
-            review.warn(warning);
-        }
-        for warning in unsupported_settings(kind, &review.object) {
-            review.warn(warning);
-        }
-        if kind == CUSTOM_RESOURCE_DEFINITION
-            && let Some(warning) = super::crd::built_in_warning(review)
-        {
-            review.warn(warning);
-        }
         if kind.is_istio() {
             for warning in warnings(review.context(), kind, &review.object) {
                 review.warn(warning);
             }
         }
         Ok(())
+    }
+}
+
+/// Adds the warnings that do not depend on other objects.
+pub(super) fn add_object_warnings(review: &mut Review<'_>) {
+    let kind = &review.write.kind;
+    for warning in validate::warnings(kind, &review.object) {
+        review.warn(warning);
+    }
+    for warning in unsupported_settings(kind, &review.object) {
+        review.warn(warning);
+    }
+    if kind == CUSTOM_RESOURCE_DEFINITION
+        && let Some(warning) = super::crd::built_in_warning(review)
+    {
+        review.warn(warning);
     }
 }
 

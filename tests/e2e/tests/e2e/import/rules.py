@@ -241,6 +241,18 @@ class Rules(unittest.TestCase):
             report = self.target.report("--kubeconfig", self.source.kubeconfig, "--dry-run", *flags)
             self.assertRegex(report["CiliumNetworkPolicy.cilium.io default/deny"], f"^{result}")
 
+    def test_the_report_has_the_warnings_of_the_target(self) -> None:
+        rules = manifest("v1", "ConfigMap", "coredns-custom", data={"a.override": "rewrite name old.example new.example"})
+        self.source.send("POST", "/api/v1/namespaces/kube-system/configmaps", rules)
+        backend = {"service": {"name": "web", "port": {"number": 80}}}
+        ingress = manifest("networking.k8s.io/v1", "Ingress", "web", spec={"defaultBackend": backend})
+        ingress["metadata"]["annotations"] = {"nginx.ingress.kubernetes.io/auth-url": "http://login.example"}
+        self.source.send("POST", "/apis/networking.k8s.io/v1/namespaces/default/ingresses", ingress)
+
+        report = self.copy("ConfigMap/coredns-custom,Ingress/web")
+        self.assertIn("rewrite name old.example", report["ConfigMap kube-system/coredns-custom"])
+        self.assertIn("auth-url", report["Ingress.networking.k8s.io default/web"])
+
     def test_a_misspelled_pattern_is_an_error(self) -> None:
         modes: list[list[str | Path]] = [["--start"], ["--kubeconfig", self.source.kubeconfig]]
         for mode in modes:
