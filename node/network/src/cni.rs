@@ -16,6 +16,8 @@ use crate::{Address, Cidr, NetworkError, nft, run_in, sysctl};
 const PINNED_TABLE: u8 = 84;
 /// The routing table in the pod's namespace that keeps the primary network's default route for [`pin_replies`].
 const REPLY_TABLE: u8 = 85;
+/// Marks the packets of the connections that a pod opens, which must not use [`REPLY_TABLE`].
+const OUTBOUND_MARK: u32 = 0x1000;
 
 /// Adds routes that keep traffic to `destinations` on its current path when the pod's default route changes.
 pub fn pin_routes<A: Address>(netns: &Path, destinations: &[Cidr<A>]) -> Result<(), NetworkError> {
@@ -52,8 +54,8 @@ pub fn pin_routes<A: Address>(netns: &Path, destinations: &[Cidr<A>]) -> Result<
     })?
 }
 
-/// Keeps packets from the pod's primary address, which is in one of `pod_cidrs`, on the current default route. Connections
-/// that the pod opens still follow the main table, which selects their source address.
+/// Keeps the replies from the pod's primary address, which is in one of `pod_cidrs`, on the current default route.
+/// Connections that the pod opens follow the main table, even if they have that address.
 pub fn pin_replies<A: Address>(netns: &Path, pod_cidrs: &[Cidr<A>]) -> Result<(), NetworkError> {
     run_in(netns, || {
         let mut pod = Netlink::open()?;
@@ -68,10 +70,23 @@ pub fn pin_replies<A: Address>(netns: &Path, pod_cidrs: &[Cidr<A>]) -> Result<()
 
         for cidr in pod_cidrs {
             // The pods of one bridge reach each other without the gateway.
-            pod.add_source_rule(*cidr, Some(*cidr), RouteHeader::RT_TABLE_MAIN)?;
-            pod.add_source_rule(*cidr, None, REPLY_TABLE)?;
+            pod.add_subnet_rule(*cidr, RouteHeader::RT_TABLE_MAIN)?;
+            pod.add_unmarked_rule(*cidr, OUTBOUND_MARK, REPLY_TABLE)?;
         }
-        Ok(())
+
+        // The mark makes the kernel route a packet again. The chain runs after those of the mesh.
+        let script = format!(
+            "table inet trireme_outbound {{}}
+delete table inet trireme_outbound
+table inet trireme_outbound {{
+\tchain output {{
+\t\ttype route hook output priority 200; policy accept;
+\t\toifname {POD_INTERFACE:?} ct direction original meta mark set meta mark | {OUTBOUND_MARK:#x}
+\t}}
+}}
+"
+        );
+        nft::apply("the pod's rules for outbound connections", &script)
     })?
 }
 

@@ -40,27 +40,44 @@ impl Netlink {
         tolerate(added, &[libc::EEXIST])
     }
 
-    /// Adds the rule `from SOURCE [to DESTINATION] lookup TABLE`. Succeeds if it exists already, and does nothing on a kernel
+    /// Adds the rule `from SOURCE fwmark 0/MARK lookup TABLE`. Succeeds if it exists already, and does nothing on a kernel
     /// without policy routing.
-    pub fn add_source_rule<A: Address>(
+    pub fn add_unmarked_rule<A: Address>(
         &mut self,
         source: Cidr<A>,
-        destination: Option<Cidr<A>>,
+        mark: u32,
         table: u8,
     ) -> Result<(), NetworkError> {
         let mut message = rule_message::<A>(table);
         message.header.src_len = source.prefix();
-        message
-            .attributes
-            .push(RuleAttribute::Source(source.network().into()));
-        if let Some(destination) = destination {
-            message.header.dst_len = destination.prefix();
-            message
-                .attributes
-                .push(RuleAttribute::Destination(destination.network().into()));
-        }
+        message.attributes.extend([
+            RuleAttribute::Source(source.network().into()),
+            RuleAttribute::FwMark(0),
+            RuleAttribute::FwMask(mark),
+        ]);
         let added = self.change(
             format!("add the routing rule from {source} to table {table}"),
+            RouteNetlinkMessage::NewRule(message),
+            NLM_F_CREATE | NLM_F_EXCL,
+        );
+        tolerate(added, &[libc::EEXIST, libc::EOPNOTSUPP, libc::EAFNOSUPPORT])
+    }
+
+    /// Adds the rule `from SUBNET to SUBNET lookup TABLE`, with the same tolerance as [`Netlink::add_unmarked_rule`].
+    pub fn add_subnet_rule<A: Address>(
+        &mut self,
+        subnet: Cidr<A>,
+        table: u8,
+    ) -> Result<(), NetworkError> {
+        let mut message = rule_message::<A>(table);
+        message.header.src_len = subnet.prefix();
+        message.header.dst_len = subnet.prefix();
+        message.attributes.extend([
+            RuleAttribute::Source(subnet.network().into()),
+            RuleAttribute::Destination(subnet.network().into()),
+        ]);
+        let added = self.change(
+            format!("add the routing rule within {subnet}"),
             RouteNetlinkMessage::NewRule(message),
             NLM_F_CREATE | NLM_F_EXCL,
         );

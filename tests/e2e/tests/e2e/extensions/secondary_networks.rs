@@ -143,10 +143,17 @@ fn a_default_route_never_returns_to_the_primary_network() -> Result<()> {
             let in_pod = |script: &str| e2e::drift::shell(netns.as_ref(), script);
             let check = |interfaces: [&str; 2]| {
                 for (address, interface) in OUTSIDE.into_iter().zip(interfaces) {
-                    let route = in_pod(&format!("ip route get fibmatch {address} || true"))?;
+                    // A real connection, because IPv6 looks its route up again with a source address.
+                    let family = if address.contains(':') { "ip6" } else { "ip" };
+                    let rule = format!("{family} daddr {address} oifname eth0 counter drop");
+                    let counter = in_pod(&format!(
+                        "nft 'table inet test {{ chain out {{ type filter hook postrouting priority 0; {rule}; }}; }}'
+                        timeout 0.2 bash -c ': < /dev/tcp/{address}/80' || true
+                        nft 'list table inet test'; nft 'delete table inet test'"
+                    ))?;
                     ensure!(
-                        route.contains("eth0") == (interface == "eth0"),
-                        "{name}: {route}"
+                        counter.contains("packets 0") == (interface != "eth0"),
+                        "{name}: {counter}"
                     );
                 }
                 Ok(())
