@@ -188,7 +188,9 @@ impl Dispatcher {
     /// Runs kubelet admission for the pod against the pods already on this node.
     fn admit(&self, pod: &Pod) -> Result<(), Outcome> {
         if let Some(node) = self.context.node.borrow().clone() {
-            let others = self.context.pods.admitted();
+            let mut others = self.context.pods.admitted();
+            // As in the kubelet, a force-deleted pod holds nothing, because the scheduler no longer counts it.
+            others.retain(|snapshot| !snapshot.runtime.gone);
             let others: Vec<&Pod> = others.iter().map(|snapshot| &*snapshot.allocated).collect();
             admit::admit(&node, &others, pod)?;
         }

@@ -101,11 +101,15 @@ pub fn check_enforced(kubectl: &Kubectl, image: &str) -> Result<()> {
         Ok(())
     })?;
 
+    // A force-deleted pod holds no port, even while its container is still stopping.
+    kubectl.ok(&["delete", "pod", "--force", "wants-the-port", "holds-a-port"])?;
+    kubectl.apply(&CONFLICTING_POD.replace("IMAGE", image))?;
+    super::wait_until_ready(kubectl, "wants-the-port")?;
+
     let names = [
         "fills-its-volume",
         "fills-its-layer",
         "wants-the-port",
-        "holds-a-port",
         "runs-otherwise",
     ];
     kubectl.ok(&[&["delete", "pod", "--wait=false"][..], &names].concat())?;
