@@ -39,6 +39,8 @@ pub enum Change {
     BuiltInDns,
     /// A Service loses its load balancer's address and finalizer.
     NewLoadBalancer,
+    /// A Service's allowed clients move from an annotation to its spec.
+    SourceRangesMoved,
     /// A Service names a pool of nodes of k3s's ServiceLB.
     NodePoolIgnored,
     /// A LoadBalancer Service has a port of the built-in ingress gateway.
@@ -74,6 +76,7 @@ impl fmt::Display for Change {
             Change::ProvisionerDirectories => "Trireme's provisioner creates volumes in its directories, but runs none of its scripts; note that uninstalling k3s deletes /var/lib/rancher/k3s",
             Change::BuiltInDns => "cluster DNS follows its forward and hosts plugins",
             Change::NewLoadBalancer => "loses the address and the finalizer of the source's load balancer",
+            Change::SourceRangesMoved => "gets the source ranges of its annotation in spec.loadBalancerSourceRanges, because only that field is enforced",
             Change::NodePoolIgnored => "its label lbpool has no effect, so every node exposes it unless it gets an address from an IPAddressPool",
             Change::GatewayPortsTaken => "ports 80 and 443 of the nodes belong to the built-in gateway, so disable ingress-gateway or create an IPAddressPool",
             Change::BackupSettingsIgnored => "does not configure backups; give the servers --s3-bucket and its related flags",

@@ -43,6 +43,7 @@ pub fn lost_settings(object: &Value) -> Option<String> {
         ("k3s.cattle.io", "Addon") => Vec::from_iter(of_manifest(object)),
         _ => match built_in_kind(object) {
             "Node" => of_node(object),
+            "Service" if meta::name(object) == "kube-dns" => Vec::from_iter(of_dns_service(object)),
             "ConfigMap" if is_encrypting_flannel(object) => vec![UNENCRYPTED.to_owned()],
             "ConfigMap" if meta::namespace(object) == cluster_dns::NAMESPACE => of_core_dns(object)?,
             _ => Vec::new(),
@@ -57,6 +58,13 @@ fn of_manifest(addon: &Value) -> Option<String> {
     Some(format!(
         "nothing applies {path:?} again, so apply its later changes with kubectl"
     ))
+}
+
+/// k3s, kubeadm and Trireme give the Service the tenth address of the Service CIDR by default.
+fn of_dns_service(service: &Value) -> Option<String> {
+    let address = service["spec"]["clusterIP"].as_str()?;
+    let is_default = address.ends_with(".10") || address.ends_with(":a");
+    (!is_default).then(|| format!("DNS does not answer at {address}, so change the pods and resolvers that name this address"))
 }
 
 fn is_encrypting_flannel(config_map: &Value) -> bool {

@@ -53,6 +53,7 @@ pub fn prepare(object: &mut Value) -> Vec<Change> {
         }
         "Service" if is_load_balancer(object) => {
             changes.push(detach_load_balancer(object));
+            changes.extend(move_source_ranges(object));
             changes.extend(lost_exposure(object));
         }
         "ConfigMap" if cluster_dns::is_configuration(object) => changes.push(Change::BuiltInDns),
@@ -84,6 +85,24 @@ pub fn prepare(object: &mut Value) -> Vec<Change> {
     remove_fields(object, "/metadata", &REMOVED_METADATA);
     remove_observed_status(object);
     changes
+}
+
+/// Keeps a Service restricted. ServiceLB and cloud providers read the annotation if the field is empty.
+fn move_source_ranges(service: &mut Value) -> Option<Change> {
+    let list = meta::annotation(
+        service,
+        "service.beta.kubernetes.io/load-balancer-source-ranges",
+    )?;
+    let ranges: Vec<&str> = list
+        .split(',')
+        .map(str::trim)
+        .filter(|range| !range.is_empty())
+        .collect();
+    if ranges.is_empty() || !items(&service["spec"]["loadBalancerSourceRanges"]).is_empty() {
+        return None;
+    }
+    service["spec"]["loadBalancerSourceRanges"] = json!(ranges);
+    Some(Change::SourceRangesMoved)
 }
 
 /// Returns the ways in which a LoadBalancer Service is exposed differently than by k3s's ServiceLB.

@@ -253,6 +253,15 @@ class Rules(unittest.TestCase):
         self.assertIn("rewrite name old.example", report["ConfigMap kube-system/coredns-custom"])
         self.assertIn("auth-url", report["Ingress.networking.k8s.io default/web"])
 
+    def test_a_load_balancer_stays_restricted(self) -> None:
+        service = manifest("v1", "Service", "restricted", spec={"type": "LoadBalancer", "ports": [{"port": 8082}]})
+        service["metadata"]["annotations"] = {"service.beta.kubernetes.io/load-balancer-source-ranges": "192.0.2.0/25, 10.0.0.0/8"}
+        self.source.send("POST", f"{CORE}/services", service)
+
+        self.copy("Service/restricted")
+        imported = self.target.get(f"{CORE}/services/restricted")
+        self.assertEqual(imported["spec"]["loadBalancerSourceRanges"], ["192.0.2.0/25", "10.0.0.0/8"])
+
     def test_a_misspelled_pattern_is_an_error(self) -> None:
         modes: list[list[str | Path]] = [["--start"], ["--kubeconfig", self.source.kubeconfig]]
         for mode in modes:

@@ -8,7 +8,12 @@ pub(super) fn warnings(service: &Value) -> Vec<String> {
     let is_headless = spec["type"] == "ClusterIP" && spec["clusterIP"] == "None";
     let is_external_name = spec["type"] == "ExternalName";
     let has_external_ips = !items(&spec["externalIPs"]).is_empty();
+    let has_source_annotation = service["metadata"]["annotations"]["service.beta.kubernetes.io/load-balancer-source-ranges"].is_string();
     let checks = [
+        (
+            has_source_annotation && items(&spec["loadBalancerSourceRanges"]).is_empty(),
+            "the annotation load-balancer-source-ranges restricts no clients; set spec.loadBalancerSourceRanges",
+        ),
         (
             is_headless && !text(spec, "loadBalancerIP").is_empty(),
             "spec.loadBalancerIP is ignored for headless services",
