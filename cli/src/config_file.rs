@@ -477,8 +477,18 @@ mod tests {
     #[test]
     fn a_restore_uses_the_data_directory_of_the_server() {
         let main = "server: {data: /srv/server}\nnode: {data: /srv/node}";
-        assert_eq!(added("backup restore x", main, ""), "--data /srv/server");
-        assert_eq!(added("backup restore x --data /other", main, ""), "");
+        assert_eq!(
+            added("backup restore x --address 192.0.2.1", main, ""),
+            "--data /srv/server"
+        );
+        assert_eq!(
+            added(
+                "backup restore x --address 192.0.2.1 --data /other",
+                main,
+                ""
+            ),
+            ""
+        );
     }
 
     #[test]
