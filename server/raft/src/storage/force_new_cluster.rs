@@ -149,7 +149,10 @@ pub fn start_recovery(
         .map_or(0, |vote| vote.leader_id.term)
         .max(last.leader_id.term);
 
-    let batch = reset_to_single_member(&**engine, id, member, last, Vote::new(term, id))?;
+    // The recovery changes the state, so it takes a log index of its own. Otherwise a snapshot of the last entry would
+    // remain valid, and give joining servers the state before the recovery.
+    let recovered = LogId::new(last.leader_id, last.index + 1);
+    let batch = reset_to_single_member(&**engine, id, member, recovered, Vote::new(term, id))?;
     engine.persist(batch, done);
     Ok(survivor)
 }

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 
 use bytes::Bytes;
+use trireme_raft::engine::Engine;
 use trireme_raft::force_new_cluster::{self, Pair};
-use trireme_raft::rocks::Owner;
+use trireme_raft::rocks::{Owner, RocksEngine};
 use trireme_raft::{Member, Replica, ReplicaConfig, Timing};
 use trireme_state::{RangeError, Revision};
 
@@ -18,6 +20,19 @@ fn state(replica: &Replica) -> Vec<io::Result<Pair>> {
         pairs.extend(view.scan(&[], &[0xFF]).map(|pair| Ok(pair.unwrap())));
     });
     pairs
+}
+
+/// Leaves a snapshot of the last applied entry in the store of a stopped server.
+fn take_snapshot(store: &Path, owner: &Owner) {
+    let engine = RocksEngine::open(store, owner).unwrap();
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let closed = sender.clone();
+    engine.checkpoint(Box::new(move |result| {
+        sender.send(result.map(drop)).unwrap()
+    }));
+    receiver.recv().unwrap().unwrap();
+    engine.close(Box::new(move |result| closed.send(result).unwrap()));
+    receiver.recv().unwrap().unwrap();
 }
 
 fn contents(replica: &Replica) -> BTreeMap<Bytes, Bytes> {
@@ -99,6 +114,7 @@ async fn recovers_from_the_last_survivor() {
         member: true,
         ..Owner::new(2)
     };
+    take_snapshot(&store, &owner);
     for _ in 0..2 {
         let survivor = force_new_cluster::inspect(&store, &owner).unwrap();
         assert_eq!(
