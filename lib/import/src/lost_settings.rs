@@ -43,7 +43,7 @@ pub fn lost_settings(object: &Value) -> Option<String> {
         ("k3s.cattle.io", "Addon") => Vec::from_iter(of_manifest(object)),
         _ => match built_in_kind(object) {
             "Node" => of_node(object),
-            "Service" if meta::name(object) == "kube-dns" => Vec::from_iter(of_dns_service(object)),
+            "Service" if meta::name(object) == "kube-dns" => of_dns_service(object),
             "ConfigMap" if is_encrypting_flannel(object) => vec![UNENCRYPTED.to_owned()],
             "ConfigMap" if meta::namespace(object) == cluster_dns::NAMESPACE => of_core_dns(object)?,
             _ => Vec::new(),
@@ -60,11 +60,22 @@ fn of_manifest(addon: &Value) -> Option<String> {
     ))
 }
 
-/// k3s, kubeadm and Trireme give the Service the tenth address of the Service CIDR by default.
-fn of_dns_service(service: &Value) -> Option<String> {
-    let address = service["spec"]["clusterIP"].as_str()?;
-    let is_default = address.ends_with(".10") || address.ends_with(":a");
-    (!is_default).then(|| format!("DNS does not answer at {address}, so change the pods and resolvers that name this address"))
+fn of_dns_service(service: &Value) -> Vec<String> {
+    let mut lost = Vec::new();
+    // k3s, kubeadm and Trireme give the Service the tenth address of the Service CIDR by default.
+    if let Some(address) = service["spec"]["clusterIP"].as_str()
+        && !address.ends_with(".10")
+        && !address.ends_with(":a")
+    {
+        lost.push(format!("DNS does not answer at {address}, so change the pods and resolvers that name this address"));
+    }
+    if matches!(text(&service["spec"], "type"), "LoadBalancer" | "NodePort") {
+        lost.push(
+            "cluster DNS does not serve clients outside the cluster, so run a resolver for them"
+                .to_owned(),
+        );
+    }
+    lost
 }
 
 fn is_encrypting_flannel(config_map: &Value) -> bool {

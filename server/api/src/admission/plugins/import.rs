@@ -27,7 +27,7 @@ pub(crate) fn admit(review: &mut Review<'_>) -> Result<(), Status> {
     run(&service::ServiceAllocator, review)?;
     validate_object(review)?;
     istio_warnings::add_object_warnings(review);
-    ingress_warnings::add_annotation_warnings(review);
+    ingress_warnings::add_import_warnings(review);
     run(&metallb::LoadBalancerConfiguration, review)?;
     run(&priority::PriorityClasses, review)?;
     run(&host_ownership::Settings, review)?;

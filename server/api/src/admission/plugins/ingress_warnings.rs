@@ -123,14 +123,22 @@ fn unsupported_warning(ingress: &Value) -> Option<String> {
     })
 }
 
-/// Adds the warnings about the annotations of an Ingress whose class may not exist yet.
-pub(super) fn add_annotation_warnings(review: &mut Review<'_>) {
+/// Adds the warnings about the class and the annotations of an Ingress whose class may not exist yet.
+pub(super) fn add_import_warnings(review: &mut Review<'_>) {
+    if review.kind() != INGRESS {
+        return;
+    }
+
     let ingress = review.object();
-    if review.kind() == INGRESS
-        && let Some(warning) =
-            access_control_warning(ingress).or_else(|| unsupported_warning(ingress))
-    {
-        review.warn(format!("if the built-in gateway serves it: {warning}"));
+    let classes = read_classes(&review.context().store).ok();
+    let missing_class = ingress_class(ingress)
+        .filter(|class| classes.is_some_and(|classes| !classes.present.contains_key(*class)))
+        .map(|class| format!("unless IngressClass {class:?} is imported too, the built-in gateway serves it on every node"));
+    let annotations = access_control_warning(ingress)
+        .or_else(|| unsupported_warning(ingress))
+        .map(|warning| format!("if the built-in gateway serves it: {warning}"));
+    for warning in missing_class.into_iter().chain(annotations) {
+        review.warn(warning);
     }
 }
 

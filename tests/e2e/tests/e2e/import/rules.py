@@ -253,9 +253,18 @@ class Rules(unittest.TestCase):
         self.assertIn("rewrite name old.example", report["ConfigMap kube-system/coredns-custom"])
         self.assertIn("auth-url", report["Ingress.networking.k8s.io default/web"])
 
+    def test_an_ingress_whose_class_does_not_exist_is_reported(self) -> None:
+        spec = {"ingressClassName": "internal", "defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}}
+        ingress = manifest("networking.k8s.io/v1", "Ingress", "internal", spec=spec)
+        self.source.send("POST", "/apis/networking.k8s.io/v1/namespaces/default/ingresses", ingress)
+
+        report = self.copy("Ingress/internal")
+        self.assertIn("the built-in gateway serves it", report["Ingress.networking.k8s.io default/internal"])
+
     def test_a_load_balancer_stays_restricted(self) -> None:
         service = manifest("v1", "Service", "restricted", spec={"type": "LoadBalancer", "ports": [{"port": 8082}]})
-        service["metadata"]["annotations"] = {"service.beta.kubernetes.io/load-balancer-source-ranges": "192.0.2.0/25, 10.0.0.0/8"}
+        annotation = "service.beta.kubernetes.io/load-balancer-source-ranges"
+        service["metadata"]["annotations"] = {annotation: "192.0.2.0/25, 10.0.0.0/8"}
         self.source.send("POST", f"{CORE}/services", service)
 
         self.copy("Service/restricted")
