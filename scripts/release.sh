@@ -29,6 +29,7 @@ for architecture in "$@"; do
   [ "$architecture" = "$HOST_ARCHITECTURE" ] || scripts/release/binaries.sh "$architecture"
   scripts/release/assemble.sh "$architecture" "$shipped/$architecture" "$output" "$host_trireme"
   scripts/release/check-portability.sh "$architecture" "$output"
+  [ "$architecture" != "$HOST_ARCHITECTURE" ] || scripts/release/check-image.sh "$output"
 done
 
 rm -rf "$artifacts"

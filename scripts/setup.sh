@@ -193,7 +193,7 @@ group_release() {
   need llvm-22 llvm 'merges the profiles for profile-guided optimization' has_program llvm-profdata-22
   need git git-core 'lists the files of the source archive' has_program git
   need rpm rpm-build 'builds the RPM packages' has_program rpmbuild
-  need jq jq 'writes the SBOM' has_program jq
+  need jq jq 'writes the SBOM and the metadata of the simulator image' has_program jq
   need debootstrap debootstrap 'creates the Debian roots for the installation tests' has_program debootstrap
 }
 

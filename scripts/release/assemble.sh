@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Assembles one architecture's tarball, .deb, .rpm, SBOM and licence file from the output of binaries.sh. Also writes
-# install.sh, and SHA256SUMS for everything in OUTPUT.
+# Assembles one architecture's tarball, .deb, .rpm, simulator image, SBOM and licence file from the output of binaries.sh.
+# Also writes install.sh, and SHA256SUMS for everything in OUTPUT.
 # Usage: scripts/release/assemble.sh ARCH BINARIES OUTPUT [HOST_TRIREME]
 # HOST_TRIREME is a trireme binary that runs on this machine. The default is the one in BINARIES.
 set -euo pipefail
@@ -50,6 +50,7 @@ install -m 644 "$output/$name-licenses.txt" "$tree/usr/share/licenses/trireme/TH
 build_deb "$tree" "$architecture" "libc6 (>= $MIN_GLIBC)" "$output/trireme_${VERSION}_$architecture.deb" -z9
 build_rpm
 build_tarball
+scripts/release/image.sh "$architecture" "$tree" "$output"
 render packaging/install.sh "GLIBC=$MIN_GLIBC" "DOWNLOAD_URL=${DOWNLOAD_URL:-}" > "$output/install.sh"
 chmod 755 "$output/install.sh"
 (cd "$output" && sha256sum install.sh trireme* > SHA256SUMS)

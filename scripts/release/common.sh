@@ -35,10 +35,15 @@ render() {
   printf '%s\n' "$text"
 }
 
+# Usage: reproducible_tar TAR_ARGUMENT...
+# Prints an archive that does not depend on the user or the time of the build.
+reproducible_tar() {
+  tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" "$@"
+}
+
 # Usage: create_archive DIRECTORY FILE
 create_archive() {
-  tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" \
-    --directory "$(dirname "$1")" "$(basename "$1")" | gzip --no-name > "$2"
+  reproducible_tar --directory "$(dirname "$1")" "$(basename "$1")" | gzip --no-name > "$2"
 }
 
 # Usage: stage_files TREE HOST_TRIREME
