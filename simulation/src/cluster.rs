@@ -63,6 +63,7 @@ use crate::machine::{self, Machines};
 use crate::record::Record;
 use crate::scenarios::api::{self, POLL_INTERVAL};
 use crate::scenarios::driver::{Driver, Platform};
+use crate::scenarios::failover;
 use crate::scenarios::job::{Job, SeedPlan, Suite};
 use crate::scenarios::recorder::{self, Recorder};
 use crate::sim::{NetworkConfig, Sim};
@@ -510,6 +511,7 @@ impl Platform for World {
 
         Box::pin(async {
             recorder::sleep_until(&self.recorder, fault.at + fault.length).await;
+            failover::wait(&self.job, &self.recorder, fault).await;
             self.outages.borrow_mut().end(Cause::Fault(fault.number));
             Ok(())
         })

@@ -7,11 +7,13 @@ pub mod child;
 mod created;
 pub mod driver;
 mod experiments;
+pub mod failover;
 mod input;
 pub mod job;
 mod live;
 pub mod load;
 pub mod maintenance;
+mod measure;
 pub mod output;
 pub mod readiness;
 pub mod recorder;
@@ -23,16 +25,20 @@ mod snapshot;
 mod symptoms;
 
 use anyhow::{Context, Result};
-use trireme_scenario::{LoadOptions, Manifests, Profile};
+use trireme_scenario::{LoadOptions, Manifests, Profile, Severity};
 use trireme_simulation_flags::{self as flags, Run, Simulate};
 
-use output::ReportFiles;
+use output::{Format, ReportFiles};
 use rest::RestClient;
 use snapshot::Scope;
 
 /// Runs `trireme simulate`. Returns true if every seed passes.
 pub fn simulate(flags: &Simulate) -> Result<bool> {
     let common = &flags.common;
+    if let Some(file) = &flags.measure {
+        return block_on(measure::run(common, file)).map(|()| true);
+    }
+
     let scenario_file = flags.scenario.as_deref();
     let files = ReportFiles::from_flags(common)?;
     let baseline = baseline::read(flags)?;
@@ -49,6 +55,11 @@ pub fn simulate(flags: &Simulate) -> Result<bool> {
             is_live: false,
         },
     )?;
+    job.scenario.mode.fail_on = match flags.fail_on {
+        flags::Severity::Error => Severity::Error,
+        flags::Severity::Warning => Severity::Warning,
+        flags::Severity::Note => Severity::Note,
+    };
     if !flags.update_baseline {
         job.scenario.suppressions.extend(baseline.iter().cloned());
     }
@@ -62,7 +73,7 @@ pub fn simulate(flags: &Simulate) -> Result<bool> {
     };
     report.strict = flags.strict;
     report.finish(&job.manifests, &job.scenario);
-    output::publish(&report, &files, common.output)?;
+    output::publish(&report, &files, Format::from_flags(common))?;
 
     match &flags.baseline {
         Some(file) if flags.update_baseline => {
@@ -95,7 +106,7 @@ pub fn run_live(flags: &Run) -> Result<bool> {
     report.title = format!("Live run of {}", scenario_file.display());
     block_on(live::run(rest, job, &mut report))?;
 
-    output::publish(&report, &files, common.output)?;
+    output::publish(&report, &files, Format::from_flags(common))?;
     Ok(report.passed)
 }
 

@@ -12,7 +12,7 @@ use clap::{Args, ValueEnum, value_parser};
 #[derive(Args, Debug)]
 pub struct Simulate {
     /// Manifest file or directory, kustomization directory or Helm chart; `-` means standard input. Can be repeated
-    #[arg(long, short, value_name = "PATH", required_unless_present_any = ["kustomize", "kubeconfig", "context"], conflicts_with_all = ["kubeconfig", "context"])]
+    #[arg(long, short, value_name = "PATH", required_unless_present_any = ["kustomize", "kubeconfig", "context", "measure"], conflicts_with_all = ["kubeconfig", "context"])]
     pub filename: Vec<PathBuf>,
     /// Kustomization directory, which kustomize or kubectl builds
     #[arg(long, short, value_name = "DIR", conflicts_with_all = ["kubeconfig", "context", "all_namespaces"])]
@@ -32,6 +32,9 @@ pub struct Simulate {
     /// Cluster whose timing is simulated [default: that of the scenario or the live cluster, or else trireme]
     #[arg(long, value_enum)]
     pub profile: Option<Profile>,
+    /// Lowest severity of the findings that make the command exit with 1
+    #[arg(long, value_enum, value_name = "SEVERITY", default_value_t = Severity::Note)]
+    pub fail_on: Severity,
     /// Also fail if the verdict depends on something that was skipped or assumed
     #[arg(long)]
     pub strict: bool,
@@ -41,6 +44,9 @@ pub struct Simulate {
     /// Write this run's findings to the baseline file, instead of failing for them
     #[arg(long, requires = "baseline", conflicts_with = "only_faults")]
     pub update_baseline: bool,
+    /// Run one copy of each workload's pod on the live cluster, and write what it does to this file, as a scenario
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["filename", "kustomize", "all_namespaces", "scenario", "baseline", "report", "junit", "sarif"])]
+    pub measure: Option<PathBuf>,
     /// Replay this seed only
     #[arg(long, conflicts_with = "seeds")]
     pub seed: Option<u64>,
@@ -101,6 +107,9 @@ pub struct Common {
     /// Write the findings and assumptions to this file, as SARIF
     #[arg(long, value_name = "FILE")]
     pub sarif: Option<PathBuf>,
+    /// Print every finding, verdict and assumption, instead of grouping them
+    #[arg(long)]
+    pub verbose: bool,
     /// Output format
     #[arg(long, short, value_enum, default_value_t = Output::Text)]
     pub output: Output,
@@ -116,4 +125,11 @@ pub enum Output {
 pub enum Profile {
     Trireme,
     Kubernetes,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Severity {
+    Error,
+    Warning,
+    Note,
 }

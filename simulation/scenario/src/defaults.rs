@@ -6,7 +6,7 @@ use trireme_model::cron::{self, Schedule};
 use crate::finding::StaticFindings;
 use crate::json::text;
 use crate::limits::MAX_NODES;
-use crate::manifests::Rule;
+use crate::manifests::RouteRule;
 use crate::units::MAX_DURATION;
 use crate::{
     Check, Expectation, Fault, FaultType, Load, Manifests, Millis, NodeGroup, Scenario, Workload,
@@ -61,7 +61,8 @@ pub(crate) fn fill(
     if written["faults"].is_null() {
         scenario.faults = faults(scenario, manifests, isolates_faults);
     }
-    if written["expectations"].is_null() {
+    scenario.mode.has_own_expectations = !written["expectations"].is_null();
+    if !scenario.mode.has_own_expectations {
         scenario.expectations = expectations(scenario, manifests, findings);
     }
 
@@ -171,7 +172,11 @@ fn is_for_peers(manifests: &Manifests, service: &Value) -> bool {
 }
 
 /// Returns the shortest path for which the mesh has a route to a Service.
-fn routed_path<'a>(manifests: &Manifests, rules: &[Rule<'a>], service: &str) -> Option<&'a str> {
+fn routed_path<'a>(
+    manifests: &Manifests,
+    rules: &[RouteRule<'a>],
+    service: &str,
+) -> Option<&'a str> {
     let mut applicable = rules
         .iter()
         .filter(|rule| manifests.routes_mesh_traffic(rule.route, service))

@@ -11,13 +11,17 @@ mod maintenance;
 mod overload;
 mod pods;
 mod services;
+mod sizes;
 mod workloads;
 
 use std::collections::BTreeSet;
 
 use crate::finding::Findings;
 use crate::timeline::total_requests;
-use crate::{Check, Expectation, Finding, Manifests, Run, Scenario, Second, SymptomKind, Verdict};
+use crate::{
+    Check, Expectation, Finding, Manifests, Rule, Run, Scenario, Second, Severity, Status,
+    SymptomKind, Verdict,
+};
 use evidence::Evidence;
 
 /// The result of one expectation in one run.
@@ -27,16 +31,14 @@ pub struct Outcome {
     pub verdict: Verdict,
     /// The causes of a failure. A failure has at least one.
     pub findings: Vec<Finding>,
+    /// The result after suppressions and `--fail-on`.
+    pub status: Status,
 }
 
 impl Outcome {
-    /// Returns true if the expectation failed for a reason that is not suppressed.
+    /// Returns true if the expectation fails the run.
     pub fn is_new_failure(&self) -> bool {
-        !self.verdict.passed
-            && self
-                .findings
-                .iter()
-                .any(|finding| finding.suppressed.is_none())
+        self.status == Status::Fail
     }
 }
 
@@ -52,27 +54,35 @@ pub fn evaluate(
     if !run.timeline.has_started() {
         // No suppression applies, because no fault was tried.
         let mut findings = Findings::default();
-        checks::explain_unready(&evidence, &SymptomKind::NotStarted, &mut findings);
+        findings.extend(checks::explain_unready(&evidence, &SymptomKind::NotStarted));
         findings.extend(manifests.findings.mistakes());
         let outcome = Outcome {
             verdict: Verdict::no_data(),
             findings: findings.into_vec(),
+            status: Status::Fail,
         };
         return vec![Some(outcome); scenario.expectations.len()];
     }
 
-    let with_suppressions = |mut outcome: Outcome| {
-        outcome
-            .findings
-            .iter_mut()
-            .for_each(|finding| finding.apply(&scenario.suppressions));
-        outcome
+    let outcome_of = |expectation| {
+        let (verdict, mut findings) = diagnose(&evidence, expectation)?;
+        for finding in &mut findings {
+            if scenario.mode.has_own_expectations {
+                finding.severity = Severity::Error;
+            }
+            finding.evidence = finding
+                .largest_size()
+                .map(|size| format!("{size}{}", evidence.occasion()));
+            finding.apply(&scenario.suppressions);
+        }
+        let status = Status::of(&findings, scenario.mode.fail_on);
+        Some(Outcome {
+            verdict,
+            findings,
+            status,
+        })
     };
-    scenario
-        .expectations
-        .iter()
-        .map(|expectation| outcome_of(&evidence, expectation).map(with_suppressions))
-        .collect()
+    scenario.expectations.iter().map(outcome_of).collect()
 }
 
 /// Returns the findings of the checks that the scenario's expectations omit.
@@ -90,7 +100,8 @@ pub(crate) fn unchecked_findings(
         .collect()
 }
 
-fn outcome_of(evidence: &Evidence, expectation: &Expectation) -> Option<Outcome> {
+/// Returns the verdict of an expectation, and the causes of its failure.
+fn diagnose(evidence: &Evidence, expectation: &Expectation) -> Option<(Verdict, Vec<Finding>)> {
     if let Some(check) = expectation.check {
         let findings = checks::run(evidence, check);
         let observed = match findings.len() {
@@ -103,7 +114,7 @@ fn outcome_of(evidence: &Evidence, expectation: &Expectation) -> Option<Outcome>
             value: Some(findings.len() as f64),
             observed,
         };
-        return Some(Outcome { verdict, findings });
+        return Some((verdict, findings));
     }
 
     let failed_before = evidence
@@ -113,7 +124,12 @@ fn outcome_of(evidence: &Evidence, expectation: &Expectation) -> Option<Outcome>
         return None;
     }
 
-    let verdict = expectation.verdict(&evidence.timeline.seconds);
+    let mut verdict = expectation.verdict(&evidence.timeline.seconds);
+    if expectation.recovery.is_some() && evidence.needs_lost_node(expectation.subject()) {
+        verdict.passed = false;
+        verdict.observed = "did not recover until the node returned".into();
+    }
+
     let mut findings = Findings::default();
     if !verdict.passed {
         match expectation.ready_replicas {
@@ -123,10 +139,8 @@ fn outcome_of(evidence: &Evidence, expectation: &Expectation) -> Option<Outcome>
             None => explain_service(evidence, expectation.subject(), &mut findings),
         }
     }
-    Some(Outcome {
-        verdict,
-        findings: findings.into_vec(),
-    })
+    let sizes = sizes::of_expectation(evidence, expectation);
+    Some((verdict, sizes::attach(findings, sizes).collect()))
 }
 
 fn explain_workload(evidence: &Evidence, id: &str, required: u64, findings: &mut Findings) {
@@ -140,6 +154,7 @@ fn explain_workload(evidence: &Evidence, id: &str, required: u64, findings: &mut
             evidence.occasion()
         );
         findings.add(
+            Rule::Unexplained,
             workload.object,
             "spec",
             &explanation,
@@ -151,7 +166,9 @@ fn explain_workload(evidence: &Evidence, id: &str, required: u64, findings: &mut
 /// Explains why requests to a Service or an entry point failed or were slow. `findings` must be empty.
 fn explain_service(evidence: &Evidence, service: &str, findings: &mut Findings) {
     let suspects = Suspects::find(evidence, service);
+    let mut severity = Rule::Unexplained.severity();
     if has_failures(evidence.seconds_before_faults(), service) {
+        severity = Severity::Error;
         connectivity::explain(evidence, &suspects, findings);
         if !findings.is_empty() {
             return;
@@ -188,12 +205,16 @@ fn explain_service(evidence: &Evidence, service: &str, findings: &mut Findings) 
             evidence.occasion(),
             requests.latency_p99().unwrap_or_default()
         );
-        findings.add(
-            evidence.destination(service),
+        let suggestion = "Use --report to see the requests and the pods over time.";
+        let destination = evidence.destination(service);
+        let finding = Finding::new(
+            Rule::Unexplained,
+            destination,
             "spec",
             &explanation,
-            "Use --report to see the requests and the pods over time.",
+            suggestion,
         );
+        findings.insert(finding.with_severity(severity));
     }
 }
 

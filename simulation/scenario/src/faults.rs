@@ -8,7 +8,7 @@ use trireme_model::meta;
 use crate::{Manifests, Millis, ZONE_LABEL};
 
 /// A type of fault.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FaultType {
     /// A node loses power.

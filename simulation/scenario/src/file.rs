@@ -25,12 +25,16 @@ impl Suppression {
     /// Parses a baseline file. `name` identifies the file in errors.
     pub fn parse_baseline(name: &str, bytes: &[u8]) -> Result<Vec<Suppression>, InputError> {
         let text = decode(name, bytes)?;
-        ScenarioFile {
+        let file = ScenarioFile {
             name,
             bytes,
             text: &text,
+        };
+        let mut entries: Vec<Suppression> = file.parse()?;
+        for entry in &mut entries {
+            entry.is_generated = true;
         }
-        .parse()
+        Ok(entries)
     }
 }
 

@@ -1,12 +1,18 @@
 //! Findings: statements about one field of one object.
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::Value;
 use trireme_model::meta;
 
+use crate::{Rule, Severity, Size, Suppression};
+
 /// A field that contributed to a failure or that a verdict makes an assumption about, with a suggested change.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Finding {
+    /// The rule that produced the finding.
+    pub rule: Rule,
+    /// The certainty and the harm of the finding.
+    pub severity: Severity,
     /// The object, as `KIND NAMESPACE/NAME` or `KIND NAME`.
     pub object: String,
     /// The file and document of the object.
@@ -26,38 +32,12 @@ pub struct Finding {
     pub suggestion: String,
     /// The reason why the finding does not fail the run, if a suppression or the baseline accepts it.
     pub suppressed: Option<String>,
-}
-
-/// An accepted finding or assumption, in a scenario or a baseline file.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Suppression {
-    /// The [object](Finding::object) of the finding.
-    pub object: String,
-    /// The [field](Finding::field) of the finding.
-    pub field: String,
-    /// The [reference](Finding::reference) of the finding. If it is set, the list indices in `field` are ignored.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reference: Option<String>,
-    /// The reason for accepting the finding.
-    pub reason: String,
-}
-
-impl Suppression {
-    pub(crate) fn matches(&self, finding: &Finding) -> bool {
-        let has_same_field = match self.reference {
-            Some(_) => {
-                self.reference == finding.reference
-                    && without_indices(&self.field) == without_indices(&finding.field)
-            }
-            None => self.field == finding.field,
-        };
-        self.object == finding.object && has_same_field
-    }
-}
-
-fn without_indices(field: &str) -> String {
-    field.split(['[', ']']).step_by(2).collect()
+    /// The sizes of the failures that the finding explains. There are none if only the manifests show it.
+    pub sizes: Vec<Size>,
+    /// The largest of those failures, with its fault.
+    pub evidence: Option<String>,
+    /// The command-line flags that repeat the run with that failure.
+    pub replay: Option<String>,
 }
 
 /// The endings of the fields that refer to something else. The values of other fields can be confidential.
@@ -109,15 +89,38 @@ pub(crate) fn describe(object: &Value) -> String {
 }
 
 impl Finding {
-    pub(crate) fn new(object: &Value, field: &str, explanation: &str, suggestion: &str) -> Finding {
+    pub(crate) fn new(
+        rule: Rule,
+        object: &Value,
+        field: &str,
+        explanation: &str,
+        suggestion: &str,
+    ) -> Finding {
         Finding {
+            rule,
+            severity: rule.severity(),
             object: describe(object),
+            location: String::new(),
+            file: None,
+            line: None,
             field: field.into(),
             reference: reference_in(object, field).or_else(|| container_of(object, field)),
             explanation: explanation.into(),
             suggestion: suggestion.into(),
-            ..Finding::default()
+            suppressed: None,
+            sizes: Vec::new(),
+            evidence: None,
+            replay: None,
         }
+    }
+
+    pub(crate) fn with_severity(self, severity: Severity) -> Finding {
+        Finding { severity, ..self }
+    }
+
+    /// Returns the kind of the finding's object.
+    pub(crate) fn kind(&self) -> &str {
+        self.object.split(' ').next().unwrap_or_default()
     }
 
     /// Returns `FILE:LINE` or, if those are unknown, the location.
@@ -128,54 +131,115 @@ impl Finding {
         }
     }
 
-    pub(crate) fn has_same_identity(&self, other: &Finding) -> bool {
+    pub(crate) fn has_same_field(&self, other: &Finding) -> bool {
         self.object == other.object
             && self.field == other.field
             && self.reference == other.reference
     }
 
-    pub(crate) fn apply(&mut self, suppressions: &[Suppression]) {
-        let suppression = suppressions
-            .iter()
-            .find(|suppression| suppression.matches(self));
-        self.suppressed = suppression.map(|suppression| suppression.reason.clone());
+    pub(crate) fn has_same_identity(&self, other: &Finding) -> bool {
+        self.rule == other.rule && self.has_same_field(other)
     }
 
-    /// Appends the finding, unless `findings` already has one about the same field of the same object.
-    pub(crate) fn add_if_new(self, findings: &mut Vec<Finding>) {
-        if !findings.iter().any(|known| known.has_same_identity(&self)) {
-            findings.push(self);
+    /// Returns true if the finding fails a run in which findings from this severity upward count.
+    pub(crate) fn fails(&self, threshold: Severity) -> bool {
+        self.suppressed.is_none() && self.severity >= threshold
+    }
+
+    /// Returns a key that is larger for a finding that deserves more attention.
+    pub(crate) fn importance(&self) -> impl Ord + use<> {
+        let largest = self.largest_size().map(|size| (size.metric, size.value));
+        (self.suppressed.is_none(), self.severity, largest)
+    }
+
+    pub(crate) fn largest_size(&self) -> Option<&Size> {
+        self.sizes
+            .iter()
+            .max_by_key(|size| (size.metric, size.value))
+    }
+
+    /// Marks the finding as suppressed, or explains why a suppression of it does not suffice.
+    pub(crate) fn apply(&mut self, suppressions: &[Suppression]) {
+        let mut excess = None;
+        for suppression in suppressions {
+            if suppression.matches(self) {
+                excess = suppression.excess(self);
+                if excess.is_none() {
+                    self.suppressed = Some(suppression.reason.clone());
+                    return;
+                }
+            }
+        }
+        if let Some(excess) = excess {
+            self.explanation += &format!(" This is worse than what was accepted: {excess}.");
+        }
+    }
+
+    /// Adds the finding to `findings`. Of two with the same identity, the more important one remains, with the sizes of
+    /// both.
+    pub(crate) fn merge_into(mut self, findings: &mut Vec<Finding>) {
+        let Some(known) = findings
+            .iter_mut()
+            .find(|known| known.has_same_identity(&self))
+        else {
+            return findings.push(self);
+        };
+        if self.importance() > known.importance() {
+            std::mem::swap(known, &mut self);
+        }
+        for size in self.sizes {
+            size.merge_into(&mut known.sizes);
         }
     }
 }
 
-/// Collects the first finding about each field.
+/// Collects one finding for each rule and field.
 #[derive(Default)]
 pub(crate) struct Findings(Vec<Finding>);
 
 impl Findings {
-    pub(crate) fn add(&mut self, object: &Value, field: &str, explanation: &str, suggestion: &str) {
-        Finding::new(object, field, explanation, suggestion).add_if_new(&mut self.0);
+    pub(crate) fn add(
+        &mut self,
+        rule: Rule,
+        object: &Value,
+        field: &str,
+        explanation: &str,
+        suggestion: &str,
+    ) {
+        self.insert(Finding::new(rule, object, field, explanation, suggestion));
     }
 
     /// Adds a finding about one of the peers that a field affects.
     pub(crate) fn add_for_peer(
         &mut self,
+        rule: Rule,
         peer: &str,
         object: &Value,
         field: &str,
         explanation: &str,
         suggestion: &str,
     ) {
-        let mut finding = Finding::new(object, field, explanation, suggestion);
+        let mut finding = Finding::new(rule, object, field, explanation, suggestion);
         finding.reference = Some(peer.into());
-        finding.add_if_new(&mut self.0);
+        self.insert(finding);
+    }
+
+    pub(crate) fn insert(&mut self, finding: Finding) {
+        finding.merge_into(&mut self.0);
     }
 
     pub(crate) fn extend(&mut self, findings: impl IntoIterator<Item = Finding>) {
         for finding in findings {
-            finding.add_if_new(&mut self.0);
+            self.insert(finding);
         }
+    }
+
+    /// Changes each finding.
+    pub(crate) fn map(
+        self,
+        change: impl FnMut(Finding) -> Finding,
+    ) -> impl Iterator<Item = Finding> {
+        self.0.into_iter().map(change)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -212,7 +276,10 @@ impl StaticFinding {
 
     /// Makes the finding an assumption if `is_uncertain`.
     pub(crate) fn unless(&mut self, is_uncertain: bool) -> &mut Self {
-        self.is_mistake &= !is_uncertain;
+        if is_uncertain {
+            self.is_mistake = false;
+            self.finding.severity = self.finding.severity.min(Severity::Warning);
+        }
         self
     }
 }
@@ -224,6 +291,7 @@ pub(crate) struct StaticFindings(pub(crate) Vec<StaticFinding>);
 impl StaticFindings {
     pub(crate) fn mistake(
         &mut self,
+        rule: Rule,
         object: &Value,
         field: &str,
         explanation: &str,
@@ -231,7 +299,7 @@ impl StaticFindings {
     ) -> &mut StaticFinding {
         let index = self.0.len();
         self.0.push(StaticFinding {
-            finding: Finding::new(object, field, explanation, suggestion),
+            finding: Finding::new(rule, object, field, explanation, suggestion),
             is_mistake: true,
             subject: None,
         });
@@ -245,7 +313,7 @@ impl StaticFindings {
         explanation: &str,
         suggestion: &str,
     ) -> &mut StaticFinding {
-        self.mistake(object, field, explanation, suggestion)
+        self.mistake(Rule::Assumption, object, field, explanation, suggestion)
             .unless(true)
     }
 

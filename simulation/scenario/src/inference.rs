@@ -11,6 +11,7 @@ use crate::config::{self, Setting};
 use crate::finding::StaticFindings;
 use crate::json::{items, text};
 use crate::manifests::{Container, sleep_time};
+use crate::scenario::KnownFields;
 use crate::{Application, Bytes, Manifests, Millis, Scenario, Workload};
 pub(crate) use dependencies::shared_config_maps;
 
@@ -55,6 +56,8 @@ const CLIENT_IMAGES: [&str; 11] = [
 pub(crate) const DATABASE_PORTS: [u16; 6] = [1433, 1521, 3306, 5432, 6379, 27017];
 /// The flags that set the size of the heap of Java and Node.js, each with its default unit.
 const HEAP_FLAGS: [(&str, u64); 3] = [("-Xmx", 1), ("-Xms", 1), ("--max-old-space-size=", 1 << 20)];
+/// A lower number in an argument or a variable is rarely a port.
+const LOWEST_MENTIONED_PORT: u16 = 80;
 /// A longer sleep in a container's command keeps the container alive, and does not precede a server.
 const MAX_STARTUP_SLEEP: Millis = Millis::from_secs(300);
 
@@ -82,6 +85,12 @@ pub(crate) fn fill(
         if is_omitted("startup") && sleep <= MAX_STARTUP_SLEEP && !workload.is_batch() {
             application.startup = application.startup + sleep;
         }
+        application.known = KnownFields {
+            startup: !is_omitted("startup")
+                || application.startup != Application::default().startup,
+            shutdown: !is_omitted("shutdown"),
+            quorum: !is_omitted("quorum") || has_image(&main, &QUORUM_IMAGES),
+        };
         if is_omitted("runtime") && workload.is_batch() {
             application.runtime = sleep;
         }
@@ -169,14 +178,29 @@ fn listening_ports(
         }
     }
 
+    let targeted = targeted_ports(manifests, workload);
+    let mentioned = mentioned_ports(settings);
+    ports.extend(probed.intersection(&targeted));
+    ports.extend(
+        probed
+            .union(&targeted)
+            .filter(|port| mentioned.contains(port)),
+    );
+    ports
+}
+
+fn targeted_ports(manifests: &Manifests, workload: &Workload) -> BTreeSet<u16> {
     let services = manifests.services_of(workload);
-    let service_ports = services
+    services
         .iter()
-        .flat_map(|service| items(&service["spec"]["ports"]));
-    let targeted: BTreeSet<u16> = service_ports
+        .flat_map(|service| items(&service["spec"]["ports"]))
         .filter_map(|port| workload.resolve_port(&port["targetPort"]))
-        .collect();
-    let mentioned: BTreeSet<u16> = settings
+        .collect()
+}
+
+/// Returns the numbers in the settings that can be ports of the pod itself.
+fn mentioned_ports(settings: &[Setting]) -> BTreeSet<u16> {
+    settings
         .iter()
         .filter(|setting| !dependencies::is_remote_url(setting.value))
         .flat_map(|setting| {
@@ -185,15 +209,28 @@ fn listening_ports(
                 .split(|character: char| !character.is_ascii_alphanumeric())
         })
         .filter_map(|word| word.parse().ok())
-        .collect();
+        .collect()
+}
 
-    ports.extend(probed.intersection(&targeted));
-    ports.extend(
-        probed
-            .union(&targeted)
-            .filter(|port| mentioned.contains(port)),
-    );
-    ports
+impl Manifests {
+    /// Returns the ports on which a workload may listen, the most likely first.
+    pub fn candidate_ports(&self, workload: &Workload) -> Vec<u16> {
+        let mut ports = Vec::from_iter(targeted_ports(self, workload));
+        for container in workload.containers() {
+            let probed = container
+                .probe_ports()
+                .into_iter()
+                .filter_map(|probe| container.resolve_port(probe.port));
+            ports.extend(container.ports().chain(probed));
+        }
+        let mentioned = mentioned_ports(&config::settings(self, workload));
+        ports.extend(
+            mentioned
+                .into_iter()
+                .filter(|port| *port >= LOWEST_MENTIONED_PORT),
+        );
+        ports
+    }
 }
 
 /// Adds the undeclared ports on which several probes of a container agree. Health ports often are not declared.

@@ -18,6 +18,7 @@ use trireme_model::kinds::Kinds;
 use trireme_model::meta;
 use trireme_rules::defaults;
 
+use crate::Rule;
 use crate::error::{InputError, Problem};
 use crate::finding::{Finding, StaticFindings, describe};
 use crate::json::{entries, text};
@@ -26,12 +27,13 @@ pub(crate) use container::Container;
 pub use container::{hook_time, sleep_time};
 pub(crate) use relations::Webhook;
 pub use relations::{INJECT_LABEL, MESH_NAMESPACE, WEBHOOK_KINDS};
-pub(crate) use routes::{Backend, Rule};
+pub(crate) use routes::{Backend, RouteRule};
 pub use routes::{EntryPoint, GATEWAY_SERVICE};
 pub(crate) use source::ISTIO_GATEWAY;
 pub use source::{SIMULATED_KINDS, Source};
 pub(crate) use storage::stand_in_claim;
 pub use storage::{VolumeTopology, is_shared_claim};
+pub(crate) use workload::Toleration;
 use workload::{BATCH_KINDS, WORKLOAD_KINDS};
 pub use workload::{Workload, pod_spec_pointer};
 
@@ -209,6 +211,7 @@ impl Manifests {
                 meta::api_version(object)
             );
             self.findings.mistake(
+                Rule::RemovedApi,
                 object,
                 "apiVersion",
                 &explanation,

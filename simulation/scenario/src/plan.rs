@@ -43,6 +43,14 @@ pub struct PlannedFault {
 }
 
 impl Scenario {
+    /// Returns the number of faults in the plan of a seed.
+    pub fn fault_count(&self) -> usize {
+        self.faults
+            .iter()
+            .map(|fault| fault.occurrences() as usize)
+            .sum()
+    }
+
     /// Returns the faults of a seed in time order. Random faults start in the first two thirds of the run.
     pub fn plan(&self, manifests: &Manifests, seed: u64) -> Vec<PlannedFault> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);

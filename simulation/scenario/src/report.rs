@@ -1,24 +1,27 @@
 //! The result of a command. It serializes to JSON; its modules render the other formats.
 
+mod group;
 mod html;
 mod junit;
 mod sarif;
 mod text;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
 use crate::diagnosis::unchecked_findings;
-use crate::timeline::total_requests;
-use crate::verdict::Outages;
 use crate::{
-    Finding, Lane, Manifests, Millis, Outcome, PlannedFault, Profile, Scenario, Second,
-    Suppression, Timeline, Verdict, evaluate,
+    Finding, Manifests, Outcome, Profile, Run, Scenario, Severity, Suppression, Verdict, evaluate,
 };
+pub use text::Detail;
 
+/// The report keeps the timelines of this many findings. The others have only their replay flags.
+const MAX_TIMELINES: usize = 10;
 /// The reason of a new entry in a baseline file.
 const BASELINE_REASON: &str = "in the baseline";
+const OLD_BASELINE_NOTE: &str = "The baseline has entries without sizes, which also accept a worse outage. Run --update-baseline to add them.";
 /// Describes the model of an application about which the scenario says nothing.
 const MODEL_NOTE: &str = "Unless the scenario says otherwise, an application starts in 1s, responds in 5ms and stops listening at SIGTERM.";
 
@@ -34,6 +37,8 @@ pub struct Report {
     pub profile: Profile,
     /// True if an assumption that is not suppressed fails the run.
     pub strict: bool,
+    /// The lowest severity of the findings that fail the run.
+    pub fail_on: Severity,
     /// The parts of the input that were skipped or assumed, on which the verdicts depend.
     pub assumptions: Vec<Finding>,
     /// The number of simulated seeds.
@@ -42,7 +47,7 @@ pub struct Report {
     pub failed_seeds: Vec<u64>,
     /// The results of each expectation, in the scenario's order.
     pub expectations: Vec<Summary>,
-    /// The fields that explain the failures.
+    /// The fields that explain the failures, the most severe first.
     pub findings: Vec<Finding>,
     /// The run that the report shows: the first failing seed after shrinking, or else the first seed.
     pub simulated: Run,
@@ -54,6 +59,9 @@ pub struct Report {
     pub aborted: Option<String>,
     /// Notes on how the runs depart from the input. They include the explanation of each assumption.
     pub notes: Vec<String>,
+    /// The runs that show the most important findings, by their replay flags.
+    #[serde(skip)]
+    pub evidence: BTreeMap<String, Run>,
 }
 
 /// The results of one expectation.
@@ -81,6 +89,8 @@ pub struct Summary {
 pub enum Status {
     /// The expectation failed.
     Fail,
+    /// The expectation failed, but its findings are less severe than `--fail-on`.
+    Warn,
     /// The expectation failed, but all of its findings are suppressed.
     Known,
     /// The expectation held.
@@ -88,116 +98,30 @@ pub enum Status {
 }
 
 impl Status {
-    fn of(outcome: &Outcome) -> Status {
-        match (outcome.verdict.passed, outcome.is_new_failure()) {
-            (true, _) => Status::Pass,
-            (false, true) => Status::Fail,
-            (false, false) => Status::Known,
-        }
+    /// Returns the status of an expectation whose failure has these causes.
+    pub(crate) fn of(findings: &[Finding], fail_on: Severity) -> Status {
+        let status_of = |finding: &Finding| match finding.suppressed {
+            Some(_) => Status::Known,
+            None if finding.fails(fail_on) => Status::Fail,
+            None => Status::Warn,
+        };
+        findings.iter().map(status_of).min().unwrap_or(Status::Pass)
     }
 
     fn label(self) -> &'static str {
         match self {
             Status::Fail => "FAIL",
+            Status::Warn => "WARN",
             Status::Known => "KNOWN",
             Status::Pass => "PASS",
         }
     }
 }
 
-/// One simulated or live run.
-#[derive(Debug, Default, Serialize)]
-pub struct Run {
-    /// The seed from which the faults were planned.
-    pub seed: u64,
-    /// The injected faults.
-    pub faults: Vec<PlannedFault>,
-    /// The result of each Service under load.
-    pub services: BTreeMap<String, ServiceResult>,
-    /// The recorded events and measurements.
-    pub timeline: Timeline,
-}
-
-/// The availability of one Service over a whole run.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ServiceResult {
-    /// The share of requests that succeeded.
-    pub success_percent: f64,
-    /// The length of the longest outage, or zero if there was none.
-    pub recovery_ms: u64,
-    /// False if the run ended during an outage.
-    pub recovered: bool,
-}
-
 /// A run with its heading in the report.
 struct TitledRun<'a> {
     title: String,
     run: &'a Run,
-}
-
-impl ServiceResult {
-    fn new(seconds: &[Second], service: &str) -> ServiceResult {
-        let outages = Outages::of(seconds, service);
-        let requests = total_requests(seconds, service);
-        ServiceResult {
-            success_percent: requests.success_percent().unwrap_or(0.0),
-            recovery_ms: outages.longest.0,
-            recovered: !outages.is_ongoing,
-        }
-    }
-}
-
-impl Run {
-    /// Creates a run from its timeline, and computes the result of each Service.
-    pub fn new(seed: u64, faults: Vec<PlannedFault>, timeline: Timeline) -> Run {
-        let seconds = &timeline.seconds;
-        let service_ids: BTreeSet<&String> = seconds
-            .iter()
-            .flat_map(|second| second.requests.keys())
-            .collect();
-        let services = service_ids
-            .into_iter()
-            .map(|id| (id.clone(), ServiceResult::new(seconds, id)))
-            .collect();
-
-        Run {
-            seed,
-            faults,
-            services,
-            timeline,
-        }
-    }
-
-    /// Joins the runs of one seed, so that a report can show them one after the other.
-    pub fn concatenate(seed: u64, runs: Vec<Run>) -> Run {
-        let mut runs = runs.into_iter();
-        let Run {
-            mut faults,
-            mut timeline,
-            ..
-        } = runs.next().unwrap_or_default();
-        for run in runs {
-            let offset = Millis::from_secs(timeline.seconds.len() as u64);
-            faults.extend(run.faults.into_iter().map(|fault| PlannedFault {
-                at: fault.at + offset,
-                ..fault
-            }));
-            for event in run.timeline.events {
-                let repeats_leader = event.lane == Lane::Leadership
-                    && timeline
-                        .events_in(event.lane)
-                        .last()
-                        .is_some_and(|last| last.text == event.text);
-                if !repeats_leader {
-                    timeline.add_event(event.lane, event.at + offset, event.length, event.text);
-                }
-            }
-            timeline.seconds.extend(run.timeline.seconds);
-            timeline.impacts.extend(run.timeline.impacts);
-        }
-        Run::new(seed, faults, timeline)
-    }
 }
 
 impl Summary {
@@ -237,18 +161,24 @@ impl Report {
                 first_failure.get_or_insert(run_index);
             }
 
+            let replay = run.replay_flags(scenario.fault_count());
             for (index, outcome) in outcomes.into_iter().enumerate() {
-                let Some(outcome) = outcome else { continue };
+                let Some(mut outcome) = outcome else { continue };
+                for finding in &mut outcome.findings {
+                    finding.replay = Some(replay.clone());
+                }
                 if !outcome.verdict.passed {
                     failed_expectations.insert(index);
                 }
                 self.add_outcome(scenario, index, outcome);
             }
+            self.keep_evidence(&replay, run);
+
             for mut finding in unchecked_findings(manifests, scenario, run) {
                 finding
                     .explanation
                     .insert_str(0, "No expectation covers this: ");
-                finding.add_if_new(&mut self.assumptions);
+                finding.merge_into(&mut self.assumptions);
             }
         }
 
@@ -272,25 +202,64 @@ impl Report {
         }
 
         let summary = &mut self.expectations[index];
-        summary.status = summary.status.min(Status::of(&outcome));
+        summary.status = summary.status.min(outcome.status);
         if expectation.is_worse(&outcome.verdict, &summary.simulated) {
             summary.simulated = outcome.verdict;
         }
         for finding in outcome.findings {
-            finding.clone().add_if_new(&mut summary.findings);
-            finding.add_if_new(&mut self.findings);
+            finding.clone().merge_into(&mut summary.findings);
+            finding.merge_into(&mut self.findings);
         }
     }
 
-    /// Moves the findings of a shrunk run to the front.
-    pub fn put_first(&mut self, manifests: &Manifests, scenario: &Scenario, run: &Run) {
-        let others = std::mem::take(&mut self.findings);
+    /// Makes a shrunk run the evidence of its findings, and moves those to the front.
+    pub fn add_shrunk(&mut self, manifests: &Manifests, scenario: &Scenario, run: &Run) {
+        let replay = run.replay_flags(scenario.fault_count());
         let outcomes = evaluate(manifests, scenario, run, None)
             .into_iter()
             .flatten();
-        for finding in outcomes.flat_map(|outcome| outcome.findings).chain(others) {
-            finding.add_if_new(&mut self.findings);
+        let mut shrunk = Vec::new();
+        for mut finding in outcomes.flat_map(|outcome| outcome.findings) {
+            finding.replay = Some(replay.clone());
+            finding.merge_into(&mut shrunk);
         }
+
+        // A finding that was worse with all faults keeps the run that shows its size.
+        for finding in std::mem::replace(&mut self.findings, shrunk) {
+            finding.merge_into(&mut self.findings);
+        }
+        self.keep_evidence(&replay, run);
+    }
+
+    fn sort_findings(&mut self) {
+        self.findings
+            .sort_by_key(|finding| (finding.suppressed.is_some(), Reverse(finding.severity)));
+    }
+
+    /// Sorts the findings, and keeps a run while it is the evidence of one of the first.
+    fn keep_evidence(&mut self, replay: &str, run: &Run) {
+        self.sort_findings();
+
+        let needed: BTreeSet<String> = self
+            .evidence_replays()
+            .into_iter()
+            .map(String::from)
+            .collect();
+        self.evidence.retain(|replay, _| needed.contains(replay));
+        if needed.contains(replay) {
+            self.evidence.insert(replay.into(), run.clone());
+        }
+    }
+
+    /// Returns the replay flags of the runs that the report should show, in the order of their findings.
+    fn evidence_replays(&self) -> Vec<&str> {
+        let mut seen = BTreeSet::new();
+        self.findings
+            .iter()
+            .filter_map(|finding| finding.replay.as_deref())
+            .filter(|replay| seen.insert(*replay))
+            .take(MAX_TIMELINES)
+            .collect()
     }
 
     /// Adds the live run, which then decides whether the report passes. `aborted` is the reason why it ended early.
@@ -309,11 +278,11 @@ impl Report {
         {
             let Some(outcome) = outcome else { continue };
             self.passed &= !outcome.is_new_failure();
-            summary.status = Status::of(&outcome);
+            summary.status = outcome.status;
             summary.live = Some(outcome.verdict);
             for finding in outcome.findings {
-                finding.clone().add_if_new(&mut summary.findings);
-                finding.add_if_new(&mut self.findings);
+                finding.clone().merge_into(&mut summary.findings);
+                finding.merge_into(&mut self.findings);
             }
         }
         self.live = Some(run);
@@ -323,27 +292,27 @@ impl Report {
     /// Adds the assumptions and the locations, after all runs.
     pub fn finish(&mut self, manifests: &Manifests, scenario: &Scenario) {
         self.profile = scenario.profile;
+        self.fail_on = scenario.mode.fail_on;
         for entry in manifests
             .findings
             .0
             .iter()
             .filter(|entry| !entry.is_mistake)
         {
-            entry.finding.clone().add_if_new(&mut self.assumptions);
+            entry.finding.clone().merge_into(&mut self.assumptions);
         }
         self.assumptions.retain(|assumption| {
             !self
                 .findings
                 .iter()
-                .any(|finding| finding.has_same_identity(assumption))
+                .any(|finding| finding.has_same_field(assumption))
         });
         for assumption in &mut self.assumptions {
             assumption.apply(&scenario.suppressions);
         }
         self.passed &= self.strict_failures() == 0;
 
-        self.findings
-            .sort_by_key(|finding| finding.suppressed.is_some());
+        self.sort_findings();
         manifests.locate(self.findings.iter_mut().chain(&mut self.assumptions));
 
         let explanations: BTreeSet<&String> = self
@@ -352,6 +321,13 @@ impl Report {
             .map(|assumption| &assumption.explanation)
             .collect();
         self.notes.extend(explanations.into_iter().cloned());
+        if scenario
+            .suppressions
+            .iter()
+            .any(|entry| entry.is_generated && entry.rule.is_none())
+        {
+            self.notes.push(OLD_BASELINE_NOTE.into());
+        }
         for suppression in &scenario.suppressions {
             if !self
                 .findings
@@ -370,14 +346,12 @@ impl Report {
     /// Returns the entries of a baseline that accepts this report. Those of the `previous` one keep their reasons.
     pub fn baseline(&self, previous: &[Suppression]) -> BTreeSet<Suppression> {
         let assumptions = self.assumptions.iter().filter(|_| self.strict);
-        let entry = |finding: &Finding| match previous.iter().find(|entry| entry.matches(finding)) {
-            Some(entry) => entry.clone(),
-            None => Suppression {
-                object: finding.object.clone(),
-                field: finding.field.clone(),
-                reference: finding.reference.clone(),
-                reason: BASELINE_REASON.into(),
-            },
+        let entry = |finding: &Finding| {
+            let earlier = previous.iter().find(|entry| entry.matches(finding));
+            Suppression::of(
+                finding,
+                earlier.map_or(BASELINE_REASON, |entry| &entry.reason),
+            )
         };
         self.findings
             .iter()
@@ -403,21 +377,6 @@ impl Report {
 
     fn strict_failures(&self) -> usize {
         self.open_assumptions().filter(|_| self.strict).count()
-    }
-
-    /// Returns the assumptions that are not suppressed, grouped by their explanation.
-    fn assumption_groups(&self) -> Vec<Vec<&Finding>> {
-        let mut groups: Vec<Vec<&Finding>> = Vec::new();
-        for assumption in self.open_assumptions() {
-            match groups
-                .iter_mut()
-                .find(|group| group[0].explanation == assumption.explanation)
-            {
-                Some(group) => group.push(assumption),
-                None => groups.push(vec![assumption]),
-            }
-        }
-        groups
     }
 
     /// Returns the notes that repeat no assumption.
@@ -449,6 +408,19 @@ impl Report {
             runs.push(TitledRun { title, run });
         }
         runs
+    }
+
+    /// Returns the runs that show the findings, in the order of those.
+    fn evidence_runs(&self) -> Vec<TitledRun<'_>> {
+        let titled = |replay: &str| {
+            let run = self.evidence.get(replay)?;
+            let title = format!("Run with {replay}");
+            Some(TitledRun { title, run })
+        };
+        self.evidence_replays()
+            .into_iter()
+            .filter_map(titled)
+            .collect()
     }
 
     /// Returns the failures that belong to no expectation.

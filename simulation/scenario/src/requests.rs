@@ -9,6 +9,8 @@ use crate::Millis;
 
 /// The key in [`Requests::statuses`] of the requests that got no response.
 const NO_RESPONSE: u16 = 0;
+/// A second with a lower success rate is part of an outage.
+const OUTAGE_THRESHOLD_PERCENT: f64 = 95.0;
 /// The number of significant digits of a latency bucket.
 const LATENCY_DIGITS: u32 = 3;
 
@@ -42,6 +44,12 @@ impl Requests {
             .latency_ms
             .entry(latency_bucket_ms(latency))
             .or_default() += 1;
+    }
+
+    /// Returns true if so many requests of one second failed that it is part of an outage.
+    pub fn is_outage(&self) -> bool {
+        self.success_percent()
+            .is_some_and(|percent| percent < OUTAGE_THRESHOLD_PERCENT)
     }
 
     /// Adds the counts and latencies of other requests, but not their statuses.

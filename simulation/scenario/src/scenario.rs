@@ -4,7 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Bytes, Check, Expectation, Fault, Millis, NodeGroup, Percent, Profile, Suppression};
+use crate::manifests::Toleration;
+use crate::{
+    Bytes, Check, Expectation, Fault, Manifests, Millis, NodeGroup, Percent, Profile, Severity,
+    Suppression,
+};
 
 /// The load on an application, the faults to inject, and the expectations that must hold meanwhile.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -41,6 +45,10 @@ pub struct Mode {
     pub steady_time: Option<Millis>,
     /// If set, a simulation skips the time in which nothing changes and all requests succeed within this latency.
     pub idle_latency: Option<Millis>,
+    /// True if the scenario states its own expectations. Whatever fails one of those is an error.
+    pub has_own_expectations: bool,
+    /// The lowest severity of the findings that fail a run.
+    pub fail_on: Severity,
 }
 
 /// The part of an application that its HTTP and gRPC probes pass through.
@@ -99,6 +107,16 @@ pub struct Application {
     pub single_writer: bool,
     /// The time for which the pod of a Job runs.
     pub runtime: Millis,
+    #[serde(skip)]
+    pub(crate) known: KnownFields,
+}
+
+/// The fields of an [`Application`] that the scenario or the manifests show. The others are assumptions.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct KnownFields {
+    pub(crate) startup: bool,
+    pub(crate) shutdown: bool,
+    pub(crate) quorum: bool,
 }
 
 /// A load generator: a pod that sends requests to one Service at a fixed rate.
@@ -138,6 +156,7 @@ impl Default for Application {
             quorum: 0,
             single_writer: false,
             runtime: Millis::ZERO,
+            known: KnownFields::default(),
         }
     }
 }
@@ -166,6 +185,19 @@ impl Scenario {
         self.expectations
             .iter()
             .any(|expectation| expectation.check == Some(check))
+    }
+
+    /// Returns the time from the loss of a node until the last of its pods is evicted, if it ever is.
+    pub fn longest_eviction_time(&self, manifests: &Manifests) -> Millis {
+        let tolerations =
+            manifests
+                .workloads()
+                .map(|workload| match workload.lost_node_toleration() {
+                    Toleration::Default => self.profile.default_toleration(),
+                    Toleration::For(time) => time,
+                    Toleration::Forever => Millis::ZERO,
+                });
+        self.profile.node_grace_period() + tolerations.max().unwrap_or_default()
     }
 
     /// Returns the model of a workload, or the default model if the scenario does not describe the workload.

@@ -62,6 +62,10 @@ pub enum SymptomKind {
     Preempted,
     /// A pod rejected a request because it had no quorum.
     NoQuorum,
+    /// A member stopped while too few others were listening.
+    QuorumLost,
+    /// Requests to the Service or entry point failed for as long as the lost nodes stayed away.
+    NeedsLostNode,
     /// The NetworkPolicies of the workload dropped an incoming connection.
     IngressDenied(Connection),
     /// The NetworkPolicies of the workload dropped an outgoing connection.

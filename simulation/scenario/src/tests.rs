@@ -307,3 +307,47 @@ fn a_field_has_the_same_line_in_every_encoding() {
         );
     }
 }
+
+#[test]
+fn the_manual_describes_each_rule_under_its_severity() {
+    let manual = include_str!("../../../docs/testing/simulation-rules.md");
+    for rule in Rule::ALL {
+        let (before, _) = manual
+            .split_once(&format!("**`{rule}`**: "))
+            .unwrap_or_else(|| panic!("{rule}"));
+        let heading = before.rsplit("## ").next().unwrap().to_lowercase();
+        assert!(heading.starts_with(&rule.severity().to_string()), "{rule}");
+    }
+    assert_eq!(manual.matches("`**: ").count(), Rule::ALL.len());
+}
+
+#[test]
+fn equal_warnings_are_one_group_and_errors_come_first() {
+    let finding = |rule, name: &str| {
+        let object = serde_json::json!({"kind": "Deployment", "metadata": {"name": name}});
+        Finding::new(rule, &object, "spec", "An explanation.", "A suggestion.")
+    };
+    let (scenario, manifests) = load("{}").unwrap();
+    let mut report = Report::default();
+    report
+        .findings
+        .extend((0..12).map(|number| finding(Rule::SingleReplica, &format!("app-{number}"))));
+    report.findings.push(finding(Rule::NoReplicas, "web"));
+    report.finish(&manifests, &scenario);
+
+    let text = report.text(Detail::Brief);
+    assert!(text.starts_with("error [no-replicas]"), "{text}");
+    assert!(text.contains("12 Deployments have one replica"), "{text}");
+    assert!(
+        text.lines()
+            .last()
+            .unwrap()
+            .contains("1 error(s), 12 warning(s)"),
+        "{text}"
+    );
+    assert_eq!(text.matches("An explanation.").count(), 2);
+    assert_eq!(
+        report.text(Detail::Full).matches("An explanation.").count(),
+        13
+    );
+}

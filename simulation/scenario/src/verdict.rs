@@ -8,8 +8,6 @@ use crate::{Expectation, Millis, Percent, Requests, Second};
 
 /// A guard's success rate or latency must hold in every window of this many seconds.
 const GUARD_WINDOW_S: usize = 10;
-/// A second with a lower success rate is part of an outage.
-const OUTAGE_THRESHOLD_PERCENT: f64 = 95.0;
 /// An outage ends after this many consecutive seconds that reach the threshold.
 const RECOVERED_AFTER_S: usize = 5;
 
@@ -46,9 +44,7 @@ impl Outages {
     pub(crate) fn of(seconds: &[Second], service: &str) -> Outages {
         let is_failing = |second: &Second| {
             let requests = second.requests.get(service);
-            requests
-                .and_then(Requests::success_percent)
-                .is_some_and(|percent| percent < OUTAGE_THRESHOLD_PERCENT)
+            requests.is_some_and(Requests::is_outage)
         };
         let failing: Vec<usize> = (0..seconds.len())
             .filter(|&index| is_failing(&seconds[index]))

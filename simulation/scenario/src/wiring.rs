@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use crate::finding::StaticFindings;
 use crate::json::{items, text};
-use crate::{InputError, Manifests, Scenario, inference};
+use crate::{InputError, Manifests, Rule, Scenario, inference};
 
 /// The inputs and the output of the checks.
 struct Checker<'a> {
@@ -91,6 +91,7 @@ pub(crate) fn add_stand_ins(
                     format!("The {kind} {name} is not in the input. Without it, no pod runs.");
                 findings
                     .mistake(
+                        Rule::MissingObject,
                         workload.object,
                         &workload.pod_field(field),
                         &explanation,

@@ -98,6 +98,9 @@ pub async fn serve(sandbox: Rc<Sandbox>, cgroup: Rc<Cgroup>, terminate: Cancella
     }
 
     drop(listener);
+    if !server.has_quorum() {
+        sandbox.report(SymptomKind::QuorumLost, "");
+    }
     closing.cancel();
     connections.join_all().await;
 }

@@ -6,7 +6,6 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use serde_json::json;
 use trireme_scenario::{Manifests, Scenario, Source};
-use trireme_simulation_flags::Output;
 
 use crate::scenarios::job::{Job, Suite};
 use crate::scenarios::{child, output, seeds};
@@ -74,7 +73,7 @@ pub fn run(
             html: file,
             ..Default::default()
         },
-        Output::Text,
+        output::Format::Text(trireme_scenario::Detail::Brief),
     )?;
     Ok(report.passed)
 }

@@ -4,7 +4,7 @@ use std::io::{ErrorKind, IsTerminal, Write};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use trireme_scenario::Report;
+use trireme_scenario::{Detail, Report};
 use trireme_simulation_flags::{Common, Output};
 
 /// Moves the cursor to the start of the line, and erases the line.
@@ -75,11 +75,31 @@ pub fn check_path(flag: &str, file: &Path) -> Result<()> {
     Ok(())
 }
 
+/// The format of a report on standard output.
+#[derive(Clone, Copy)]
+pub enum Format {
+    /// Text for a terminal.
+    Text(Detail),
+    /// One line of JSON.
+    Json,
+}
+
+impl Format {
+    /// Returns the format that the flags select.
+    pub fn from_flags(flags: &Common) -> Format {
+        match flags.output {
+            Output::Json => Format::Json,
+            Output::Text if flags.verbose => Format::Text(Detail::Full),
+            Output::Text => Format::Text(Detail::Brief),
+        }
+    }
+}
+
 /// Prints a report to standard output, and writes its files.
-pub fn publish(report: &Report, files: &ReportFiles, format: Output) -> Result<()> {
+pub fn publish(report: &Report, files: &ReportFiles, format: Format) -> Result<()> {
     let text = match format {
-        Output::Text => report.to_string(),
-        Output::Json => serde_json::to_string(report)? + "\n",
+        Format::Text(detail) => report.text(detail),
+        Format::Json => serde_json::to_string(report)? + "\n",
     };
     // The files are written even if printing fails.
     let printed = std::io::stdout().write_all(text.as_bytes());

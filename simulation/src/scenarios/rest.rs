@@ -1,13 +1,14 @@
-//! A read-only client of a live cluster's REST API. Unlike the gRPC API, it also exists in Kubernetes, and serves logs.
+//! A client of a live cluster's REST API. Unlike the gRPC API, it also exists in Kubernetes, and serves logs.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use http::{Request, Response};
-use http_body_util::Empty;
+use http::{Method, Request, Response};
+use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
+use serde_json::Value;
 use trireme_client::kubeconfig::{self, ClusterAccess, Kubeconfig};
 use trireme_rest::{handshake_http1, http1_tls, read_body};
 use trireme_simulation_flags::Common;
@@ -54,18 +55,51 @@ impl RestClient {
 
     /// Sends a GET request, and returns the response with its complete body.
     pub async fn get(&self, path: &str) -> Result<Response<Bytes>> {
-        let result = match tokio::time::timeout(REQUEST_TIMEOUT, self.read_response(path)).await {
+        self.exchange(Method::GET, path, &Value::Null).await
+    }
+
+    /// Sends a request with a JSON body, or without one for `Null`. Returns the object in a successful response.
+    pub async fn call(&self, method: Method, path: &str, body: &Value) -> Result<Value> {
+        let response = self.exchange(method, path, body).await?;
+        let status = response.status();
+        let object: Value = serde_json::from_slice(response.body()).unwrap_or_default();
+        ensure!(
+            status.is_success(),
+            "{}",
+            object["message"].as_str().unwrap_or(status.as_str())
+        );
+        Ok(object)
+    }
+
+    /// Sends a GET request without a timeout, and returns the response as soon as its headers have arrived.
+    pub async fn get_streaming(&self, path: &str) -> Result<Response<Incoming>> {
+        self.send(Method::GET, path, &Value::Null).await
+    }
+
+    async fn exchange(&self, method: Method, path: &str, body: &Value) -> Result<Response<Bytes>> {
+        let exchange = async {
+            let (head, body) = self.send(method, path, body).await?.into_parts();
+            let body = read_body(body, MAX_RESPONSE_BYTES).await?;
+            anyhow::Ok(Response::from_parts(head, body))
+        };
+        let result = match tokio::time::timeout(REQUEST_TIMEOUT, exchange).await {
             Ok(result) => result,
             Err(elapsed) => Err(elapsed.into()),
         };
         result.with_context(|| format!("failed to read {path} from {}", self.access.address()))
     }
 
-    /// Sends a GET request without a timeout, and returns the response as soon as its headers have arrived.
-    pub async fn get_streaming(&self, path: &str) -> Result<Response<Incoming>> {
-        let mut request = Request::get(path)
-            .header("host", self.access.address())
-            .body(Empty::new())?;
+    async fn send(&self, method: Method, path: &str, body: &Value) -> Result<Response<Incoming>> {
+        let builder = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", self.access.address());
+        let mut request = match body {
+            Value::Null => builder.body(Full::default())?,
+            _ => builder
+                .header("content-type", "application/json")
+                .body(body.to_string().into())?,
+        };
         let credentials = self.access.credentials().headers().await?;
         request.headers_mut().extend((*credentials).clone());
 
@@ -73,13 +107,7 @@ impl RestClient {
         Ok(sender.send_request(request).await?)
     }
 
-    async fn read_response(&self, path: &str) -> Result<Response<Bytes>> {
-        let (head, body) = self.get_streaming(path).await?.into_parts();
-        let body = read_body(body, MAX_RESPONSE_BYTES).await?;
-        Ok(Response::from_parts(head, body))
-    }
-
-    async fn connect(&self) -> Result<SendRequest<Empty<Bytes>>> {
+    async fn connect(&self) -> Result<SendRequest<Full<Bytes>>> {
         let config = self.access.config(FIELD_MANAGER);
         let tls = http1_tls(&config.tls);
         let name = self.access.server_name().clone();

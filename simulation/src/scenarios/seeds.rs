@@ -35,14 +35,14 @@ pub fn sweep_and_shrink(
     let fault_count = report.simulated.faults.len();
     let smallest = shrink::shrink(job, std::mem::take(&mut report.simulated))?;
 
-    report.put_first(&job.manifests, &job.scenario, &smallest);
+    report.add_shrunk(&job.manifests, &job.scenario, &smallest);
     show_run(&mut report, smallest, fault_count);
     Ok(report)
 }
 
 /// Simulates the seeds, with all faults or with those whose numbers are in `only_faults`.
 pub fn sweep(job: &Job, seeds: Range<u64>, only_faults: Option<&[usize]>) -> Result<Report> {
-    let fault_count = job.scenario.plan(&job.manifests, seeds.start).len();
+    let fault_count = job.scenario.fault_count();
     for number in only_faults.unwrap_or_default() {
         ensure!(
             (1..=fault_count).contains(number),
@@ -144,25 +144,8 @@ fn plan_seed(job: &Job, seed: u64, only_faults: Option<&[usize]>) -> SeedPlan {
 
 /// Makes `run` the run that the report shows. `fault_count` is the number of faults in the complete plan.
 fn show_run(report: &mut Report, run: Run, fault_count: usize) {
-    report.replay = replay_flags(&run, fault_count);
+    report.replay = run.replay_flags(fault_count);
     report.simulated = run;
-}
-
-fn replay_flags(run: &Run, fault_count: usize) -> String {
-    let seed = run.seed;
-    if run.faults.len() == fault_count {
-        return format!("--seed {seed}");
-    }
-    if run.faults.is_empty() {
-        return format!("--seed {seed} --only-faults");
-    }
-
-    let numbers: Vec<String> = run
-        .faults
-        .iter()
-        .map(|fault| fault.number.to_string())
-        .collect();
-    format!("--seed {seed} --only-faults {}", numbers.join(","))
 }
 
 fn show_sweep_progress(report: &Report, seed_count: u64, started: Instant) {

@@ -174,3 +174,128 @@ fn a_baseline_entry_follows_its_container() {
     );
     workspace.simulate("--baseline known.yaml", 0);
 }
+
+fn single_replica() -> String {
+    APPLICATION.replace("replicas: 2", "replicas: 1")
+}
+
+const INGRESS: &str =
+    "---\n{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: web},
+  spec: {defaultBackend: {service: {name: web, port: {number: 80}}}}}\n";
+
+/// Every subset of the changes is applied to an application whose single replica is in the baseline.
+#[test]
+fn a_baseline_accepts_harmless_changes_and_nothing_that_is_worse() {
+    let harmless = [
+        ("image: web", "image: web:2"),
+        (
+            "metadata: {name: web}\n",
+            "metadata: {name: web, labels: {a: b}}\n",
+        ),
+    ];
+    let harmful = [
+        ("replicas: 1", "replicas: 0"),
+        (
+            "periodSeconds: 2",
+            "periodSeconds: 2, initialDelaySeconds: 40",
+        ),
+        (
+            "      containers:",
+            "      tolerations: [{operator: Exists, effect: NoExecute}]\n      containers:",
+        ),
+        (
+            "ports: [{port: 80}]}}\n",
+            &format!("ports: [{{port: 80}}]}}}}\n{INGRESS}"),
+        ),
+    ];
+    let workspace = Workspace::new(&single_replica(), "nodes: [{zone: a, count: 2}]");
+    workspace.simulate("--baseline known.yaml --update-baseline", 0);
+
+    let changes = [&harmless[..], &harmful].concat();
+    for subset in (1..1_u32 << changes.len()).filter(|subset| subset.count_ones() <= 2) {
+        let chosen = changes
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| subset >> index & 1 == 1);
+        let manifests = chosen.fold(single_replica(), |text, (_, (old, new))| {
+            assert!(text.contains(old), "{old}");
+            text.replace(old, new)
+        });
+        workspace.write("app.yaml", &manifests);
+        let is_worse = subset >> harmless.len() != 0;
+        workspace.simulate("--baseline known.yaml", is_worse.into());
+    }
+}
+
+#[test]
+fn a_baseline_without_rules_accepts_one_replica_but_not_zero() {
+    let workspace = Workspace::new(&single_replica(), "nodes: [{zone: a, count: 2}]");
+    workspace.write(
+        "known.yaml",
+        "[{object: Deployment default/web, field: spec.replicas, reason: a demo}]",
+    );
+    workspace.simulate("--baseline known.yaml", 0);
+
+    workspace.write(
+        "app.yaml",
+        &APPLICATION.replace("replicas: 2", "replicas: 0"),
+    );
+    workspace.simulate("--baseline known.yaml", 1);
+
+    workspace.write("app.yaml", &single_replica());
+    workspace.simulate("--baseline known.yaml --update-baseline", 0);
+    let updated = workspace.read("known.yaml");
+    assert!(
+        updated.contains("a demo") && updated.contains("failingSeconds"),
+        "{updated}"
+    );
+}
+
+#[test]
+fn the_threshold_selects_the_severities_that_fail() {
+    let without_hook = single_replica().replace("lifecycle", "# lifecycle");
+    let workspace = Workspace::new(&without_hook, "nodes: [{zone: a, count: 2}]");
+    workspace.simulate("--fail-on warning", 1);
+    workspace.simulate("--fail-on error --junit junit.xml --sarif log.sarif", 0);
+
+    let log: Value = serde_json::from_str(&workspace.read("log.sarif")).unwrap();
+    let results = &log["runs"][0]["results"];
+    let level = |index: usize| [&results[index]["ruleId"], &results[index]["level"]];
+    assert_eq!(
+        [level(0), level(1)],
+        [["single-replica", "warning"], ["pre-stop", "note"]]
+    );
+    assert!(
+        workspace
+            .read("junit.xml")
+            .contains("<skipped message=\"warning: ")
+    );
+
+    workspace.write(
+        "scenario.yaml",
+        "expectations: [{workload: web, readyReplicas: 1}]",
+    );
+    workspace.simulate("--fail-on error", 1);
+}
+
+#[test]
+fn each_finding_replays_and_has_its_timeline() {
+    let unused_budget =
+        "---\n{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: unused},
+      spec: {maxUnavailable: 1, selector: {matchLabels: {app: unused}}}}";
+    let workspace = Workspace::new(
+        &(single_replica() + unused_budget),
+        "nodes: [{zone: a, count: 2}]",
+    );
+    let findings = workspace.simulate("--report page.html", 1)["findings"].take();
+    let page = workspace.read("page.html");
+    assert!(page.contains("succeeded, recovered in"));
+
+    assert_eq!(findings.as_array().unwrap().len(), 2);
+    for (index, finding) in findings.as_array().unwrap().iter().enumerate() {
+        let flags = finding["replay"].as_str().unwrap();
+        assert!(page.contains(&format!("Run with {flags}<")), "{flags}");
+        let replayed = workspace.simulate(flags.strip_prefix("--seed 0").unwrap(), 1);
+        assert_eq!(replayed["findings"][index]["evidence"], finding["evidence"]);
+    }
+}

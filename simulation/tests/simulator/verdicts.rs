@@ -284,4 +284,46 @@ fn a_rollout_must_keep_the_quorum_of_a_database() {
     let without_probe = members.replace("readinessProbe", "# readinessProbe");
     let report = Workspace::new(&without_probe, scenario).simulate("", 1);
     assert!(report["findings"].to_string().contains("readinessProbe"));
+
+    // A Service for peers gets no load.
+    let peers_only = without_probe.replace(
+        "ports: [{port",
+        "clusterIP: None, publishNotReadyAddresses: true, ports: [{port",
+    );
+    let report = Workspace::new(&peers_only, scenario).simulate("--fail-on error", 1);
+    assert_eq!(report["findings"][0]["rule"], "quorum-lost");
+}
+
+#[test]
+fn a_lost_node_stays_away_until_its_pods_are_replaced() {
+    let worst_recovery = |manifests: &str| {
+        let workspace = Workspace::new(
+            manifests,
+            "{profile: kubernetes, nodes: [{zone: a, count: 2}]}",
+        );
+        workspace.simulate("", 1)["expectations"][0]["simulated"].take()
+    };
+    let outage_ms = worst_recovery(&single_replica())["value"].as_f64().unwrap();
+    assert!((345e3..360e3).contains(&outage_ms), "{outage_ms}");
+
+    let stays = "      tolerations: [{operator: Exists}]\n      containers:";
+    let verdict = worst_recovery(&single_replica().replace("      containers:", stays));
+    assert_eq!(
+        verdict["observed"],
+        "did not recover until the node returned"
+    );
+}
+
+#[test]
+fn the_lasting_effects_of_a_hang_and_of_an_eviction_are_noticed() {
+    let cron_job = "{apiVersion: batch/v1, kind: CronJob, metadata: {name: sync}, spec: {schedule: '* * * * *', concurrencyPolicy: Forbid,
+      jobTemplate: {spec: {template: {spec: {restartPolicy: Never, containers: [{name: job, image: job}]}}}}}}";
+    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: cache}, spec: {containers: [{name: cache, image: cache}]}}";
+    for (object, rule) in [(cron_job, "job-hang"), (pod, "bare-pod")] {
+        let workspace = Workspace::new(
+            &format!("{APPLICATION}---\n{object}"),
+            "nodes: [{zone: a, count: 3}]",
+        );
+        assert_eq!(workspace.simulate("", 1)["findings"][0]["rule"], rule);
+    }
 }

@@ -4,6 +4,7 @@ use serde_json::Value;
 use trireme_model::meta;
 
 use super::evidence::Evidence;
+use crate::Rule;
 use crate::Workload;
 use crate::finding::Findings;
 use crate::json::{entries, items};
@@ -59,18 +60,13 @@ pub(super) fn explain_rejection(
         .find(is_exceeded)
     {
         return findings.add(
+            Rule::Admission,
             quota,
             "spec.hard",
             &explanation,
             "Leave room for the additional pods of a rollout and of a failover.",
         );
     }
-    findings.add(
-        workload.object,
-        &rejected_field(evidence, workload, cause),
-        &explanation,
-        "Make the pods meet that requirement.",
-    );
 
     for range in manifests.in_namespace("LimitRange", workload.namespace()) {
         for (index, limit) in items(&range["spec"]["limits"]).iter().enumerate() {
@@ -81,7 +77,8 @@ pub(super) fn explain_rejection(
                 if let Some((resource, _)) =
                     entries(&limit[field]).find(|(resource, _)| cause.contains(*resource))
                 {
-                    findings.add(
+                    return findings.add(
+                        Rule::Admission,
                         range,
                         &format!("spec.limits[{index}].{field}.{resource}"),
                         &explanation,
@@ -91,6 +88,13 @@ pub(super) fn explain_rejection(
             }
         }
     }
+    findings.add(
+        Rule::Admission,
+        workload.object,
+        &rejected_field(evidence, workload, cause),
+        &explanation,
+        "Make the pods meet that requirement.",
+    );
 }
 
 /// Returns the field of the pod template that a rejection is about.
@@ -126,6 +130,7 @@ fn rejected_field(evidence: &Evidence, workload: &Workload, cause: &str) -> Stri
 
 fn explain_webhook(workload: &Workload, webhook: &Webhook, findings: &mut Findings) {
     findings.add(
+        Rule::WebhookOutage,
         webhook.configuration,
         &format!("{}.failurePolicy", webhook.path),
         &format!("The webhook was unavailable, so requests for the pods of {} were rejected.", workload.id),

@@ -3,26 +3,46 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
+use trireme_model::meta;
 
 use super::evidence::{Evidence, second_of};
-use super::{Suspects, connectivity, explain_service, has_failures, maintenance, overload, pods};
+use super::{
+    Suspects, connectivity, explain_service, has_failures, maintenance, overload, pods, sizes,
+};
 use crate::finding::Findings;
 use crate::inference::may_drop_connections;
 use crate::json::text;
-use crate::{Check, FaultType, Finding, PlannedFault, Symptom, SymptomKind, Workload};
+use crate::verdict::Outages;
+use crate::{
+    Check, FaultType, Finding, PlannedFault, Rule, Severity, Symptom, SymptomKind, Workload,
+};
 
 pub(super) fn run(evidence: &Evidence, check: Check) -> Vec<Finding> {
     let mut findings = Findings::default();
     match check {
         Check::Wiring => findings.extend(evidence.manifests.findings.mistakes()),
         Check::ZeroDowntime => check_zero_downtime(evidence, &mut findings),
-        Check::Convergence => explain_unready(evidence, &SymptomKind::NotRecovered, &mut findings),
-        Check::Completion | Check::Stability => {}
+        Check::Convergence => {
+            findings.extend(explain_unready(evidence, &SymptomKind::NotRecovered));
+            check_lasting_outages(evidence, &mut findings);
+            check_bare_pods(evidence, &mut findings);
+        }
+        Check::Stability => check_blocked_schedules(evidence, &mut findings),
+        Check::Completion => {}
     }
     for (workload, symptom) in evidence.workload_symptoms() {
-        findings.extend(explain_symptom(evidence, check, &workload, symptom).into_vec());
+        let causes = explain_symptom(evidence, check, &workload, symptom);
+        match check {
+            Check::Completion => findings.extend(causes.map(into_error)),
+            _ => findings.extend(causes.into_vec()),
+        }
     }
     findings.into_vec()
+}
+
+/// Raises the severity of a finding whose effect never ends.
+fn into_error(finding: Finding) -> Finding {
+    finding.with_severity(Severity::Error)
 }
 
 /// Returns the findings for a symptom if it violates the check.
@@ -56,6 +76,9 @@ fn explain_symptom(
         (Check::Completion, SymptomKind::StuckDrain) => {
             maintenance::explain_stuck_drain(evidence, workload, message, findings)
         }
+        (Check::ZeroDowntime, SymptomKind::QuorumLost) => {
+            maintenance::explain_lost_quorum(evidence, workload, findings)
+        }
         (Check::Stability, SymptomKind::ProbeRestart(_) | SymptomKind::OomKilled(_)) => {
             overload::explain_kills(evidence, workload, findings)
         }
@@ -68,7 +91,8 @@ fn explain_symptom(
 }
 
 /// Explains why each workload with this symptom lacks ready pods.
-pub(super) fn explain_unready(evidence: &Evidence, kind: &SymptomKind, findings: &mut Findings) {
+pub(super) fn explain_unready(evidence: &Evidence, kind: &SymptomKind) -> Vec<Finding> {
+    let mut findings = Findings::default();
     for (workload, symptom) in evidence
         .workload_symptoms()
         .filter(|(_, symptom)| symptom.kind == *kind)
@@ -80,26 +104,101 @@ pub(super) fn explain_unready(evidence: &Evidence, kind: &SymptomKind, findings:
         }
         if causes.is_empty() {
             causes.add(
+                Rule::Unexplained,
                 workload.object,
                 "spec.template",
                 &symptom.message,
                 "Compare the pod template with that message.",
             );
         }
-        findings.extend(causes.into_vec());
+        findings.extend(causes.map(into_error));
+    }
+    findings.into_vec()
+}
+
+/// Explains each Service that still fails after an isolated fault, although its pods may be ready.
+fn check_lasting_outages(evidence: &Evidence, findings: &mut Findings) {
+    let (Some(steady), Some(last)) = (evidence.steady, evidence.timeline.seconds.last()) else {
+        return;
+    };
+    for service in last.requests.keys() {
+        let is_ongoing = Outages::of(&evidence.timeline.seconds, service).is_ongoing;
+        if is_ongoing && !has_failures(&steady.seconds, service) {
+            findings.extend(explain_failing_service(evidence, service));
+        }
     }
 }
 
-fn explain_pile_up(evidence: &Evidence, cron_job: &Workload, findings: &mut Findings) {
+fn explain_failing_service(evidence: &Evidence, service: &str) -> impl Iterator<Item = Finding> {
+    let mut causes = Findings::default();
+    explain_service(evidence, service, &mut causes);
+    sizes::attach(causes, sizes::of_outage(evidence, service))
+}
+
+/// Reports the long-running pods that nothing replaces after a drain or the loss of their node.
+fn check_bare_pods(evidence: &Evidence, findings: &mut Findings) {
+    let manifests = evidence.manifests;
+    // A snapshot omits the owners that are not simulated.
+    if manifests.snapshot_of.is_some()
+        || evidence
+            .faults
+            .iter()
+            .all(|fault| fault.nodes(manifests).is_empty())
+    {
+        return;
+    }
+    for pod in manifests.of_kind("Pod") {
+        let runs_to_completion =
+            matches!(text(&pod["spec"]["restartPolicy"]), "Never" | "OnFailure");
+        if !runs_to_completion && manifests.workload_of(pod).is_none() {
+            let explanation = format!(
+                "Nothing replaces {} after a drain or the loss of its node.",
+                meta::name(pod)
+            );
+            findings.add(
+                Rule::BarePod,
+                pod,
+                "kind",
+                &explanation,
+                "Use a Deployment or a StatefulSet.",
+            );
+        }
+    }
+}
+
+fn has_deadline(cron_job: &Workload) -> bool {
     let specs = [
         &cron_job.object["spec"]["jobTemplate"]["spec"],
         cron_job.pod_spec(),
     ];
-    if specs
+    specs
         .iter()
-        .all(|spec| spec["activeDeadlineSeconds"].is_null())
-    {
+        .any(|spec| !spec["activeDeadlineSeconds"].is_null())
+}
+
+/// Reports the CronJobs that never run again after one of their Jobs has hung.
+fn check_blocked_schedules(evidence: &Evidence, findings: &mut Findings) {
+    let hangs = evidence
+        .faults
+        .iter()
+        .filter(|fault| fault.fault_type == FaultType::JobHang);
+    for cron_job in hangs.filter_map(|fault| evidence.manifests.pod_owner(&fault.target)) {
+        if cron_job.object["spec"]["concurrencyPolicy"] == "Forbid" && !has_deadline(&cron_job) {
+            findings.add(
+                Rule::JobHang,
+                cron_job.object,
+                "spec.jobTemplate.spec.activeDeadlineSeconds",
+                "A Job that hangs never ends, and Forbid then skips every later run.",
+                "Set a deadline.",
+            );
+        }
+    }
+}
+
+fn explain_pile_up(evidence: &Evidence, cron_job: &Workload, findings: &mut Findings) {
+    if !has_deadline(cron_job) {
         findings.add(
+            Rule::JobHang,
             cron_job.object,
             "spec.concurrencyPolicy",
             &format!("New Jobs started while the earlier ones still ran{}, and nothing limits their number.", evidence.occasion()),
@@ -147,9 +246,7 @@ fn check_zero_downtime(evidence: &Evidence, findings: &mut Findings) {
             (0..seconds.len()).filter(|&index| has_failures(&seconds[index..=index], service));
         if failed_seconds.any(|second| !evidence.faults.iter().any(|fault| excuses(fault, second)))
         {
-            let mut causes = Findings::default();
-            explain_service(evidence, service, &mut causes);
-            findings.extend(causes.into_vec());
+            findings.extend(explain_failing_service(evidence, service));
         }
     }
 }

@@ -8,7 +8,7 @@ use super::evidence::Evidence;
 use super::services::policy_setting;
 use crate::finding::{Findings, describe};
 use crate::json::{items, text};
-use crate::{SymptomKind, Workload};
+use crate::{Rule, SymptomKind, Workload};
 
 const STATUS_FORBIDDEN: u16 = 403;
 const STATUS_NOT_FOUND: u16 = 404;
@@ -85,8 +85,8 @@ pub(super) fn explain_dependency(
         client.id
     );
     match evidence.manifests.in_namespace("Sidecar", client.namespace()).next() {
-        Some(sidecar) => findings.add_for_peer(service, sidecar, "spec.egress", &explanation, "Add the Service to the egress hosts."),
-        None => findings.add_for_peer(service,
+        Some(sidecar) => findings.add_for_peer(Rule::Unreachable, service, sidecar, "spec.egress", &explanation, "Add the Service to the egress hosts."),
+        None => findings.add_for_peer(Rule::Unreachable, service,
             client.object,
             &format!("applications.{}.dependencies", client.id),
             &explanation,
@@ -125,6 +125,7 @@ pub(super) fn explain_network_policies(
         }
         for policy in policies {
             findings.add_for_peer(
+                Rule::NetworkPolicy,
                 &symptom.message,
                 policy,
                 &format!("spec.{direction}"),
@@ -164,6 +165,7 @@ fn explain_client_tls(evidence: &Evidence, service: &str, findings: &mut Finding
             _ => "is modelled as a server of plain HTTP",
         };
         findings.add(
+            Rule::MeshPolicy,
             tls.rule,
             &format!("{}.mode", tls.path),
             &format!(
@@ -188,6 +190,7 @@ fn explain_plaintext_client(
             && !manifests.is_meshed(client)
         {
             findings.add_for_peer(
+                Rule::MeshPolicy,
                 &client.id,
                 policy,
                 "spec.mtls.mode",
@@ -207,7 +210,7 @@ fn explain_denial(evidence: &Evidence, service: &str, client: &str, findings: &m
             .manifests
             .mesh_policies_of("AuthorizationPolicy", &server)
         {
-            findings.add_for_peer(client, policy, "spec.rules",
+            findings.add_for_peer(Rule::MeshPolicy, client, policy, "spec.rules",
                 &format!(
                     "This policy selects the pods of {}, and the requests of {client} were denied.",
                     server.id
@@ -227,6 +230,7 @@ fn explain_injected_faults(evidence: &Evidence, service: &str, findings: &mut Fi
         for (index, rule) in items(&route["spec"]["http"]).iter().enumerate() {
             if rule["fault"].is_object() {
                 findings.add(
+                    Rule::Route,
                     route,
                     &format!("spec.http[{index}].fault"),
                     "The route injects faults into requests.",
@@ -244,7 +248,7 @@ fn explain_route(evidence: &Evidence, service: &str, was_not_found: bool, findin
             let (field, suggestion) = match reason.as_str() {
                 "RefNotPermitted" => (
                     "spec.rules[*].backendRefs",
-                    "Add a ReferenceGrant to the Service's namespace.",
+                    "Allow the route's namespace in a ReferenceGrant in the Service's namespace.",
                 ),
                 "NoMatchingListenerHostname" => (
                     "spec.hostnames",
@@ -262,15 +266,8 @@ fn explain_route(evidence: &Evidence, service: &str, was_not_found: bool, findin
                 describe(route),
                 symptom.message
             );
-            findings.add(route, field, &explanation, suggestion);
-            if let Some((object, field)) = permission_for(evidence, route, reason) {
-                findings.add(
-                    object,
-                    field,
-                    &explanation,
-                    "Allow the route's namespace, if it should have access.",
-                );
-            }
+            let (object, field) = permission_for(evidence, route, reason).unwrap_or((route, field));
+            findings.add(Rule::Route, object, field, &explanation, suggestion);
         }
     }
     if !was_not_found || !findings.is_empty() {
@@ -280,6 +277,7 @@ fn explain_route(evidence: &Evidence, service: &str, was_not_found: bool, findin
     let explanation = format!("No route matches the requests to {service}, so they get a 404.");
     if route["kind"] == "VirtualService" {
         findings.add(
+            Rule::Route,
             route,
             "spec.hosts",
             &explanation,
@@ -292,6 +290,7 @@ fn explain_route(evidence: &Evidence, service: &str, was_not_found: bool, findin
         .filter(|route| manifests.routes_mesh_traffic(route, service))
     {
         findings.add(
+            Rule::Route,
             route,
             "spec.http",
             &explanation,

@@ -59,6 +59,11 @@ impl<'a> Evidence<'a> {
         Some(&symptom.message)
     }
 
+    /// Returns true if a Service or an entry point did not recover while the lost nodes stayed away.
+    pub(super) fn needs_lost_node(&self, service: &str) -> bool {
+        self.symptom(service, &SymptomKind::NeedsLostNode).is_some()
+    }
+
     /// Returns the symptoms of workloads, Jobs and CronJobs.
     pub(super) fn workload_symptoms(&self) -> impl Iterator<Item = (Workload<'a>, &'a Symptom)> {
         let symptoms = self.timeline.symptoms.iter();

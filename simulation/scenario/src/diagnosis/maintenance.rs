@@ -7,7 +7,9 @@ use super::{admission, has_failures, overload, pods, workloads};
 use crate::finding::Findings;
 use crate::inference::required_by_budget;
 use crate::manifests::is_shared_claim;
-use crate::{FaultType, Millis, PlannedFault, Symptom, SymptomKind, Workload};
+use crate::{
+    FaultType, Finding, Millis, PlannedFault, Rule, Severity, Symptom, SymptomKind, Workload,
+};
 
 pub(super) fn explain_stuck_rollout(
     evidence: &Evidence,
@@ -21,6 +23,7 @@ pub(super) fn explain_stuck_rollout(
         || unschedulable.is_some_and(|message| message.contains("ReadWriteOncePod"));
     if waits_for_volume && workload.is_deployment() {
         return findings.add(
+            Rule::StuckRollout,
             workload.object,
             "spec.strategy.type",
             "The rollout never finishes: the new pod waits for a ReadWriteOnce volume, which the old pod keeps until the new one is ready.",
@@ -28,14 +31,17 @@ pub(super) fn explain_stuck_rollout(
         );
     }
 
-    let exceeds_quota = evidence
-        .symptom(id, &SymptomKind::CreateRejected)
-        .is_some_and(|message| message.contains("exceeded quota"));
-    if (exceeds_quota || unschedulable.is_some()) && !workload.is_stateful_set() {
-        findings.add(
+    // A quota or a host port is a more specific cause than the strategy.
+    let has_host_port = workload.host_port_field().is_some();
+    if unschedulable.is_some() && !has_host_port && !workload.is_stateful_set() {
+        return findings.add(
+            Rule::StuckRollout,
             workload.object,
             max_unavailable_field(workload),
-            "The rollout never finishes: there is no room for a new pod, and no old pod may stop first.",
+            &format!(
+                "The rollout never finishes: no old pod may stop first, and the new one cannot be scheduled: {}",
+                pods::scheduler_reasons(unschedulable.map_or("", String::as_str))
+            ),
             "Make room for one more pod, or set maxUnavailable to 1.",
         );
     }
@@ -50,6 +56,7 @@ pub(super) fn explain_stuck_rollout(
             "spec.updateStrategy"
         };
         findings.add(
+            Rule::StuckRollout,
             workload.object,
             field,
             &format!("The rollout failed: {message}."),
@@ -88,6 +95,7 @@ pub(super) fn explain_stuck_drain(
                 "Use maxUnavailable: 1."
             };
             findings.add(
+                Rule::StuckDrain,
                 budget,
                 budget_field(budget),
                 &format!("No drain finishes, because the budget allows no eviction while {id} has {replicas} pod(s){autoscaled}."),
@@ -99,7 +107,11 @@ pub(super) fn explain_stuck_drain(
         }
         [budget] => {
             pods::explain_missing_pods(evidence, workload, findings);
+            if !findings.is_empty() {
+                return;
+            }
             findings.add(
+                Rule::StuckDrain,
                 budget,
                 budget_field(budget),
                 &format!("A drain did not finish, because too few pods of {id} became ready for another eviction."),
@@ -111,6 +123,7 @@ pub(super) fn explain_stuck_drain(
                 let explanation =
                     format!("No drain finishes, because several budgets select the pods of {id}.");
                 findings.add(
+                    Rule::StuckDrain,
                     budget,
                     "spec.selector",
                     &explanation,
@@ -149,6 +162,7 @@ pub(super) fn explain_shortage(
         workloads::suggest_replicas(evidence, workload, &explanation, required + 1, findings);
     } else if is_rollout && object["spec"]["strategy"]["type"] == "Recreate" {
         findings.add(
+            Rule::RolloutOutage,
             object,
             "spec.strategy.type",
             "Recreate stops all pods before it starts new ones.",
@@ -160,14 +174,21 @@ pub(super) fn explain_shortage(
         } else {
             "Set it to 1."
         };
-        findings.add(
+        let finding = Finding::new(
+            Rule::RolloutOutage,
             object,
             max_unavailable_field(workload),
             "The rollout stopped pods before their replacements were ready.",
             suggestion,
         );
+        // With one replica, this setting is how a rollout finishes on a single node.
+        findings.insert(match workload.replicas() {
+            1 => finding.with_severity(Severity::Warning),
+            _ => finding,
+        });
     } else if let Some(budget) = evidence.manifests.budgets_of(workload).first() {
         findings.add(
+            Rule::DisruptionBudget,
             budget,
             budget_field(budget),
             &explanation,
@@ -175,6 +196,7 @@ pub(super) fn explain_shortage(
         );
     } else {
         findings.add(
+            Rule::DisruptionBudget,
             object,
             "PodDisruptionBudget",
             &explanation,
@@ -211,6 +233,7 @@ pub(super) fn explain_lost_requests(
             let explanation =
                 format!("During the {fault}, requests went to pods that were not ready.");
             findings.add(
+                Rule::UnreadyEndpoints,
                 service,
                 "spec.publishNotReadyAddresses",
                 &explanation,
@@ -219,43 +242,98 @@ pub(super) fn explain_lost_requests(
         }
     }
 
+    let mut causes = Findings::default();
+    explain_early_requests(evidence, workload, fault, &mut causes);
+    findings.extend(workloads::grade_quorum(evidence, workload, fault, causes));
+
     let main = evidence.main_container(workload);
     let propagation = evidence.scenario.profile.endpoint_propagation();
+    let has_unknown_hook =
+        main.spec["lifecycle"]["preStop"].is_object() && main.hook_time("preStop") == Millis::ZERO;
+    if !has_unknown_hook && main.hook_time("preStop") + application.shutdown <= propagation {
+        let finding = Finding::new(
+            Rule::PreStop,
+            workload.object,
+            &main.field("lifecycle.preStop"),
+            &format!(
+                "During the {fault}, old pods stopped listening before their clients knew, which takes up to {propagation}."
+            ),
+            "Add a preStop hook that sleeps for 5 seconds. If the application keeps listening after SIGTERM, measure that with --measure.",
+        );
+        findings.insert(finding.with_severity(severity_of_model(application.known.shutdown)));
+    }
+
+    let needed = propagation + application.latency_p99.unwrap_or(application.latency);
+    if workload.grace_period() < needed {
+        findings.add(
+            Rule::GracePeriod,
+            workload.object,
+            &workload.pod_field("terminationGracePeriodSeconds"),
+            &format!("During the {fault}, old pods were killed before their last requests had finished, which takes {needed}."),
+            "Raise the grace period.",
+        );
+    }
+}
+
+/// Explains why the members of a quorum were down together during a drain or a rollout, with or without load.
+pub(super) fn explain_lost_quorum(
+    evidence: &Evidence,
+    workload: &Workload,
+    findings: &mut Findings,
+) {
+    let quorum = evidence.scenario.application(&workload.id).quorum;
+    let faults = evidence
+        .disruptions(&workload.id)
+        .into_iter()
+        .map(|disruption| disruption.fault);
+    for fault in faults.filter(|fault| fault.fault_type.is_maintenance()) {
+        let mut causes = Findings::default();
+        explain_early_requests(evidence, workload, fault, &mut causes);
+        findings.extend(workloads::grade_quorum(evidence, workload, fault, causes));
+    }
+    if findings.is_empty()
+        && evidence
+            .faults
+            .iter()
+            .all(|fault| fault.fault_type.is_maintenance())
+    {
+        workloads::explain_availability(evidence, workload, quorum, findings);
+    }
+}
+
+/// Checks whether new pods counted as ready before they listened.
+fn explain_early_requests(
+    evidence: &Evidence,
+    workload: &Workload,
+    fault: &PlannedFault,
+    findings: &mut Findings,
+) {
+    let application = evidence.scenario.application(&workload.id);
+    let main = evidence.main_container(workload);
     let has_probe = main.spec["startupProbe"].is_object()
         || workload
             .containers()
             .any(|container| !container.is_init && container.spec["readinessProbe"].is_object());
     let startup = application.startup;
     if !has_probe && startup > main.hook_time("postStart") {
-        findings.add(
+        let finding = Finding::new(
+            Rule::ReadinessProbe,
             workload.object,
             &main.field("readinessProbe"),
             &format!(
-                "During the {fault}, new pods got requests at once, but needed {startup} to start."
+                "During the {fault}, new pods counted as ready at once, but needed {startup} to start."
             ),
             "Add a readiness probe.",
         );
+        findings.insert(finding.with_severity(severity_of_model(application.known.startup)));
     }
+}
 
-    let has_unknown_hook =
-        main.spec["lifecycle"]["preStop"].is_object() && main.hook_time("preStop") == Millis::ZERO;
-    if !has_unknown_hook && main.hook_time("preStop") + application.shutdown <= propagation {
-        findings.add(
-            workload.object,
-            &main.field("lifecycle.preStop"),
-            &format!("During the {fault}, old pods stopped listening before their clients knew, which takes up to {propagation}."),
-            "Add a preStop hook that sleeps for 5 seconds. If the application keeps listening after SIGTERM, set its shutdown in the scenario.",
-        );
-    }
-
-    let needed = propagation + application.latency_p99.unwrap_or(application.latency);
-    if workload.grace_period() < needed {
-        findings.add(
-            workload.object,
-            &workload.pod_field("terminationGracePeriodSeconds"),
-            &format!("During the {fault}, old pods were killed before their last requests had finished, which takes {needed}."),
-            "Raise the grace period.",
-        );
+/// Returns the severity of a finding that depends on a field of the application's model.
+fn severity_of_model(is_known: bool) -> Severity {
+    match is_known {
+        true => Severity::Warning,
+        false => Severity::Note,
     }
 }
 

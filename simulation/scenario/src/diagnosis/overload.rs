@@ -3,7 +3,7 @@
 use super::evidence::{Evidence, ready_counts};
 use super::{Suspects, connectivity, workloads};
 use crate::finding::Findings;
-use crate::{FaultType, Millis, ProbeName, SymptomKind, Workload};
+use crate::{FaultType, Millis, ProbeName, Rule, SymptomKind, Workload};
 
 /// Explains each container that was killed by a probe or for its memory.
 pub(super) fn explain_kills(evidence: &Evidence, workload: &Workload, findings: &mut Findings) {
@@ -31,7 +31,7 @@ fn explain_probe_restart(
         .manifests
         .findings
         .about(&workload.id)
-        .filter(|finding| finding.field.starts_with(&field));
+        .filter(|finding| finding.rule == Rule::ProbePort && finding.field.starts_with(&field));
     if let Some(finding) = wrong_ports.next() {
         return findings.extend([finding]);
     }
@@ -48,7 +48,13 @@ fn explain_probe_restart(
     let explanation = format!(
         "The probe killed the container before it had started, which takes at least {startup}."
     );
-    findings.add(workload.object, &field, &explanation, suggestion);
+    findings.add(
+        Rule::SlowStart,
+        workload.object,
+        &field,
+        &explanation,
+        suggestion,
+    );
     explain_throttling(evidence, workload, findings);
 }
 
@@ -107,6 +113,7 @@ fn explain_probe_failure(
     let is_slow_itself = application.latency >= timeout || evidence.is_overloaded(&workload.id);
     if (message.contains("statuscode") || waits_for_calls) && !is_slow_itself {
         findings.add(
+            Rule::ProbeDependency,
             workload.object,
             &format!("{field}.httpGet.path"),
             &format!("The probe depends on other pods, and {effect}{occasion}."),
@@ -114,6 +121,7 @@ fn explain_probe_failure(
         );
     } else {
         findings.add(
+            Rule::ProbeTimeout,
             workload.object,
             &format!("{field}.timeoutSeconds"),
             &format!("The probe timed out and {effect} that were only slow{occasion}."),
@@ -149,6 +157,7 @@ fn explain_oom_kill(evidence: &Evidence, workload: &Workload, name: &str, findin
     let explanation =
         format!("The container was OOM-killed, because it exceeded {cause}. {usage}.");
     findings.add(
+        Rule::OomKill,
         workload.object,
         &container.field("resources.limits.memory"),
         &explanation,
@@ -163,6 +172,7 @@ pub(super) fn explain_throttling(
 ) {
     if let Some(limit) = evidence.symptom(&workload.id, &SymptomKind::Throttled) {
         findings.add(
+            Rule::Overload,
             workload.object,
             &evidence
                 .main_container(workload)
@@ -191,6 +201,7 @@ pub(super) fn explain_application(
     {
         let field = format!("applications.{}.latency", workload.id);
         findings.add(
+            Rule::Overload,
             workload.object,
             &field,
             &format!("A latency of {latency} exceeds the timeout of the load."),
@@ -201,6 +212,7 @@ pub(super) fn explain_application(
     let error_rate = evidence.scenario.application(&workload.id).error_rate;
     if error_rate.0 > 0.0 {
         findings.add(
+            Rule::Overload,
             workload.object,
             &format!("applications.{}.errorRate", workload.id),
             &format!("The scenario makes {error_rate} of this application's requests fail."),
@@ -224,12 +236,14 @@ fn explain_capacity(evidence: &Evidence, workload: &Workload, findings: &mut Fin
     );
     match workloads::can_add_replicas(evidence, workload) {
         true => findings.add(
+            Rule::Overload,
             workload.object,
             "spec.replicas",
             &explanation,
             "Add replicas, or shorten the calls that the application waits for.",
         ),
         false => findings.add(
+            Rule::Overload,
             workload.object,
             &format!("applications.{}.capacity", workload.id),
             &explanation,
@@ -261,6 +275,7 @@ fn explain_autoscaler(evidence: &Evidence, workload: &Workload, findings: &mut F
             "Applying the manifest overruled the autoscaler, and scaled the workload to {written}."
         );
         findings.add(
+            Rule::Autoscaler,
             workload.object,
             "spec.replicas",
             &explanation,
@@ -295,6 +310,7 @@ fn explain_autoscaler(evidence: &Evidence, workload: &Workload, findings: &mut F
         )
     };
     findings.add(
+        Rule::Overload,
         autoscaler,
         field,
         &format!("{id} was overloaded while its autoscaler {state}."),
@@ -319,6 +335,7 @@ pub(super) fn explain_failed_autoscaler(
     let resource = word_after("missing request for ");
     let container = workload.container(word_after("in container "));
     findings.add(
+        Rule::Autoscaler,
         workload.object,
         &container.field(&format!("resources.requests.{resource}")),
         &format!(

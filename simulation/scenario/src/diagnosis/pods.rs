@@ -8,7 +8,7 @@ use super::{admission, overload};
 use crate::finding::Findings;
 use crate::json::{items, text};
 use crate::manifests::is_shared_claim;
-use crate::{SymptomKind, Workload};
+use crate::{Rule, SymptomKind, Workload};
 
 const OWN_CLAIMS: &str = "Give each pod its own claim. Use ReadWriteMany only if the application supports several writers.";
 const SPARE_NODES: &str =
@@ -43,6 +43,7 @@ pub(super) fn explain_missing_pods(
             .is_some()
     {
         findings.add(
+            Rule::StartOrder,
             workload.object,
             "spec.podManagementPolicy",
             "The first pod is not ready without a quorum, and the others wait for the first.",
@@ -70,6 +71,7 @@ fn explain_shared_claims(evidence: &Evidence, workload: &Workload, findings: &mu
         .filter(|claim| !is_shared_claim(claim))
     {
         findings.add(
+            Rule::AccessMode,
             claim,
             "spec.accessModes",
             &format!(
@@ -110,6 +112,7 @@ fn explain_priority(
         .filter(|other| !other.is_daemon_set() && priority(other) > priority(workload));
     if was_displaced && let Some(rival) = rivals.next() {
         findings.add(
+            Rule::Unschedulable,
             workload.object,
             &workload.pod_field("priorityClassName"),
             &format!(
@@ -121,13 +124,18 @@ fn explain_priority(
     }
 }
 
+/// Returns the part of the scheduler's message that explains why no node fits.
+pub(super) fn scheduler_reasons(message: &str) -> &str {
+    message.split(" preemption:").next().unwrap_or_default()
+}
+
 fn explain_unschedulable(
     evidence: &Evidence,
     workload: &Workload,
     message: &str,
     findings: &mut Findings,
 ) {
-    let reasons = message.split(" preemption:").next().unwrap_or_default();
+    let reasons = scheduler_reasons(message);
     let explanation = format!("A pod of {} could not be scheduled: {reasons}", workload.id);
     if reasons.contains("ReadWriteOncePod") {
         return explain_shared_claims(evidence, workload, findings);
@@ -152,7 +160,7 @@ fn explain_unschedulable(
         (
             "free ports",
             workload.host_port_field(),
-            "Keep a spare node, or use a Service instead of the host port.",
+            "Keep a spare node, let rollouts stop an old pod first, or use a Service instead of the host port.",
         ),
         (
             "Insufficient",
@@ -170,6 +178,7 @@ fn explain_unschedulable(
         .filter(|(phrase, ..)| reasons.contains(phrase))
     {
         findings.add(
+            Rule::Unschedulable,
             workload.object,
             &field.unwrap_or_default(),
             &explanation,
@@ -183,6 +192,7 @@ fn explain_unschedulable(
             && explain_pinning_volumes(evidence, workload, &explanation, findings);
         if !is_explained {
             findings.add(
+                Rule::Unschedulable,
                 workload.object,
                 &storage_field(workload),
                 &explanation,
@@ -193,6 +203,7 @@ fn explain_unschedulable(
         let field =
             super::workloads::placement_restriction(workload.pod_spec()).unwrap_or("tolerations");
         findings.add(
+            Rule::Unschedulable,
             workload.object,
             &workload.pod_field(field),
             &explanation,
@@ -220,11 +231,18 @@ pub(super) fn explain_pinning_volumes(
             .object("StorageClass", text(&claim["spec"]["storageClassName"]))
             .unwrap_or(&Value::Null);
         if workload.replicas() > 1 && !templates.contains(claim) {
-            findings.add(claim, "spec.accessModes", explanation, OWN_CLAIMS);
+            findings.add(
+                Rule::AccessMode,
+                claim,
+                "spec.accessModes",
+                explanation,
+                OWN_CLAIMS,
+            );
         } else if class.is_object() && class["volumeBindingMode"] != "WaitForFirstConsumer" {
-            findings.add(class, "volumeBindingMode", explanation, "Use WaitForFirstConsumer, so that each volume is created where its pod should run.");
+            findings.add(Rule::Spreading, class, "volumeBindingMode", explanation, "Use WaitForFirstConsumer, so that each volume is created where its pod should run.");
         } else if !items(&class["allowedTopologies"]).is_empty() {
             findings.add(
+                Rule::Spreading,
                 class,
                 "allowedTopologies",
                 explanation,

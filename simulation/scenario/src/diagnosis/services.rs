@@ -11,7 +11,7 @@ use crate::mesh::{
     self, ACTIVE_OVERFLOWS, EJECTED_HOSTS, HOST_ERRORS, PENDING_OVERFLOWS, RETRY_OVERFLOWS,
     TIMEOUTS,
 };
-use crate::{FaultType, Manifests, SymptomKind, Workload};
+use crate::{FaultType, Manifests, Rule, SymptomKind, Workload};
 
 /// Retries count as a storm from this many attempts per request, within `STORM_WINDOW_S`.
 const STORM_AMPLIFICATION: f64 = 2.0;
@@ -73,6 +73,7 @@ impl<'a> ServiceRules<'a> {
                     // A window can contain the retries of earlier requests.
                     let factor = peak_amplification.min(attempts as f64 + 1.0);
                     findings.add(
+                        Rule::RetryStorm,
                         virtual_service,
                         &format!("spec.http[{index}].retries.attempts"),
                         &format!("With attempts: {attempts}, retries multiplied the load on {service} by up to {factor:.1} while it was already failing."),
@@ -84,6 +85,7 @@ impl<'a> ServiceRules<'a> {
                     && timeouts > 0
                 {
                     findings.add(
+                        Rule::MeshLimit,
                         virtual_service,
                         &format!("spec.http[{index}].timeout"),
                         &format!("{timeouts} requests to {service} reached the timeout of {timeout}."),
@@ -114,6 +116,7 @@ impl<'a> ServiceRules<'a> {
                 && rejected > 0
             {
                 findings.add(
+                    Rule::MeshLimit,
                     pool.rule,
                     &format!("{}.http.{field}", pool.path),
                     &format!("The circuit breaker {field}: {limit} rejected {rejected} attempts to reach {service}."),
@@ -152,6 +155,7 @@ impl<'a> ServiceRules<'a> {
                 _ => format!("can eject only {ejectable}"),
             };
             findings.add(
+                Rule::OutlierDetection,
                 detection.rule,
                 &format!("{}.maxEjectionPercent", detection.path),
                 &format!("maxEjectionPercent: {percent} with {hosts} replicas {effect}. {symptom}"),
@@ -160,6 +164,7 @@ impl<'a> ServiceRules<'a> {
         } else if self.evidence.mesh_total(service, &[EJECTED_HOSTS]) == 0 {
             let errors = self.evidence.mesh_total(service, &HOST_ERRORS);
             findings.add(
+                Rule::OutlierDetection,
                 detection.rule,
                 &format!("{}.consecutive5xxErrors", detection.path),
                 &format!("{symptom} The proxies counted {errors} errors and ejected no host."),
@@ -176,6 +181,7 @@ impl<'a> ServiceRules<'a> {
             && let Some(detection) = policy_setting(self.manifests(), service, "outlierDetection")
         {
             findings.add(
+                Rule::OutlierDetection,
                 detection.rule,
                 &format!("{}.maxEjectionPercent", detection.path),
                 &format!("All {hosts} pods of {service} were ejected, and got no requests after they had recovered."),
@@ -192,6 +198,7 @@ impl<'a> ServiceRules<'a> {
             if service["spec"]["publishNotReadyAddresses"] == true {
                 let suggestion = "Set it only on a headless Service for peer discovery.";
                 return findings.add(
+                    Rule::UnreadyEndpoints,
                     service,
                     "spec.publishNotReadyAddresses",
                     symptom,
@@ -209,6 +216,7 @@ impl<'a> ServiceRules<'a> {
                 false => "Give the clients a short timeout, after which they try another pod.",
             };
             findings.add(
+                Rule::OutlierDetection,
                 service,
                 "spec.selector",
                 &format!("{symptom} No outlier detection removes failing endpoints."),

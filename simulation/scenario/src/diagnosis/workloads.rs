@@ -6,9 +6,11 @@ use super::evidence::{Disruption, Evidence, ready_counts};
 use super::{maintenance, overload, pods};
 use crate::finding::Findings;
 use crate::inference::is_data_store;
-use crate::json::items;
+use crate::manifests::Toleration;
 use crate::nodes::HOSTNAME_LABEL;
-use crate::{FaultType, Profile, Workload, ZONE_LABEL};
+use crate::{
+    FaultType, Finding, PlannedFault, Profile, Rule, Severity, SymptomKind, Workload, ZONE_LABEL,
+};
 
 /// The fields of a pod spec that restrict its placement. A finding names the first one that is set.
 const PLACEMENT_FIELDS: [&str; 4] = [
@@ -28,16 +30,18 @@ pub(super) fn explain_availability(
     let falls_short = |seconds| ready_counts(seconds, &workload.id).any(|ready| ready < required);
     for disruption in evidence.disruptions(&workload.id) {
         let fault = disruption.fault;
+        let mut causes = Findings::default();
         match fault.fault_type {
             FaultType::Rollout | FaultType::Drain | FaultType::NodeUpgrade => {
                 if disruption.impact.ready >= required && falls_short(evidence.seconds_of(fault)) {
-                    maintenance::explain_shortage(evidence, workload, fault, required, findings);
+                    maintenance::explain_shortage(evidence, workload, fault, required, &mut causes);
                 }
             }
             // These faults take no pod away.
             FaultType::Latency | FaultType::Errors | FaultType::Slowdown | FaultType::JobHang => {}
-            _ => explain_lost_replicas(evidence, workload, &disruption, required, findings),
+            _ => explain_lost_replicas(evidence, workload, &disruption, required, &mut causes),
         }
+        findings.extend(grade_quorum(evidence, workload, fault, causes));
     }
 
     if falls_short(&evidence.timeline.seconds) || evidence.is_overloaded(&workload.id) {
@@ -45,6 +49,38 @@ pub(super) fn explain_availability(
     } else {
         overload::explain_kills(evidence, workload, findings);
     }
+}
+
+/// Turns the causes of a fault's effect on a workload into those of a lost quorum, if the workload has lost one.
+pub(super) fn grade_quorum(
+    evidence: &Evidence,
+    workload: &Workload,
+    fault: &PlannedFault,
+    causes: Findings,
+) -> impl Iterator<Item = Finding> {
+    let application = evidence.scenario.application(&workload.id);
+    let is_lost = evidence
+        .symptom(&workload.id, &SymptomKind::QuorumLost)
+        .is_some()
+        || ready_counts(&evidence.timeline.seconds, &workload.id)
+            .any(|ready| ready < application.quorum);
+    // Few teams expect to survive the loss of a zone without having planned for it.
+    let severity = match application.known.quorum && fault.fault_type != FaultType::ZoneLoss {
+        true => Severity::Error,
+        false => Severity::Warning,
+    };
+    causes.map(move |finding| match is_lost {
+        true => Finding {
+            rule: Rule::QuorumLost,
+            severity,
+            explanation: format!(
+                "{} The quorum of {} was lost.",
+                finding.explanation, application.quorum
+            ),
+            ..finding
+        },
+        false => finding,
+    })
 }
 
 /// Explains why the replacements for the pods of a lost node came late.
@@ -58,27 +94,23 @@ pub(super) fn explain_slow_failover(
         disruption.fault.fault_type.affects_nodes()
             && disruption.impact.lost == disruption.impact.ready
     };
-    let tolerates_loss = |toleration: &Value| {
-        let matches_key =
-            toleration["key"].is_null() || toleration["key"] == "node.kubernetes.io/unreachable";
-        matches_key && (toleration["effect"].is_null() || toleration["effect"] == "NoExecute")
-    };
-    let waiting_time = match items(&workload.pod_spec()["tolerations"])
-        .iter()
-        .find(|toleration| tolerates_loss(toleration))
-    {
-        Some(toleration) => toleration["tolerationSeconds"]
-            .as_u64()
-            .map_or("ever".into(), |seconds| format!("{seconds}s")),
-        None if profile == Profile::Kubernetes => profile.default_toleration().to_string(),
-        None => return,
+    let waiting_time = match workload.lost_node_toleration() {
+        Toleration::Forever => "ever".into(),
+        Toleration::For(time) => time.to_string(),
+        Toleration::Default if profile == Profile::Kubernetes => {
+            profile.default_toleration().to_string()
+        }
+        Toleration::Default => return,
     };
 
-    if workload.is_deployment()
+    // More replicas or their spreading would remove the outage, unless the scenario allows for one.
+    if evidence.scenario.mode.has_own_expectations
+        && workload.is_deployment()
         && can_add_replicas(evidence, workload)
         && evidence.disruptions(&workload.id).iter().any(takes_all)
     {
         findings.add(
+            Rule::SlowFailover,
             workload.object,
             &workload.pod_field("tolerations"),
             &format!("The pods of a lost node stay on it for {waiting_time} before they are replaced."),
@@ -104,6 +136,7 @@ pub(super) fn suggest_replicas(
     let object = workload.object;
     if evidence.scenario.application(&workload.id).quorum > 0 {
         findings.add(
+            Rule::TooFewReplicas,
             object,
             "spec.replicas",
             explanation,
@@ -111,6 +144,7 @@ pub(super) fn suggest_replicas(
         );
     } else if workload.is_daemon_set() {
         findings.add(
+            Rule::TooFewReplicas,
             object,
             &workload.pod_field("nodeSelector"),
             explanation,
@@ -119,13 +153,19 @@ pub(super) fn suggest_replicas(
     } else if !can_add_replicas(evidence, workload) {
         let suggestion = "Do not scale a single writer. Use the application's own failover, or accept the downtime with a suppression.";
         findings.add(
+            Rule::SingleReplica,
             object,
             &pods::storage_field(workload),
             explanation,
             suggestion,
         );
     } else if let Some(autoscaler) = evidence.manifests.autoscaler_of(workload) {
+        let rule = match workload.replicas() {
+            1 => Rule::SingleReplica,
+            _ => Rule::TooFewReplicas,
+        };
         findings.add(
+            rule,
             autoscaler,
             "spec.minReplicas",
             explanation,
@@ -135,9 +175,16 @@ pub(super) fn suggest_replicas(
         let suggestion = format!(
             "Run at least {count} replicas if several pods can safely run at once. Otherwise, set singleWriter in the scenario."
         );
-        findings.add(object, "spec.replicas", explanation, &suggestion);
+        findings.add(
+            Rule::SingleReplica,
+            object,
+            "spec.replicas",
+            explanation,
+            &suggestion,
+        );
     } else {
         findings.add(
+            Rule::TooFewReplicas,
             object,
             "spec.replicas",
             explanation,
@@ -201,6 +248,7 @@ fn suggest_spreading(
         None => "Add",
     };
     findings.add(
+        Rule::Spreading,
         workload.object,
         &workload.pod_field(restriction.unwrap_or("topologySpreadConstraints")),
         explanation,

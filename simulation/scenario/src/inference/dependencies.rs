@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::config::{self, Setting};
 use crate::finding::StaticFindings;
 use crate::target::TargetError;
-use crate::{Manifests, Workload};
+use crate::{Manifests, Rule, Workload};
 
 /// A variable whose name contains one of these holds an address, even if that is a bare name.
 const ADDRESS_VARIABLES: [&str; 7] = [
@@ -170,6 +170,7 @@ fn resolve(
                 );
                 findings
                     .mistake(
+                        Rule::ServicePort,
                         workload.object,
                         &setting.field,
                         &explanation,

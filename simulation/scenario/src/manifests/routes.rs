@@ -21,7 +21,7 @@ const HTTP_PORT: u16 = 80;
 const ANY_HOST: &str = "any-host.example";
 
 /// A rule that sends requests to Services.
-pub(crate) struct Rule<'a> {
+pub(crate) struct RouteRule<'a> {
     pub(crate) route: &'a Value,
     /// The first host of the rule. It is empty if the rule accepts every host.
     host: &'a str,
@@ -30,7 +30,7 @@ pub(crate) struct Rule<'a> {
     pub(crate) backends: Vec<Backend<'a>>,
 }
 
-/// A reference from a [`Rule`] to a Service.
+/// A reference from a [`RouteRule`] to a Service.
 pub(crate) struct Backend<'a> {
     /// The path of the reference in its route.
     pub(crate) path: String,
@@ -60,7 +60,7 @@ pub(crate) struct Listener<'a> {
 }
 
 impl Manifests {
-    pub(crate) fn rules(&self) -> Vec<Rule<'_>> {
+    pub(crate) fn rules(&self) -> Vec<RouteRule<'_>> {
         let mut rules = Vec::new();
         for ingress in self.of_kind("Ingress") {
             self.add_ingress_rules(ingress, &mut rules);
@@ -74,7 +74,7 @@ impl Manifests {
         rules
     }
 
-    fn add_ingress_rules<'a>(&self, route: &'a Value, rules: &mut Vec<Rule<'a>>) {
+    fn add_ingress_rules<'a>(&self, route: &'a Value, rules: &mut Vec<RouteRule<'a>>) {
         let mut add = |host, path, field: &str, backend: &'a Value| {
             let reference = &backend["service"];
             if let Some(name) = reference["name"].as_str() {
@@ -84,7 +84,7 @@ impl Manifests {
                     reference,
                     service,
                 }];
-                rules.push(Rule {
+                rules.push(RouteRule {
                     route,
                     host,
                     path: Some(path),
@@ -112,7 +112,7 @@ impl Manifests {
         );
     }
 
-    fn add_http_route_rules<'a>(&self, route: &'a Value, rules: &mut Vec<Rule<'a>>) {
+    fn add_http_route_rules<'a>(&self, route: &'a Value, rules: &mut Vec<RouteRule<'a>>) {
         for (rule_index, rule) in items(&route["spec"]["rules"]).iter().enumerate() {
             let mut backends = Vec::new();
             for (index, reference) in items(&rule["backendRefs"]).iter().enumerate() {
@@ -133,7 +133,7 @@ impl Manifests {
                     .as_str()
                     .filter(|_| path["type"] != "RegularExpression")
             });
-            rules.push(Rule {
+            rules.push(RouteRule {
                 route,
                 host: text(&route["spec"]["hostnames"][0]),
                 path,
@@ -142,7 +142,7 @@ impl Manifests {
         }
     }
 
-    fn add_virtual_service_rules<'a>(&self, route: &'a Value, rules: &mut Vec<Rule<'a>>) {
+    fn add_virtual_service_rules<'a>(&self, route: &'a Value, rules: &mut Vec<RouteRule<'a>>) {
         for (rule_index, rule) in items(&route["spec"]["http"]).iter().enumerate() {
             let destinations = items(&rule["route"]);
             let mut backends = Vec::new();
@@ -160,7 +160,7 @@ impl Manifests {
             let path = plain_path(&rule["match"], "uri", |uri| {
                 uri["prefix"].as_str().or(uri["exact"].as_str())
             });
-            rules.push(Rule {
+            rules.push(RouteRule {
                 route,
                 host: text(&route["spec"]["hosts"][0]),
                 path,
@@ -251,7 +251,7 @@ impl Manifests {
         entry_points
     }
 
-    fn entry_point_of(&self, rule: &Rule) -> Option<EntryPoint> {
+    fn entry_point_of(&self, rule: &RouteRule) -> Option<EntryPoint> {
         let services: Vec<String> = rule
             .backends
             .iter()

@@ -7,6 +7,7 @@ use trireme_model::{meta, volumes};
 
 use super::Manifests;
 use super::workload::{pod_field, pod_spec_pointer};
+use crate::Rule;
 use crate::error::InputError;
 use crate::json::{items, items_mut, remove, text};
 
@@ -219,6 +220,7 @@ impl Manifests {
                 if is_written_by_many && spec["volumeMode"] != "Block" =>
             {
                 self.findings.mistake(
+                    Rule::AccessMode,
                     owner,
                     &format!("{path}.accessModes"),
                     &format!("The StorageClass {class} cannot provide a ReadWriteMany filesystem."),

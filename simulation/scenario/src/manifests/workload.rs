@@ -22,6 +22,14 @@ pub struct Workload<'a> {
     pub object: &'a Value,
 }
 
+/// The time for which a pod stays on a node that is unreachable.
+pub(crate) enum Toleration {
+    /// That of the cluster.
+    Default,
+    For(Millis),
+    Forever,
+}
+
 /// Returns the JSON pointer to the pod spec in an object.
 pub fn pod_spec_pointer(object: &Value) -> &'static str {
     match meta::kind(object) {
@@ -94,6 +102,22 @@ impl<'a> Workload<'a> {
 
     pub(crate) fn grace_period(&self) -> Millis {
         seconds(&self.pod_spec()["terminationGracePeriodSeconds"], 30)
+    }
+
+    pub(crate) fn lost_node_toleration(&self) -> Toleration {
+        let tolerates_loss = |toleration: &&Value| {
+            let matches_key = toleration["key"].is_null()
+                || toleration["key"] == "node.kubernetes.io/unreachable";
+            matches_key && (toleration["effect"].is_null() || toleration["effect"] == "NoExecute")
+        };
+        match items(&self.pod_spec()["tolerations"])
+            .iter()
+            .find(tolerates_loss)
+        {
+            None => Toleration::Default,
+            Some(toleration) if toleration["tolerationSeconds"].is_null() => Toleration::Forever,
+            Some(toleration) => Toleration::For(seconds(&toleration["tolerationSeconds"], 0)),
+        }
     }
 
     pub(crate) fn is_deployment(&self) -> bool {

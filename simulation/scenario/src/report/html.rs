@@ -6,6 +6,7 @@ mod layout;
 
 use std::fmt::{self, Display, Formatter};
 
+use super::group::Group;
 use super::{MODEL_NOTE, Report, Status, TitledRun, pass_or_fail};
 use crate::{Finding, Lane, Verdict};
 use layout::Columns;
@@ -14,37 +15,40 @@ pub(super) use layout::Escaped;
 impl Report {
     /// Returns the report as a self-contained HTML page. All text from the inputs is escaped.
     pub fn html(&self) -> String {
-        let page = Page {
-            report: self,
-            columns: Columns::new(self),
-        };
-        page.to_string()
+        Page { report: self }.to_string()
     }
 }
 
 struct Page<'a> {
     report: &'a Report,
-    columns: Columns<'a>,
 }
 
 impl Display for Page<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let report = self.report;
         self.write_header(f)?;
-        self.write_assumptions(f)?;
-
         for failure in report.other_failures() {
-            writeln!(f, "<section class=finding>{}</section>", Escaped(failure))?;
+            writeln!(f, "<section class=error>{}</section>", Escaped(failure))?;
+        }
+        for group in report.finding_groups() {
+            write_group(f, &group)?;
         }
         if !report.summaries().is_empty() {
             self.write_verdicts(f)?;
         }
-        for finding in &report.findings {
-            write_finding(f, finding)?;
+
+        let evidence = report.evidence_runs();
+        if evidence.is_empty()
+            || report.live.is_some()
+            || !report.simulated.timeline.violations.is_empty()
+        {
+            write_timeline(f, &Columns::new(report.runs()))?;
+        }
+        for run in evidence.into_iter().filter(|_| report.live.is_none()) {
+            write_timeline(f, &Columns::new(vec![run]))?;
         }
 
-        self.write_timeline(f)?;
-        self.write_event_list(f)?;
+        self.write_assumptions(f)?;
         self.write_footer(f)
     }
 }
@@ -62,7 +66,8 @@ impl Page<'_> {
             "<meta http-equiv=Content-Security-Policy content=\"default-src 'none'; style-src 'unsafe-inline'\">"
         )?;
         writeln!(f, "<title>{title}</title><style>{style}</style><main>")?;
-        writeln!(f, "<h1>{} {title}</h1>", badge(self.report.passed))
+        writeln!(f, "<h1>{} {title}</h1>", badge(self.report.passed))?;
+        writeln!(f, "<p>{}", self.report.totals())
     }
 
     fn write_assumptions(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -99,7 +104,7 @@ impl Page<'_> {
 
         for summary in report.summaries() {
             write!(f, "<tr><td>{}", Escaped(&summary.expectation))?;
-            if summary.status == Status::Known {
+            if matches!(summary.status, Status::Known | Status::Warn) {
                 write!(f, " <b class=badge>{}</b>", summary.status.label())?;
             }
             write_verdict_cell(f, &summary.simulated)?;
@@ -110,40 +115,6 @@ impl Page<'_> {
             writeln!(f)?;
         }
         writeln!(f, "</table></section>")
-    }
-
-    fn write_timeline(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let columns = &self.columns;
-        write!(f, "<section>")?;
-        columns.write_row(f, write_run_heading)?;
-        columns.write_time_axis(f)?;
-
-        for lane in [Lane::Faults, Lane::Leadership, Lane::Pods] {
-            write!(f, "<h3>{lane:?}</h3>")?;
-            columns.write_row(f, |f, column| {
-                lane::write_lane(f, columns, &column.run.timeline, lane)
-            })?;
-        }
-
-        chart::write_charts(f, columns)?;
-        columns.write_time_axis(f)?;
-        write!(f, "</section>")
-    }
-
-    fn write_event_list(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        write!(f, "<section><details><summary>Events</summary>")?;
-        self.columns.write_row(f, |f, column| {
-            for event in &column.run.timeline.events {
-                write!(
-                    f,
-                    "<p><time>{}</time>{}</p>",
-                    event.at,
-                    Escaped(&event.text)
-                )?;
-            }
-            Ok(())
-        })?;
-        writeln!(f, "</details></section>")
     }
 
     fn write_footer(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -157,6 +128,36 @@ impl Page<'_> {
         }
         writeln!(f, "</section></main>")
     }
+}
+
+fn write_timeline(f: &mut Formatter<'_>, columns: &Columns) -> fmt::Result {
+    write!(f, "<section>")?;
+    columns.write_row(f, write_run_heading)?;
+    columns.write_time_axis(f)?;
+
+    for lane in [Lane::Faults, Lane::Leadership, Lane::Pods] {
+        write!(f, "<h3>{lane:?}</h3>")?;
+        columns.write_row(f, |f, column| {
+            lane::write_lane(f, columns, &column.run.timeline, lane)
+        })?;
+    }
+
+    chart::write_charts(f, columns)?;
+    columns.write_time_axis(f)?;
+
+    write!(f, "<details><summary>Events</summary>")?;
+    columns.write_row(f, |f, column| {
+        for event in &column.run.timeline.events {
+            write!(
+                f,
+                "<p><time>{}</time>{}</p>",
+                event.at,
+                Escaped(&event.text)
+            )?;
+        }
+        Ok(())
+    })?;
+    writeln!(f, "</details></section>")
 }
 
 fn badge(passed: bool) -> String {
@@ -173,10 +174,34 @@ fn write_verdict_cell(f: &mut Formatter<'_>, verdict: &Verdict) -> fmt::Result {
     )
 }
 
+fn write_group(f: &mut Formatter<'_>, group: &Group) -> fmt::Result {
+    let label = group.label();
+    let rule = group.first().rule;
+    write!(
+        f,
+        "<section class={label}><h2><b class=badge>{label}</b> <code>{rule}</code>"
+    )?;
+    let [finding] = group.findings[..] else {
+        let open = if group.is_error() { " open" } else { "" };
+        write!(
+            f,
+            "</h2><details{open}><summary>{}</summary>",
+            Escaped(group.title())
+        )?;
+        for finding in &group.findings {
+            write_finding(f, finding)?;
+        }
+        return writeln!(f, "</details></section>");
+    };
+    write!(f, "</h2>")?;
+    write_finding(f, finding)?;
+    writeln!(f, "</section>")
+}
+
 fn write_finding(f: &mut Formatter<'_>, finding: &Finding) -> fmt::Result {
     writeln!(
         f,
-        "<section class=finding><h2>{} <code>{}</code> <small>{}</small></h2>",
+        "<h3>{} <code>{}</code> <small>{}</small></h3>",
         Escaped(&finding.object),
         Escaped(&finding.field),
         Escaped(finding.position())
@@ -184,17 +209,20 @@ fn write_finding(f: &mut Formatter<'_>, finding: &Finding) -> fmt::Result {
     if let Some(reason) = &finding.suppressed {
         write!(f, "<p><b>Suppressed:</b> {}", Escaped(reason))?;
     }
+    write!(f, "<p>{}", Escaped(&finding.explanation))?;
+    if let Some(evidence) = finding.evidence_line() {
+        write!(f, "<p>{}", Escaped(evidence))?;
+    }
     writeln!(
         f,
-        "<p>{}<p><b>Suggested change:</b> {}</section>",
-        Escaped(&finding.explanation),
+        "<p><b>Suggested change:</b> {}",
         Escaped(&finding.suggestion)
     )
 }
 
 /// Writes the title of a run, and the results of the Services with the lowest success rates.
 fn write_run_heading(f: &mut Formatter<'_>, column: &TitledRun) -> fmt::Result {
-    write!(f, "<h2>{}</h2>", column.title)?;
+    write!(f, "<h2>{}</h2>", Escaped(&column.title))?;
 
     let mut services: Vec<_> = column.run.services.iter().collect();
     services.sort_by(|(_, one), (_, other)| one.success_percent.total_cmp(&other.success_percent));

@@ -3,11 +3,11 @@
 use std::fmt::{self, Display, Formatter};
 
 use super::html::Escaped;
-use super::{Report, Status};
-use crate::Finding;
+use super::{Detail, Report, Status};
+use crate::{Finding, Severity};
 
 impl Report {
-    /// Returns the report as JUnit XML. A known failure is a skipped test.
+    /// Returns the report as JUnit XML. A failure that does not fail the run is a skipped test.
     pub fn junit(&self) -> String {
         // XML cannot represent these characters.
         let is_invalid = |character: char| {
@@ -75,7 +75,7 @@ impl Display for Suite<'_> {
             Escaped(&self.0.title),
             cases.len(),
             count(Status::Fail),
-            count(Status::Known)
+            count(Status::Known) + count(Status::Warn)
         )?;
 
         for case in &cases {
@@ -91,8 +91,23 @@ impl Display for Suite<'_> {
                 r#"<testcase classname="trireme" name="{}">"#,
                 Escaped(&case.name)
             )?;
+            let open = case
+                .findings
+                .iter()
+                .filter(|finding| finding.suppressed.is_none());
+            let severity = open
+                .map(|finding| finding.severity)
+                .max()
+                .unwrap_or(Severity::Error);
             match case.status {
-                Status::Fail => write!(f, r#"<failure message="{message}">{details}</failure>"#)?,
+                Status::Fail => write!(
+                    f,
+                    r#"<failure type="{severity}" message="{message}">{details}</failure>"#
+                )?,
+                Status::Warn => write!(
+                    f,
+                    r#"<skipped message="{severity}: {message}">{details}</skipped>"#
+                )?,
                 Status::Known => write!(f, r#"<skipped message="{message}">{details}</skipped>"#)?,
                 Status::Pass => {}
             }
@@ -101,7 +116,7 @@ impl Display for Suite<'_> {
         writeln!(
             f,
             "<system-out>{}</system-out></testsuite></testsuites>",
-            Escaped(self.0.to_string())
+            Escaped(self.0.text(Detail::Full))
         )
     }
 }

@@ -6,7 +6,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use super::Report;
-use crate::Finding;
+use crate::{Finding, Rule, Severity};
 
 const ENCODED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/')
@@ -17,25 +17,24 @@ const ENCODED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC
 impl Report {
     /// Returns the report as a SARIF log.
     pub fn sarif(&self) -> String {
-        let assumption_level = if self.strict { "error" } else { "note" };
+        let assumption_level = if self.strict {
+            Severity::Error
+        } else {
+            Severity::Note
+        };
         let findings = self
             .findings
             .iter()
-            .map(|finding| result(finding, "finding", "error"));
+            .map(|finding| result(finding, finding.severity));
         let assumptions = self
             .assumptions
             .iter()
-            .map(|assumption| result(assumption, "assumption", assumption_level));
+            .map(|assumption| result(assumption, assumption_level));
         let results: Vec<Value> = findings.chain(assumptions).collect();
 
-        let rule_ids: BTreeSet<&str> = results
-            .iter()
-            .filter_map(|result| result["ruleId"].as_str())
-            .collect();
-        let rules: Value = rule_ids
-            .into_iter()
-            .map(|id| json!({"id": id, "shortDescription": {"text": id}}))
-            .collect();
+        let all = self.findings.iter().chain(&self.assumptions);
+        let used: BTreeSet<Rule> = all.map(|finding| finding.rule).collect();
+        let rules: Value = used.into_iter().map(descriptor).collect();
         let notifications: Value = self
             .other_failures()
             .iter()
@@ -54,7 +53,15 @@ impl Report {
     }
 }
 
-fn result(finding: &Finding, category: &str, level: &str) -> Value {
+fn descriptor(rule: Rule) -> Value {
+    json!({
+        "id": rule,
+        "shortDescription": {"text": format!("Objects that {}", rule.predicate())},
+        "defaultConfiguration": {"level": rule.severity()},
+    })
+}
+
+fn result(finding: &Finding, level: Severity) -> Value {
     let name = format!("{}: {}", finding.object, finding.field);
     let mut location = json!({"logicalLocations": [{"fullyQualifiedName": name}]});
     // GitHub rejects a result without a physical location.
@@ -69,21 +76,21 @@ fn result(finding: &Finding, category: &str, level: &str) -> Value {
         "region": {"startLine": finding.line.unwrap_or(1)},
     });
 
-    let kind = finding.object.split(' ').next().unwrap_or_default();
-    let keys: Vec<&str> = finding
-        .field
-        .split('.')
-        .filter_map(|segment| segment.split('[').next())
-        .collect();
+    let sentences = [
+        Some(format!("{name}. {}", finding.explanation)),
+        Some(finding.suggestion.clone()),
+        finding.evidence_line(),
+    ];
+    let message: Vec<String> = sentences.into_iter().flatten().collect();
     let suppressions: Value = finding
         .suppressed
         .iter()
         .map(|reason| json!({"kind": "external", "justification": reason}))
         .collect();
     json!({
-        "ruleId": format!("{category}/{kind}/{}", keys.join(".")),
-        "level": if finding.suppressed.is_some() { "note" } else { level },
-        "message": {"text": format!("{name}. {} {}", finding.explanation, finding.suggestion)},
+        "ruleId": finding.rule,
+        "level": if finding.suppressed.is_some() { Severity::Note } else { level },
+        "message": {"text": message.join(" ")},
         "locations": [location],
         "partialFingerprints": {"objectField/v1": name},
         "suppressions": suppressions,

@@ -1,10 +1,26 @@
-//! Renders a report as plain text.
+//! Renders a report as plain text: the findings by severity, the verdicts, the assumptions, and a summary.
 
+use std::collections::BTreeSet;
 use std::fmt::{self, Display, Formatter};
 
-use super::{MODEL_NOTE, Report, ServiceResult, Summary, TitledRun};
+use super::group::Group;
+use super::{MODEL_NOTE, Report, Summary, TitledRun, pass_or_fail};
 use crate::verdict::format_percent;
-use crate::{Finding, Millis};
+use crate::{Finding, Millis, ServiceResult};
+
+/// With these limits, the output for an application without errors fits a screen of 50 lines.
+const MAX_VERDICTS: usize = 8;
+const MAX_ASSUMPTIONS: usize = 6;
+const MAX_NAMES: usize = 4;
+
+/// The amount of text in a report.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Detail {
+    /// Every error, one example of each other group of findings, and the first verdicts and assumptions.
+    Brief,
+    /// Everything.
+    Full,
+}
 
 impl Display for ServiceResult {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -28,51 +44,159 @@ fn heading(finding: &Finding) -> String {
     )
 }
 
-impl Display for Finding {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}", heading(self))?;
-        match &self.suppressed {
-            Some(reason) => writeln!(f, "  Suppressed: {reason}"),
-            None => writeln!(f, "  {}\n  {}", self.explanation, self.suggestion),
+impl Finding {
+    /// Returns the sentences that say what was observed, and how to see it again.
+    pub(super) fn evidence_line(&self) -> Option<String> {
+        let replay = self
+            .replay
+            .as_ref()
+            .map(|flags| format!("Replay with {flags}"));
+        match (&self.evidence, replay) {
+            (Some(evidence), Some(replay)) => Some(format!("Observed: {evidence}. {replay}")),
+            (Some(evidence), None) => Some(format!("Observed: {evidence}.")),
+            (None, replay) => replay,
         }
     }
 }
 
-impl Display for Report {
+impl Display for Finding {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}\n{MODEL_NOTE}", self.profile)?;
-        for group in self.assumption_groups() {
-            writeln!(
-                f,
-                "Assumption: {} {}",
-                group[0].explanation, group[0].suggestion
-            )?;
-            for assumption in group {
-                writeln!(f, "  {}", heading(assumption))?;
-            }
+        writeln!(f, "{}", heading(self))?;
+        if let Some(reason) = &self.suppressed {
+            return writeln!(f, "  Suppressed: {reason}");
+        }
+        writeln!(f, "  {}\n  {}", self.explanation, self.suggestion)?;
+        match self.evidence_line() {
+            Some(evidence) => writeln!(f, "  {evidence}"),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Report {
+    /// Returns the report as text for a terminal.
+    pub fn text(&self, detail: Detail) -> String {
+        Text {
+            report: self,
+            detail,
+        }
+        .to_string()
+    }
+}
+
+struct Text<'a> {
+    report: &'a Report,
+    detail: Detail,
+}
+
+impl Display for Text<'_> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let report = self.report;
+        for group in report.finding_groups() {
+            self.write_group(f, &group)?;
         }
 
-        writeln!(f)?;
-        for failure in self.other_failures() {
+        for failure in report.other_failures() {
             writeln!(f, "FAIL  {failure}")?;
         }
-        for summary in self.summaries() {
-            write_summary(f, summary, self.seeds)?;
-        }
-        for finding in &self.findings {
-            write!(f, "\n{finding}")?;
-        }
-
-        if self.live.is_some() {
-            write_service_results(f, self)?;
-        } else if !self.failed_seeds.is_empty() {
-            write_replay_instructions(f, self)?;
+        self.write_verdicts(f)?;
+        if report.live.is_some() {
+            write_service_results(f, report)?;
+        } else if !report.simulated.timeline.violations.is_empty() {
+            write_replay_instructions(f, report)?;
         }
 
-        for note in self.other_notes() {
+        writeln!(f, "\n{}\n{MODEL_NOTE}", report.profile)?;
+        self.write_assumptions(f)?;
+        for note in report.other_notes() {
             writeln!(f, "Note: {note}")?;
         }
+        writeln!(f, "\n{}: {}", pass_or_fail(report.passed), report.totals())
+    }
+}
+
+impl Text<'_> {
+    fn limit(&self, brief: usize) -> usize {
+        match self.detail {
+            Detail::Brief => brief,
+            Detail::Full => usize::MAX,
+        }
+    }
+
+    fn write_group(&self, f: &mut Formatter<'_>, group: &Group) -> fmt::Result {
+        write!(f, "{} [{}]", group.label(), group.first().rule)?;
+        let is_complete = self.detail == Detail::Full || group.is_error();
+        match group.findings.len() {
+            1 => writeln!(f)?,
+            _ if is_complete => writeln!(f, " {}", group.title())?,
+            _ => writeln!(
+                f,
+                " {}: {}. For example:",
+                group.title(),
+                names(&group.findings)
+            )?,
+        }
+
+        let count = if is_complete { usize::MAX } else { 1 };
+        for finding in group.findings.iter().take(count) {
+            write!(f, "{finding}")?;
+        }
+        writeln!(f)
+    }
+
+    fn write_verdicts(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let summaries = self.report.summaries();
+        let (shown, omitted) = summaries.split_at(summaries.len().min(self.limit(MAX_VERDICTS)));
+        for summary in shown {
+            write_summary(f, summary, self.report.seeds)?;
+        }
+        for same in omitted.chunk_by(|one, other| one.status == other.status) {
+            writeln!(
+                f,
+                "{:5} {} more expectation(s)",
+                same[0].status.label(),
+                same.len()
+            )?;
+        }
         Ok(())
+    }
+
+    fn write_assumptions(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let groups = self.report.assumption_groups();
+        if self.detail == Detail::Full || self.report.strict {
+            for group in groups {
+                writeln!(
+                    f,
+                    "Assumption: {} {}",
+                    group[0].explanation, group[0].suggestion
+                )?;
+                for assumption in group {
+                    writeln!(f, "  {}", heading(assumption))?;
+                }
+            }
+            return Ok(());
+        }
+
+        for group in groups.iter().take(MAX_ASSUMPTIONS) {
+            writeln!(f, "Assumption: {} ({})", group[0].explanation, names(group))?;
+        }
+        match groups.len().saturating_sub(MAX_ASSUMPTIONS) {
+            0 => Ok(()),
+            omitted => writeln!(f, "To see {omitted} more and all findings, use --verbose."),
+        }
+    }
+}
+
+/// Lists the first objects of the findings, without their kinds and namespaces.
+fn names(findings: &[&Finding]) -> String {
+    let names: BTreeSet<&str> = findings
+        .iter()
+        .filter_map(|finding| finding.object.rsplit([' ', '/']).next())
+        .collect();
+    let shown = Vec::from_iter(names.iter().copied().take(MAX_NAMES)).join(", ");
+    match names.len().saturating_sub(MAX_NAMES) {
+        0 => shown,
+        omitted => format!("{shown} and {omitted} more"),
     }
 }
 

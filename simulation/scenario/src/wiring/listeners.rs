@@ -6,7 +6,7 @@ use super::Checker;
 use crate::inference::DATABASE_PORTS;
 use crate::json::text;
 use crate::manifests::Container;
-use crate::{Workload, config};
+use crate::{Rule, Workload, config};
 
 const LOOPBACK_HOSTS: [&str; 2] = ["127.0.0.1", "localhost"];
 /// The flags and variables that set the address of a container's main port.
@@ -31,6 +31,7 @@ impl Checker<'_> {
             {
                 if setting.field.starts_with(&main.path) && binds_to_loopback(&main, option, word) {
                     self.findings.mistake(
+                        Rule::Unreachable,
                         workload.object,
                         &setting.field,
                         &format!("If the container listens only on {word}, neither probes nor clients reach it."),
@@ -65,6 +66,7 @@ impl Checker<'_> {
             && (DATABASE_PORTS.contains(&number) || TLS_PORTS.contains(&number))
         {
             self.findings.mistake(
+                Rule::ServicePort,
                 service,
                 &format!("spec.ports[{index}].{field}"),
                 &format!("The mesh parses this traffic as plain HTTP, which port {number} usually does not serve."),

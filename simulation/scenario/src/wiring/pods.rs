@@ -10,7 +10,7 @@ use crate::config::{self, Reference};
 use crate::json::{entries, items, text};
 use crate::manifests::Container;
 use crate::nodes::HOSTNAME_LABEL;
-use crate::{Application, FaultType, Millis, ProbeHandling, Workload};
+use crate::{Application, FaultType, Millis, ProbeHandling, Rule, Workload};
 
 /// The ConfigMaps that the cluster creates in every namespace.
 const BUILT_IN_CONFIG_MAPS: [&str; 2] = ["kube-root-ca.crt", "istio-ca-root-cert"];
@@ -60,6 +60,7 @@ impl Checker<'_> {
             // Secrets are usually kept out of the repository.
             self.findings
                 .mistake(
+                    Rule::MissingObject,
                     workload.object,
                     &format!("{path}.{name_field}"),
                     &format!(
@@ -87,6 +88,7 @@ impl Checker<'_> {
                 );
                 self.findings
                     .mistake(
+                        Rule::MissingObject,
                         workload.object,
                         &field,
                         &explanation,
@@ -116,6 +118,7 @@ impl Checker<'_> {
             };
             self.findings
                 .mistake(
+                    Rule::ProbePort,
                     workload.object,
                     &probe.field,
                     &explanation,
@@ -131,6 +134,7 @@ impl Checker<'_> {
             if let Some(port) = container.ports().find(|port| taken.contains(port)) {
                 self.findings
                     .mistake(
+                        Rule::ContainerSettings,
                         workload.object,
                         &container.field("ports"),
                         &format!(
@@ -160,6 +164,7 @@ impl Checker<'_> {
             if let Some(name) = references.find(|name| undefined.contains(name)) {
                 self.findings
                     .mistake(
+                        Rule::ContainerSettings,
                         workload.object,
                         &container.field(&format!("env[{index}].value")),
                         &format!(
@@ -187,6 +192,7 @@ impl Checker<'_> {
                     .any(|argument| argument.contains("kill"));
             self.findings
                 .mistake(
+                    Rule::JobSidecar,
                     job.object,
                     &container.path,
                     "The Job never completes unless this container exits too.",
@@ -201,6 +207,7 @@ impl Checker<'_> {
         let grace_period = workload.grace_period();
         if delay > grace_period {
             self.findings.mistake(
+                Rule::GracePeriod,
                 workload.object,
                 &workload.pod_field("terminationGracePeriodSeconds"),
                 &format!("The preStop hook sleeps for {delay}, but the container is killed after {grace_period}, with no time to shut down."),
@@ -225,6 +232,7 @@ impl Checker<'_> {
         if *effective("runAsNonRoot") == true && *effective("runAsUser") == 0 {
             let field = container.field("securityContext.runAsNonRoot");
             self.findings.mistake(
+                Rule::ContainerSettings,
                 workload.object,
                 &field,
                 "The container does not start, because its runAsUser is 0.",
@@ -238,6 +246,7 @@ impl Checker<'_> {
         {
             self.findings
                 .mistake(
+                    Rule::ContainerSettings,
                     workload.object,
                     &container.field("resources.limits.memory"),
                     &format!("No container starts within {limit}."),
@@ -255,6 +264,7 @@ impl Checker<'_> {
         };
         if uses_node_dns && application.is_client() {
             self.findings.mistake(
+                Rule::Unreachable,
                 workload.object,
                 &workload.pod_field("dnsPolicy"),
                 "The pods call Services, but use the node's DNS servers, which do not know them.",
@@ -289,6 +299,7 @@ impl Checker<'_> {
             && self.manifests.claims_of(workload).into_iter().any(is_disk)
         {
             self.findings.mistake(
+                Rule::StuckRollout,
                 workload.object,
                 "spec.strategy.type",
                 "A rollout never finishes if the new pod gets another node, because the old pod keeps the ReadWriteOnce volume.",

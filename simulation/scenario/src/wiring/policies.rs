@@ -5,7 +5,7 @@ use trireme_model::meta;
 
 use super::Checker;
 use crate::json::{entries, items, text};
-use crate::{Millis, Workload};
+use crate::{Millis, Rule, Workload};
 
 impl<'a> Checker<'a> {
     pub(super) fn check_policies(&mut self) {
@@ -62,6 +62,7 @@ impl<'a> Checker<'a> {
         if selected.is_empty() {
             self.findings
                 .mistake(
+                    Rule::BudgetSelector,
                     budget,
                     "spec.selector",
                     "The selector matches no workload, so the budget protects no pod.",
@@ -88,6 +89,7 @@ impl<'a> Checker<'a> {
                     .is_some_and(|policy| policy.contains("succeeded"));
             self.findings
                 .mistake(
+                    Rule::BudgetSelector,
                     budget,
                     "spec.selector",
                     &explanation,
@@ -138,6 +140,7 @@ impl<'a> Checker<'a> {
                 // A policy with a target applies at a waypoint, which does see the Service's port.
                 self.findings
                     .mistake(
+                        Rule::MeshPolicy,
                         policy,
                         &field,
                         &explanation,
@@ -158,6 +161,7 @@ impl<'a> Checker<'a> {
             );
             self.findings
                 .mistake(
+                    Rule::Autoscaler,
                     autoscaler,
                     "spec.scaleTargetRef.name",
                     "The target is not a workload of the input.",
@@ -169,6 +173,7 @@ impl<'a> Checker<'a> {
 
         if self.manifests.autoscaler_of(&workload) != Some(autoscaler) {
             self.findings.mistake(
+                Rule::Autoscaler,
                 autoscaler,
                 "spec.scaleTargetRef.name",
                 "Another autoscaler has the same target, so neither scales it.",
@@ -199,6 +204,7 @@ impl<'a> Checker<'a> {
             let minimum = self.manifests.min_replicas(&workload);
             self.findings
                 .mistake(
+                    Rule::Autoscaler,
                     workload.object,
                     "spec.replicas",
                     &format!("Each apply scales the workload to {written}, although its autoscaler keeps it at {minimum} or more."),

@@ -4,8 +4,9 @@ use serde_json::{Value, json};
 use trireme_model::meta;
 
 use super::{Checker, list};
+use crate::Rule;
 use crate::json::{entries, items, text};
-use crate::manifests::{Backend, ISTIO_GATEWAY, Rule};
+use crate::manifests::{Backend, ISTIO_GATEWAY, RouteRule};
 
 impl Checker<'_> {
     pub(super) fn check_routes(&mut self) {
@@ -52,6 +53,7 @@ impl Checker<'_> {
             && index + 1 < rules.len()
         {
             self.findings.mistake(
+                Rule::Route,
                 route,
                 &format!("spec.http[{index}].match"),
                 "This rule matches every request, so the later ones get none.",
@@ -73,7 +75,13 @@ impl Checker<'_> {
                 "Another VirtualService also routes {service}, and sidecars use only the oldest."
             );
             self.findings
-                .mistake(route, "spec.hosts", &explanation, "Merge their rules.")
+                .mistake(
+                    Rule::Route,
+                    route,
+                    "spec.hosts",
+                    &explanation,
+                    "Merge their rules.",
+                )
                 .explains(service);
         }
     }
@@ -88,6 +96,7 @@ impl Checker<'_> {
             && routes.all(|other| self.manifests.listeners_of(other).is_empty());
         self.findings
             .mistake(
+                Rule::Route,
                 route,
                 field,
                 "The route's Gateway is not in the input, so no request takes this route.",
@@ -96,7 +105,7 @@ impl Checker<'_> {
             .unless(!has_unused_gateway);
     }
 
-    fn check_backend(&mut self, rule: &Rule, backend: &Backend) {
+    fn check_backend(&mut self, rule: &RouteRule, backend: &Backend) {
         let Backend {
             path,
             reference,
@@ -123,6 +132,7 @@ impl Checker<'_> {
             );
             self.findings
                 .mistake(
+                    Rule::Route,
                     rule.route,
                     &field,
                     &explanation,
@@ -148,6 +158,7 @@ impl Checker<'_> {
             );
             self.findings
                 .mistake(
+                    Rule::Route,
                     rule.route,
                     &entries(port).fold(format!("{path}.port"), |field, (key, _)| {
                         format!("{field}.{key}")
@@ -166,7 +177,7 @@ impl Checker<'_> {
         }
     }
 
-    fn check_subset(&mut self, rule: &Rule, backend: &Backend, name: &str) {
+    fn check_subset(&mut self, rule: &RouteRule, backend: &Backend, name: &str) {
         let service = &backend.service;
         let definition = self
             .manifests
@@ -181,6 +192,7 @@ impl Checker<'_> {
         let Some((destination_rule, index)) = definition else {
             self.findings
                 .mistake(
+                    Rule::Route,
                     rule.route,
                     &format!("{}.subset", backend.path),
                     &format!("No DestinationRule defines the subset {name} of {service}, so its requests get a 503."),
@@ -198,6 +210,7 @@ impl Checker<'_> {
         {
             self.findings
                 .mistake(
+                    Rule::Route,
                     destination_rule,
                     &format!("spec.subsets[{index}].labels"),
                     &format!(

@@ -4,6 +4,7 @@ use serde_json::Value;
 use trireme_model::meta;
 
 use super::{Checker, list};
+use crate::Rule;
 use crate::Workload;
 use crate::json::{entries, items};
 
@@ -68,6 +69,7 @@ impl Checker<'_> {
             || manifests.workloads().all(|other| other.replicas() == 0);
         self.findings
             .mistake(
+                Rule::NoReplicas,
                 workload.object,
                 "spec.replicas",
                 &format!("The Service {service} has no pods."),
@@ -102,6 +104,7 @@ impl Checker<'_> {
         if is_tcp && !is_declared && !serves_both {
             let explanation = format!("{} declares port {target} only for TCP.", workload.id);
             self.findings.mistake(
+                Rule::ServicePort,
                 service,
                 &field,
                 &explanation,
@@ -174,6 +177,7 @@ impl Checker<'_> {
 
         self.findings
             .mistake(
+                Rule::ServiceSelector,
                 service,
                 "spec.selector",
                 &format!("The selector {selector} matches the pod template of no workload."),
@@ -211,6 +215,7 @@ impl Checker<'_> {
                 );
                 self.findings
                     .mistake(
+                        Rule::ServiceSelector,
                         service,
                         "spec.selector",
                         &explanation,
@@ -249,6 +254,7 @@ impl Checker<'_> {
         };
         self.findings
             .mistake(
+                Rule::ServicePort,
                 service,
                 &field,
                 &explanation,
@@ -265,6 +271,7 @@ impl Checker<'_> {
         {
             self.findings
                 .mistake(
+                    Rule::Unreachable,
                     service,
                     "spec.internalTrafficPolicy",
                     "Clients on nodes without a pod of this Service cannot reach it.",

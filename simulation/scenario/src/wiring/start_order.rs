@@ -9,7 +9,7 @@ use super::Checker;
 use crate::finding::describe;
 use crate::json::text;
 use crate::manifests::Container;
-use crate::{Workload, config, inference};
+use crate::{Rule, Workload, config, inference};
 
 /// The programs with which an init container waits until a Service has a ready pod.
 const CLIENT_PROGRAMS: [&str; 3] = ["nc", "curl", "wget"];
@@ -66,6 +66,7 @@ impl Checker<'_> {
             if let Some(object) = object.filter(|object| Step::of(object) > Step::of(job.object)) {
                 let name = describe(object);
                 self.findings.mistake(
+                    Rule::StartOrder,
                     job.object,
                     field,
                     &format!("The Job needs {name}, which a first installation creates only after this hook or sync wave."),
@@ -104,6 +105,7 @@ impl Checker<'_> {
         for container in workload.containers().filter(|container| container.is_init) {
             if self.waits_for_itself(workload, &container) {
                 self.findings.mistake(
+                    Rule::StartOrder,
                     workload.object,
                     &container.path,
                     "The init container waits for a Service that has no ready pod until this pod has started.",

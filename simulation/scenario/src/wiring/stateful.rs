@@ -7,7 +7,7 @@ use super::Checker;
 use crate::inference::{DATABASE_IMAGES, has_image, may_drop_connections};
 use crate::json::{items, text};
 use crate::manifests::Container;
-use crate::{Check, ProbeHandling, Workload, config};
+use crate::{Check, ProbeHandling, Rule, Workload, config};
 
 /// The kinds of volumes whose content ends with the pod.
 const EPHEMERAL_VOLUMES: [&str; 6] = [
@@ -68,6 +68,7 @@ impl Checker<'_> {
         if !is_mounted {
             // A store without any volume can be a cache.
             self.findings.mistake(
+                Rule::UnmountedVolume,
                 workload.object,
                 &main.field("volumeMounts"),
                 "No persistent volume is mounted, so each drain or rollout erases a pod's data.",
@@ -97,6 +98,7 @@ impl Checker<'_> {
             .any(|service| service["spec"]["clusterIP"] == "None");
         if uses_names || has_headless_service {
             self.findings.mistake(
+                Rule::Unreachable,
                 set.object,
                 "spec.serviceName",
                 "No Service of this name selects the pods, so their own DNS names do not resolve.",
@@ -112,6 +114,7 @@ impl Checker<'_> {
             && service["spec"]["publishNotReadyAddresses"] != true
         {
             self.findings.mistake(
+                Rule::StartOrder,
                 service,
                 "spec.publishNotReadyAddresses",
                 "Only ready members have DNS names. If their readiness needs a quorum, they never find each other.",
@@ -120,6 +123,7 @@ impl Checker<'_> {
         }
         if set.object["spec"]["podManagementPolicy"] != "Parallel" {
             self.findings.mistake(
+                Rule::StartOrder,
                 set.object,
                 "spec.podManagementPolicy",
                 "The second member starts when the first is ready. If readiness needs a quorum, that never happens.",

@@ -6,7 +6,7 @@ use trireme_model::selector::LabelSelector;
 use super::Checker;
 use crate::json::{items, text};
 use crate::manifests::Webhook;
-use crate::{TargetError, Workload, namespace_labels};
+use crate::{Rule, TargetError, Workload, namespace_labels};
 
 const DEFAULT_WEBHOOK_PORT: u64 = 443;
 
@@ -40,6 +40,7 @@ impl Checker<'_> {
         {
             let field = format!("{}.clientConfig.service.port", webhook.path);
             self.findings.mistake(
+                Rule::ServicePort,
                 webhook.configuration,
                 &field,
                 &format!("{error}."),
@@ -64,6 +65,7 @@ impl Checker<'_> {
             .any(|backend| self.webhook_selects(spec, backend))
         {
             self.findings.mistake(
+            Rule::WebhookDeadlock,
             webhook.configuration,
             &format!("{}.namespaceSelector", webhook.path),
             "The webhook intercepts its own pods and fails closed. On Kubernetes, it cannot come back once it is down.",

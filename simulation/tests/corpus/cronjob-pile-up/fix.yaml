@@ -6,4 +6,5 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
+      activeDeadlineSeconds: 50
       template: {spec: {restartPolicy: Never, containers: [{name: job, image: trireme.local/hello}]}}

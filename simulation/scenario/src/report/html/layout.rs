@@ -3,7 +3,7 @@
 use std::fmt::{self, Display, Formatter};
 
 use crate::Millis;
-use crate::report::{Report, TitledRun};
+use crate::report::TitledRun;
 
 /// The number of intervals between the labels of the time axis.
 const AXIS_INTERVALS: u64 = 5;
@@ -31,8 +31,7 @@ pub(super) struct Columns<'a> {
 }
 
 impl<'a> Columns<'a> {
-    pub(super) fn new(report: &'a Report) -> Columns<'a> {
-        let runs = report.runs();
+    pub(super) fn new(runs: Vec<TitledRun<'a>>) -> Columns<'a> {
         let length_s = runs
             .iter()
             .map(|column| column.run.timeline.seconds.len())
