@@ -2,6 +2,7 @@
 
 mod admission;
 mod experiments;
+mod measure;
 mod scenarios;
 mod schedule;
 mod stories;
