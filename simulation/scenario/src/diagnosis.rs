@@ -1,7 +1,7 @@
 //! Evaluates a run, and names the objects and fields that explain each failure.
 //!
-//! Each rule needs both a setting in the manifests and its symptom in the timeline. Events and conditions give most
-//! causes only in their messages, whose texts are those of Kubernetes.
+//! Each rule needs both a setting in the manifests and its symptom in the timeline. Rules match on typed
+//! [causes](crate::cause), and only quote messages.
 
 mod admission;
 mod checks;

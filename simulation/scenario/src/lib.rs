@@ -12,6 +12,7 @@
 #![warn(missing_docs)]
 
 mod access;
+mod cause;
 mod config;
 mod defaults;
 mod diagnosis;
@@ -47,6 +48,7 @@ mod verdict;
 mod wiring;
 
 pub use access::{OutsideClient, namespace_labels};
+pub use cause::Unschedulable;
 pub use diagnosis::{Outcome, evaluate};
 pub use error::InputError;
 pub use expectation::{Check, Expectation};

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Millis, Requests, Symptom, SymptomKind};
+use crate::symptom::Observation;
+use crate::{Millis, Requests, Symptom, SymptomKind, Unschedulable};
 
 /// Pod events are dropped once a timeline has this many events, which bounds the size of the report.
 const MAX_EVENTS: usize = 5000;
@@ -20,7 +21,7 @@ pub struct Timeline {
     /// The ready pods that each fault hit.
     pub impacts: Vec<Impact>,
     /// The scheduler's message for each workload that had an unschedulable pod.
-    pub unschedulable: BTreeMap<String, String>,
+    pub unschedulable: BTreeMap<String, Unschedulable>,
     /// The number of requests that had to wait for a simulated pod's capacity, by workload.
     pub queued: BTreeMap<String, u64>,
     /// The other observations about workloads and entry points.
@@ -84,14 +85,15 @@ pub struct Impact {
 impl Timeline {
     /// Adds a symptom, or updates its message.
     pub fn add_symptom(&mut self, subject: &str, kind: SymptomKind, message: &str) {
-        let is_same = |known: &&mut Symptom| known.kind == kind && known.subject == subject;
+        let symptom = Symptom::from(Observation {
+            subject: subject.into(),
+            kind,
+            message: message.into(),
+        });
+        let is_same = |known: &&mut Symptom| known.kind == symptom.kind && known.subject == subject;
         match self.symptoms.iter_mut().find(is_same) {
-            Some(known) => message.clone_into(&mut known.message),
-            None => self.symptoms.push(Symptom {
-                subject: subject.into(),
-                kind,
-                message: message.into(),
-            }),
+            Some(known) => *known = symptom,
+            None => self.symptoms.push(symptom),
         }
     }
 

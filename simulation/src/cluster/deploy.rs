@@ -140,7 +140,7 @@ async fn record_failed_start(world: &World, client: &Client, shortfall: &Shortfa
         .timeline
         .unschedulable
         .get(&shortfall.id)
-        .unwrap_or(&message);
+        .map_or(&message, |unschedulable| &unschedulable.message);
 
     let has_priorities = manifests
         .of_kind("PriorityClass")

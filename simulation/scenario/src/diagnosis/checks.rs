@@ -54,7 +54,7 @@ fn explain_symptom(
 ) -> Findings {
     let mut result = Findings::default();
     let findings = &mut result;
-    let message = &symptom.message;
+
     match (check, &symptom.kind) {
         (Check::Wiring, SymptomKind::Unreachable(service) | SymptomKind::Forbidden(service)) => {
             connectivity::explain_dependency(evidence, workload, service, findings);
@@ -63,7 +63,7 @@ fn explain_symptom(
             connectivity::explain_network_policies(evidence, workload, findings)
         }
         (Check::Wiring, SymptomKind::AutoscalerFailed) => {
-            overload::explain_failed_autoscaler(evidence, workload, findings)
+            overload::explain_failed_autoscaler(workload, symptom, findings)
         }
         (Check::Wiring, SymptomKind::CreateRejected)
             if workload.is_batch() && evidence.faults.is_empty() =>
@@ -71,10 +71,10 @@ fn explain_symptom(
             pods::explain_missing_pods(evidence, workload, findings);
         }
         (Check::Completion, SymptomKind::StuckRollout) => {
-            maintenance::explain_stuck_rollout(evidence, workload, message, findings)
+            maintenance::explain_stuck_rollout(evidence, workload, symptom, findings)
         }
         (Check::Completion, SymptomKind::StuckDrain) => {
-            maintenance::explain_stuck_drain(evidence, workload, message, findings)
+            maintenance::explain_stuck_drain(evidence, workload, symptom, findings)
         }
         (Check::ZeroDowntime, SymptomKind::QuorumLost) => {
             maintenance::explain_lost_quorum(evidence, workload, findings)
@@ -262,7 +262,7 @@ fn must_stay_up(evidence: &Evidence, service: &str, suspects: &Suspects) -> bool
         .faults
         .iter()
         .all(|fault| fault.fault_type.is_maintenance());
-    let has_lost_quorum = |id: &String| evidence.symptom(id, &SymptomKind::NoQuorum).is_some();
+    let has_lost_quorum = |id: &String| evidence.has_symptom(id, &SymptomKind::NoQuorum);
     if is_maintenance && suspects.workloads.iter().any(has_lost_quorum) {
         return true;
     }

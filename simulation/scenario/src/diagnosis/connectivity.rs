@@ -67,10 +67,7 @@ pub(super) fn explain_dependency(
     service: &str,
     findings: &mut Findings,
 ) {
-    if evidence
-        .symptom(&client.id, &SymptomKind::Forbidden(service.into()))
-        .is_some()
-    {
+    if evidence.has_symptom(&client.id, &SymptomKind::Forbidden(service.into())) {
         explain_denial(evidence, service, &client.id, findings);
     }
     explain_network_policies(evidence, client, findings);

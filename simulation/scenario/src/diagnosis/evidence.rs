@@ -51,17 +51,18 @@ impl<'a> Evidence<'a> {
             .filter(move |symptom| symptom.subject == subject)
     }
 
-    /// Returns the message of a symptom, if it occurred.
-    pub(super) fn symptom(&self, subject: &str, kind: &SymptomKind) -> Option<&'a str> {
-        let symptom = self
-            .symptoms_of(subject)
-            .find(|symptom| symptom.kind == *kind)?;
-        Some(&symptom.message)
+    pub(super) fn symptom(&self, subject: &str, kind: &SymptomKind) -> Option<&'a Symptom> {
+        self.symptoms_of(subject)
+            .find(|symptom| symptom.kind == *kind)
+    }
+
+    pub(super) fn has_symptom(&self, subject: &str, kind: &SymptomKind) -> bool {
+        self.symptom(subject, kind).is_some()
     }
 
     /// Returns true if a Service or an entry point did not recover while the lost nodes stayed away.
     pub(super) fn needs_lost_node(&self, service: &str) -> bool {
-        self.symptom(service, &SymptomKind::NeedsLostNode).is_some()
+        self.has_symptom(service, &SymptomKind::NeedsLostNode)
     }
 
     /// Returns the symptoms of workloads, Jobs and CronJobs.
@@ -73,7 +74,7 @@ impl<'a> Evidence<'a> {
     /// Returns true if requests to a workload had to wait for its capacity or its CPU quota.
     pub(super) fn is_overloaded(&self, workload: &str) -> bool {
         self.timeline.queued.contains_key(workload)
-            || self.symptom(workload, &SymptomKind::Throttled).is_some()
+            || self.has_symptom(workload, &SymptomKind::Throttled)
     }
 
     pub(super) fn main_container<'w>(&self, workload: &Workload<'w>) -> Container<'w> {

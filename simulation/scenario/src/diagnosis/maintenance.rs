@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::evidence::Evidence;
 use super::{admission, has_failures, overload, pods, workloads};
+use crate::cause::Predicate;
 use crate::finding::Findings;
 use crate::inference::required_by_budget;
 use crate::manifests::is_shared_claim;
@@ -14,13 +15,13 @@ use crate::{
 pub(super) fn explain_stuck_rollout(
     evidence: &Evidence,
     workload: &Workload,
-    message: &str,
+    symptom: &Symptom,
     findings: &mut Findings,
 ) {
     let id = &workload.id;
     let unschedulable = evidence.timeline.unschedulable.get(id);
-    let waits_for_volume = evidence.symptom(id, &SymptomKind::AttachFailed).is_some()
-        || unschedulable.is_some_and(|message| message.contains("ReadWriteOncePod"));
+    let waits_for_volume = evidence.has_symptom(id, &SymptomKind::AttachFailed)
+        || unschedulable.is_some_and(|pod| pod.involves(Predicate::ReadWriteOncePod));
     if waits_for_volume && workload.is_deployment() {
         return findings.add(
             Rule::StuckRollout,
@@ -33,22 +34,25 @@ pub(super) fn explain_stuck_rollout(
 
     // A quota or a host port is a more specific cause than the strategy.
     let has_host_port = workload.host_port_field().is_some();
-    if unschedulable.is_some() && !has_host_port && !workload.is_stateful_set() {
+    if let Some(unschedulable) = unschedulable
+        && !has_host_port
+        && !workload.is_stateful_set()
+    {
         return findings.add(
             Rule::StuckRollout,
             workload.object,
             max_unavailable_field(workload),
             &format!(
                 "The rollout never finishes: no old pod may stop first, and the new one cannot be scheduled: {}",
-                pods::scheduler_reasons(unschedulable.map_or("", String::as_str))
+                unschedulable.reasons
             ),
             "Make room for one more pod, or set maxUnavailable to 1.",
         );
     }
     pods::explain_missing_pods(evidence, workload, findings);
 
-    if findings.is_empty() && message.contains("webhook") {
-        admission::explain_rejection(evidence, workload, message, findings);
+    if findings.is_empty() && symptom.cause.is_webhook_rejection() {
+        admission::explain_rejection(evidence, workload, symptom, findings);
     } else if findings.is_empty() {
         let field = if workload.is_deployment() {
             "spec.progressDeadlineSeconds"
@@ -59,7 +63,7 @@ pub(super) fn explain_stuck_rollout(
             Rule::StuckRollout,
             workload.object,
             field,
-            &format!("The rollout failed: {message}."),
+            &format!("The rollout failed: {}.", symptom.message),
             "Allow for the time that a pod needs to become available.",
         );
     }
@@ -68,7 +72,7 @@ pub(super) fn explain_stuck_rollout(
 pub(super) fn explain_stuck_drain(
     evidence: &Evidence,
     workload: &Workload,
-    message: &str,
+    symptom: &Symptom,
     findings: &mut Findings,
 ) {
     let id = &workload.id;
@@ -81,8 +85,8 @@ pub(super) fn explain_stuck_drain(
         )
     };
     match budgets[..] {
-        _ if budgets.is_empty() || message.contains("webhook") => {
-            admission::explain_rejection(evidence, workload, message, findings)
+        _ if budgets.is_empty() || symptom.cause.is_webhook_rejection() => {
+            admission::explain_rejection(evidence, workload, symptom, findings)
         }
         [budget] if required_by_budget(budget, replicas) >= replicas => {
             let autoscaled = evidence

@@ -2,8 +2,9 @@
 
 use super::evidence::{Evidence, ready_counts};
 use super::{Suspects, connectivity, workloads};
+use crate::cause::Cause;
 use crate::finding::Findings;
-use crate::{FaultType, Millis, ProbeName, Rule, SymptomKind, Workload};
+use crate::{FaultType, Millis, ProbeName, Rule, Symptom, SymptomKind, Workload};
 
 /// Explains each container that was killed by a probe or for its memory.
 pub(super) fn explain_kills(evidence: &Evidence, workload: &Workload, findings: &mut Findings) {
@@ -36,9 +37,9 @@ fn explain_probe_restart(
         return findings.extend([finding]);
     }
 
-    if let Some(message) = evidence.symptom(&workload.id, &SymptomKind::ProbeFailed(probe.clone()))
+    if let Some(failure) = evidence.symptom(&workload.id, &SymptomKind::ProbeFailed(probe.clone()))
     {
-        return explain_probe_failure(evidence, workload, probe, message, findings);
+        return explain_probe_failure(evidence, workload, probe, &failure.cause, findings);
     }
     let suggestion = match probe.field.as_str() {
         "startupProbe" => "Raise its failureThreshold.",
@@ -69,7 +70,7 @@ pub(super) fn explain_unready_probes(
             && probe.field == "readinessProbe"
             && !evidence.faults.iter().any(|fault| fault.allows_outage)
         {
-            explain_probe_failure(evidence, workload, probe, &symptom.message, findings);
+            explain_probe_failure(evidence, workload, probe, &symptom.cause, findings);
         }
     }
 }
@@ -78,7 +79,7 @@ fn explain_probe_failure(
     evidence: &Evidence,
     workload: &Workload,
     probe: &ProbeName,
-    message: &str,
+    cause: &Cause,
     findings: &mut Findings,
 ) {
     let application = evidence.scenario.application(&workload.id);
@@ -111,7 +112,7 @@ fn explain_probe_failure(
             .unwrap_or(1),
     );
     let is_slow_itself = application.latency >= timeout || evidence.is_overloaded(&workload.id);
-    if (message.contains("statuscode") || waits_for_calls) && !is_slow_itself {
+    if (*cause == Cause::ErrorStatus || waits_for_calls) && !is_slow_itself {
         findings.add(
             Rule::ProbeDependency,
             workload.object,
@@ -170,14 +171,17 @@ pub(super) fn explain_throttling(
     workload: &Workload,
     findings: &mut Findings,
 ) {
-    if let Some(limit) = evidence.symptom(&workload.id, &SymptomKind::Throttled) {
+    if let Some(throttling) = evidence.symptom(&workload.id, &SymptomKind::Throttled) {
         findings.add(
             Rule::Overload,
             workload.object,
             &evidence
                 .main_container(workload)
                 .field("resources.limits.cpu"),
-            &format!("The container was throttled at {limit} of CPU."),
+            &format!(
+                "The container was throttled at {} of CPU.",
+                throttling.message
+            ),
             "Raise or remove the limit.",
         );
         explain_autoscaler(evidence, workload, findings);
@@ -258,11 +262,8 @@ fn explain_autoscaler(evidence: &Evidence, workload: &Workload, findings: &mut F
     let Some(autoscaler) = manifests.autoscaler_of(workload) else {
         return;
     };
-    if evidence
-        .symptom(&workload.id, &SymptomKind::AutoscalerFailed)
-        .is_some()
-    {
-        return explain_failed_autoscaler(evidence, workload, findings);
+    if let Some(failure) = evidence.symptom(&workload.id, &SymptomKind::AutoscalerFailed) {
+        return explain_failed_autoscaler(workload, failure, findings);
     }
 
     let id = &workload.id;
@@ -287,9 +288,7 @@ fn explain_autoscaler(evidence: &Evidence, workload: &Workload, findings: &mut F
         .max()
         .unwrap_or(0);
     let has_cpu_cost = evidence.scenario.application(id).cpu > Millis::ZERO;
-    let (field, state, suggestion) = if evidence
-        .symptom(id, &SymptomKind::AutoscalerAtMaximum)
-        .is_some()
+    let (field, state, suggestion) = if evidence.has_symptom(id, &SymptomKind::AutoscalerAtMaximum)
     {
         (
             "spec.maxReplicas",
@@ -319,21 +318,18 @@ fn explain_autoscaler(evidence: &Evidence, workload: &Workload, findings: &mut F
 }
 
 pub(super) fn explain_failed_autoscaler(
-    evidence: &Evidence,
     workload: &Workload,
+    symptom: &Symptom,
     findings: &mut Findings,
 ) {
-    let message = evidence
-        .symptom(&workload.id, &SymptomKind::AutoscalerFailed)
-        .unwrap_or_default();
-    let word_after = |phrase| {
-        message
-            .split_once(phrase)
-            .and_then(|(_, rest)| rest.split(' ').next())
-            .unwrap_or_default()
+    let Cause::MissingRequest {
+        container,
+        resource,
+    } = &symptom.cause
+    else {
+        return;
     };
-    let resource = word_after("missing request for ");
-    let container = workload.container(word_after("in container "));
+    let container = workload.container(container);
     findings.add(
         Rule::Autoscaler,
         workload.object,

@@ -5,6 +5,7 @@ use trireme_model::meta;
 
 use super::evidence::Evidence;
 use super::{admission, overload};
+use crate::cause::{Predicate, Unschedulable};
 use crate::finding::Findings;
 use crate::json::{items, text};
 use crate::manifests::is_shared_claim;
@@ -20,27 +21,22 @@ pub(super) fn explain_missing_pods(
     workload: &Workload,
     findings: &mut Findings,
 ) {
-    if let Some(message) = evidence.symptom(&workload.id, &SymptomKind::CreateRejected) {
-        admission::explain_rejection(evidence, workload, message, findings);
+    if let Some(symptom) = evidence.symptom(&workload.id, &SymptomKind::CreateRejected) {
+        admission::explain_rejection(evidence, workload, symptom, findings);
     }
-    if evidence
-        .symptom(&workload.id, &SymptomKind::AttachFailed)
-        .is_some()
-    {
+    if evidence.has_symptom(&workload.id, &SymptomKind::AttachFailed) {
         explain_shared_claims(evidence, workload, findings);
     }
-    if let Some(message) = evidence.timeline.unschedulable.get(&workload.id) {
-        explain_priority(evidence, workload, message, findings);
-        explain_unschedulable(evidence, workload, message, findings);
+    if let Some(unschedulable) = evidence.timeline.unschedulable.get(&workload.id) {
+        explain_priority(evidence, workload, unschedulable, findings);
+        explain_unschedulable(evidence, workload, unschedulable, findings);
     }
 
     let is_ordered =
         workload.is_stateful_set() && workload.object["spec"]["podManagementPolicy"] != "Parallel";
     if is_ordered
         && !evidence.timeline.has_started()
-        && evidence
-            .symptom(&workload.id, &SymptomKind::NoQuorum)
-            .is_some()
+        && evidence.has_symptom(&workload.id, &SymptomKind::NoQuorum)
     {
         findings.add(
             Rule::StartOrder,
@@ -58,9 +54,7 @@ fn explain_shared_claims(evidence: &Evidence, workload: &Workload, findings: &mu
     // A single pod waits for its predecessor, which the rules for rollouts and lost nodes explain.
     if workload.replicas() == 1
         && evidence.timeline.has_started()
-        && evidence
-            .symptom(&workload.id, &SymptomKind::NotRecovered)
-            .is_none()
+        && !evidence.has_symptom(&workload.id, &SymptomKind::NotRecovered)
     {
         return;
     }
@@ -86,7 +80,7 @@ fn explain_shared_claims(evidence: &Evidence, workload: &Workload, findings: &mu
 fn explain_priority(
     evidence: &Evidence,
     workload: &Workload,
-    message: &str,
+    unschedulable: &Unschedulable,
     findings: &mut Findings,
 ) {
     let manifests = evidence.manifests;
@@ -103,10 +97,8 @@ fn explain_priority(
                 .unwrap_or(0)
         }
     };
-    let was_displaced = evidence
-        .symptom(&workload.id, &SymptomKind::Preempted)
-        .is_some()
-        || !evidence.timeline.has_started() && message.contains("Insufficient");
+    let was_displaced = evidence.has_symptom(&workload.id, &SymptomKind::Preempted)
+        || !evidence.timeline.has_started() && unschedulable.involves(Predicate::Resources);
     let mut rivals = manifests
         .pod_owners()
         .filter(|other| !other.is_daemon_set() && priority(other) > priority(workload));
@@ -124,46 +116,43 @@ fn explain_priority(
     }
 }
 
-/// Returns the part of the scheduler's message that explains why no node fits.
-pub(super) fn scheduler_reasons(message: &str) -> &str {
-    message.split(" preemption:").next().unwrap_or_default()
-}
-
 fn explain_unschedulable(
     evidence: &Evidence,
     workload: &Workload,
-    message: &str,
+    unschedulable: &Unschedulable,
     findings: &mut Findings,
 ) {
-    let reasons = scheduler_reasons(message);
+    let Unschedulable {
+        reasons, failed, ..
+    } = unschedulable;
     let explanation = format!("A pod of {} could not be scheduled: {reasons}", workload.id);
-    if reasons.contains("ReadWriteOncePod") {
+    if failed.contains(&Predicate::ReadWriteOncePod) {
         return explain_shared_claims(evidence, workload, findings);
     }
 
     let causes = [
         (
-            "anti-affinity",
+            Predicate::PodAntiAffinity,
             Some(workload.pod_field("affinity.podAntiAffinity")),
             "Keep a spare node or zone, or make the rule preferred.",
         ),
         (
-            "pod affinity",
+            Predicate::PodAffinity,
             Some(workload.pod_field("affinity.podAffinity")),
             "Check its selector, or make the rule preferred.",
         ),
         (
-            "topology spread",
+            Predicate::TopologySpread,
             Some(workload.pod_field("topologySpreadConstraints")),
             "Set nodeTaintsPolicy: Honor, or use ScheduleAnyway.",
         ),
         (
-            "free ports",
+            Predicate::HostPorts,
             workload.host_port_field(),
             "Keep a spare node, let rollouts stop an old pod first, or use a Service instead of the host port.",
         ),
         (
-            "Insufficient",
+            Predicate::Resources,
             Some(
                 evidence
                     .main_container(workload)
@@ -175,7 +164,7 @@ fn explain_unschedulable(
     let mut is_explained = false;
     for (_, field, suggestion) in causes
         .into_iter()
-        .filter(|(phrase, ..)| reasons.contains(phrase))
+        .filter(|(predicate, ..)| failed.contains(predicate))
     {
         findings.add(
             Rule::Unschedulable,
@@ -187,7 +176,7 @@ fn explain_unschedulable(
         is_explained = true;
     }
 
-    if reasons.to_lowercase().contains("volume") {
+    if failed.contains(&Predicate::Volumes) {
         is_explained |= !evidence.timeline.has_started()
             && explain_pinning_volumes(evidence, workload, &explanation, findings);
         if !is_explained {

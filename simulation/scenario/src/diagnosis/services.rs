@@ -235,9 +235,9 @@ impl<'a> ServiceRules<'a> {
         self.workloads
             .iter()
             .filter(|workload| {
-                self.evidence
-                    .symptom(&workload.id, &SymptomKind::NoQuorum)
-                    .is_none()
+                !self
+                    .evidence
+                    .has_symptom(&workload.id, &SymptomKind::NoQuorum)
             })
             .flat_map(|workload| self.evidence.disruptions(&workload.id))
             .filter(|disruption| keeps_endpoints(disruption.fault.fault_type))

@@ -59,9 +59,7 @@ pub(super) fn grade_quorum(
     causes: Findings,
 ) -> impl Iterator<Item = Finding> {
     let application = evidence.scenario.application(&workload.id);
-    let is_lost = evidence
-        .symptom(&workload.id, &SymptomKind::QuorumLost)
-        .is_some()
+    let is_lost = evidence.has_symptom(&workload.id, &SymptomKind::QuorumLost)
         || ready_counts(&evidence.timeline.seconds, &workload.id)
             .any(|ready| ready < application.quorum);
     // Few teams expect to survive the loss of a zone without having planned for it.
