@@ -1,23 +1,42 @@
 //! The ConfigMaps and Secrets that pods refer to, and the settings that can be read from the manifests.
 
+use k8s_openapi::api::core::v1::{KeyToPath, Volume};
 use serde_json::Value;
 
-use crate::json::{entries, items, text};
+use crate::json::{entries, text};
 use crate::manifests::Container;
 use crate::{Manifests, Workload};
+
+const CONFIG_MAP: &str = "ConfigMap";
+const SECRET: &str = "Secret";
 
 /// A reference from a pod template to a ConfigMap or a Secret.
 pub(crate) struct Reference<'a> {
     pub(crate) kind: &'static str,
     /// The path of the reference in its workload.
     pub(crate) path: String,
-    pub(crate) name_field: &'static str,
-    pub(crate) spec: &'a Value,
+    name_field: &'static str,
+    pub(crate) name: &'a str,
+    pub(crate) is_optional: bool,
+    /// The key that a variable reads.
+    key: Option<&'a str>,
+    /// The keys that a volume selects.
+    items: Option<&'a [KeyToPath]>,
 }
 
 impl<'a> Reference<'a> {
-    pub(crate) fn name(&self) -> &'a str {
-        text(&self.spec[self.name_field])
+    /// Returns the path of the field that names the object.
+    pub(crate) fn name_field(&self) -> String {
+        format!("{}.{}", self.path, self.name_field)
+    }
+
+    /// Returns the keys that the reference names, each with the path of its field.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = (String, &'a str)> {
+        let path = &self.path;
+        let items = self.items.into_iter().flatten().enumerate();
+        items
+            .map(move |(index, item)| (format!("{path}.items[{index}].key"), item.key.as_str()))
+            .chain(self.key.map(|key| (format!("{path}.key"), key)))
     }
 }
 
@@ -36,41 +55,87 @@ pub(crate) struct Setting<'a> {
 struct References<'a>(Vec<Reference<'a>>);
 
 impl<'a> References<'a> {
-    /// Adds the fields `configMapSUFFIX` and `secretSUFFIX` of `parent`, whose path is `path`.
-    fn add(&mut self, path: &str, parent: &'a Value, suffix: &str) {
-        for (kind, prefix) in [("ConfigMap", "configMap"), ("Secret", "secret")] {
-            let field = format!("{prefix}{suffix}");
-            let spec = &parent[&field];
-            if spec.is_object() {
-                let name_field = if spec["secretName"].is_null() {
-                    "name"
-                } else {
-                    "secretName"
-                };
-                self.0.push(Reference {
-                    kind,
-                    path: format!("{path}.{field}"),
-                    name_field,
-                    spec,
-                });
+    fn add(
+        &mut self,
+        kind: &'static str,
+        path: String,
+        name: &'a str,
+        optional: Option<bool>,
+    ) -> &mut Reference<'a> {
+        let index = self.0.len();
+        self.0.push(Reference {
+            kind,
+            path,
+            name_field: "name",
+            name,
+            is_optional: optional == Some(true),
+            key: None,
+            items: None,
+        });
+        &mut self.0[index]
+    }
+
+    fn add_environment(&mut self, container: &Container<'a>) {
+        for (index, source) in container.spec.env_from.iter().flatten().enumerate() {
+            let field = |name| container.field(&format!("envFrom[{index}].{name}"));
+            if let Some(map) = &source.config_map_ref {
+                self.add(CONFIG_MAP, field("configMapRef"), &map.name, map.optional);
+            }
+            if let Some(secret) = &source.secret_ref {
+                self.add(SECRET, field("secretRef"), &secret.name, secret.optional);
+            }
+        }
+
+        for (index, variable) in container.spec.env.iter().flatten().enumerate() {
+            let field = |name| container.field(&format!("env[{index}].valueFrom.{name}"));
+            let Some(source) = &variable.value_from else {
+                continue;
+            };
+            if let Some(map) = &source.config_map_key_ref {
+                let reference = self.add(
+                    CONFIG_MAP,
+                    field("configMapKeyRef"),
+                    &map.name,
+                    map.optional,
+                );
+                reference.key = Some(&map.key);
+            }
+            if let Some(secret) = &source.secret_key_ref {
+                let reference =
+                    self.add(SECRET, field("secretKeyRef"), &secret.name, secret.optional);
+                reference.key = Some(&secret.key);
             }
         }
     }
 
-    fn add_environment(&mut self, container: &Container<'a>) {
-        for (index, source) in items(&container.spec["envFrom"]).iter().enumerate() {
-            self.add(
-                &container.field(&format!("envFrom[{index}]")),
-                source,
-                "Ref",
+    fn add_volume(&mut self, path: &str, volume: &'a Volume) {
+        if let Some(map) = &volume.config_map {
+            let reference = self.add(
+                CONFIG_MAP,
+                format!("{path}.configMap"),
+                &map.name,
+                map.optional,
             );
+            reference.items = map.items.as_deref();
         }
-        for (index, variable) in items(&container.spec["env"]).iter().enumerate() {
-            self.add(
-                &container.field(&format!("env[{index}].valueFrom")),
-                &variable["valueFrom"],
-                "KeyRef",
-            );
+        if let Some(secret) = &volume.secret {
+            let name = secret.secret_name.as_deref().unwrap_or_default();
+            let reference = self.add(SECRET, format!("{path}.secret"), name, secret.optional);
+            reference.name_field = "secretName";
+            reference.items = secret.items.as_deref();
+        }
+
+        let sources = volume.projected.iter().flat_map(|volume| &volume.sources);
+        for (index, source) in sources.flatten().enumerate() {
+            let field = |name| format!("{path}.projected.sources[{index}].{name}");
+            if let Some(map) = &source.config_map {
+                let reference = self.add(CONFIG_MAP, field("configMap"), &map.name, map.optional);
+                reference.items = map.items.as_deref();
+            }
+            if let Some(secret) = &source.secret {
+                let reference = self.add(SECRET, field("secret"), &secret.name, secret.optional);
+                reference.items = secret.items.as_deref();
+            }
         }
     }
 }
@@ -82,17 +147,12 @@ pub(crate) fn references<'a>(workload: &Workload<'a>) -> Vec<Reference<'a>> {
         references.add_environment(&container);
     }
 
-    for (index, volume) in items(&workload.pod_spec()["volumes"]).iter().enumerate() {
+    for (index, volume) in workload.volumes().iter().enumerate() {
         let mut mounts = workload
             .containers()
-            .flat_map(|container| items(&container.spec["volumeMounts"]));
-        if !mounts.any(|mount| mount["name"] == volume["name"]) {
-            continue;
-        }
-        let path = workload.pod_field(&format!("volumes[{index}]"));
-        references.add(&path, volume, "");
-        for (index, source) in items(&volume["projected"]["sources"]).iter().enumerate() {
-            references.add(&format!("{path}.projected.sources[{index}]"), source, "");
+            .flat_map(|container| container.spec.volume_mounts.iter().flatten());
+        if mounts.any(|mount| mount.name == volume.name) {
+            references.add_volume(&workload.pod_field(&format!("volumes[{index}]")), volume);
         }
     }
     references.0
@@ -102,7 +162,7 @@ pub(crate) fn references<'a>(workload: &Workload<'a>) -> Vec<Reference<'a>> {
 pub(crate) fn settings<'a>(manifests: &'a Manifests, workload: &Workload<'a>) -> Vec<Setting<'a>> {
     let mut settings = Vec::new();
     for container in workload.containers() {
-        let field = container.field(if container.spec["args"].is_null() {
+        let field = container.field(if container.spec.args.is_none() {
             "command"
         } else {
             "args"
@@ -114,11 +174,11 @@ pub(crate) fn settings<'a>(manifests: &'a Manifests, workload: &Workload<'a>) ->
             config_map: None,
         }));
 
-        for (index, variable) in items(&container.spec["env"]).iter().enumerate() {
+        for (index, variable) in container.spec.env.iter().flatten().enumerate() {
             settings.push(Setting {
                 field: container.field(&format!("env[{index}].value")),
-                name: text(&variable["name"]),
-                value: text(&variable["value"]),
+                name: &variable.name,
+                value: variable.value.as_deref().unwrap_or_default(),
                 config_map: None,
             });
         }
@@ -126,12 +186,12 @@ pub(crate) fn settings<'a>(manifests: &'a Manifests, workload: &Workload<'a>) ->
 
     for reference in references(workload)
         .iter()
-        .filter(|reference| reference.kind == "ConfigMap")
+        .filter(|reference| reference.kind == CONFIG_MAP)
     {
         let config_map = manifests
-            .config(reference.kind, workload.namespace(), reference.name())
+            .config(reference.kind, workload.namespace(), reference.name)
             .unwrap_or(&Value::Null);
-        let only_key = reference.spec["key"].as_str();
+        let only_key = reference.key;
         for (key, value) in
             entries(&config_map["data"]).filter(|(key, _)| only_key.is_none_or(|only| only == *key))
         {
@@ -139,7 +199,7 @@ pub(crate) fn settings<'a>(manifests: &'a Manifests, workload: &Workload<'a>) ->
                 field: reference.path.clone(),
                 name: key,
                 value: text(value),
-                config_map: only_key.is_none().then(|| reference.name()),
+                config_map: only_key.is_none().then_some(reference.name),
             });
         }
     }

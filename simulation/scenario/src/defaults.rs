@@ -4,9 +4,9 @@ use serde_json::Value;
 use trireme_model::cron::{self, Schedule};
 
 use crate::finding::StaticFindings;
-use crate::json::text;
+
 use crate::limits::MAX_NODES;
-use crate::manifests::RouteRule;
+use crate::manifests::{Controller, RouteRule, Service};
 use crate::units::MAX_DURATION;
 use crate::{
     Check, Expectation, Fault, FaultType, Load, Manifests, Millis, NodeGroup, Scenario, Workload,
@@ -117,14 +117,14 @@ fn load(scenario: &Scenario, manifests: &Manifests, findings: &mut StaticFinding
 
     let rules = manifests.rules();
     let mut destinations = Vec::new();
-    for service in manifests.of_kind("Service") {
-        let id = manifests.id(service);
+    for service in manifests.all() {
+        let id = manifests.id(service.object);
         if manifests.target(&id).is_err() || !has_pods(&id) {
             continue;
         }
         if is_for_peers(manifests, service) && !is_expected(&id) {
-            if service["spec"]["clusterIP"] != "None" {
-                findings.assumption(service, "spec.publishNotReadyAddresses", "The Service includes pods that are not ready, so it is assumed to serve only their peers, and gets no load.", "If clients use it, remove this field, or add a load to the scenario.");
+            if !service.is_headless() {
+                findings.assumption(service.object, "spec.publishNotReadyAddresses", "The Service includes pods that are not ready, so it is assumed to serve only their peers, and gets no load.", "If clients use it, remove this field, or add a load to the scenario.");
             }
             continue;
         }
@@ -133,7 +133,7 @@ fn load(scenario: &Scenario, manifests: &Manifests, findings: &mut StaticFinding
             None if is_expected(&id) => destinations.push(id),
             None => {
                 findings.assumption(
-                    service,
+                    service.object,
                     "load",
                     "The Service gets no load, because no plain request matches its routes.",
                     "Add a load with a path to the scenario.",
@@ -159,15 +159,18 @@ fn load(scenario: &Scenario, manifests: &Manifests, findings: &mut StaticFinding
 }
 
 /// Returns true for a Service through which the pods of a workload find each other, and that clients do not use.
-fn is_for_peers(manifests: &Manifests, service: &Value) -> bool {
-    let is_headless = |service: &Value| service["spec"]["clusterIP"] == "None";
-    let has_cluster_ip =
-        |workload: &Workload| !manifests.services_of(workload).into_iter().all(is_headless);
-    let workloads = manifests.workloads_behind(&manifests.id(service));
-    if service["spec"]["publishNotReadyAddresses"] == true {
-        is_headless(service) || workloads.iter().any(Workload::is_stateful_set)
+fn is_for_peers(manifests: &Manifests, service: Service) -> bool {
+    let has_cluster_ip = |workload: &Workload| {
+        !manifests
+            .services_of(workload)
+            .iter()
+            .all(Service::is_headless)
+    };
+    let workloads = manifests.workloads_behind(&manifests.id(service.object));
+    if service.publishes_unready_pods() {
+        service.is_headless() || workloads.iter().any(Workload::is_stateful_set)
     } else {
-        is_headless(service) && workloads.iter().all(has_cluster_ip)
+        service.is_headless() && workloads.iter().all(has_cluster_ip)
     }
 }
 
@@ -234,8 +237,9 @@ fn add_application_faults(scenario: &Scenario, manifests: &Manifests, faults: &m
         .filter(|workload| workload.replicas() > 0)
     {
         let main = workload.container(&scenario.application(&workload.id).container);
-        let probe = &main.spec["livenessProbe"];
-        if probe["httpGet"].is_object() || probe["grpc"].is_object() {
+        if let Some(probe) = &main.spec.liveness_probe
+            && (probe.http_get.is_some() || probe.grpc.is_some())
+        {
             faults.push(Fault {
                 length: Some(SLOWDOWN_TIME),
                 delay: Some(SLOWDOWN_DELAY),
@@ -246,7 +250,9 @@ fn add_application_faults(scenario: &Scenario, manifests: &Manifests, faults: &m
     }
 
     for cron_job in manifests.workloads_of(&["CronJob"]) {
-        if interval_s(cron_job.object).is_some_and(|interval| interval <= MAX_PILE_UP_INTERVAL_S) {
+        if let Controller::CronJob(spec) = cron_job.controller()
+            && interval_s(&spec.schedule).is_some_and(|interval| interval <= MAX_PILE_UP_INTERVAL_S)
+        {
             faults.push(Fault {
                 length: Some(JOB_HANG_TIME),
                 ..Fault::new(FaultType::JobHang, cron_job.id)
@@ -255,9 +261,9 @@ fn add_application_faults(scenario: &Scenario, manifests: &Manifests, faults: &m
     }
 }
 
-/// Returns the time between the first two runs of a CronJob.
-fn interval_s(cron_job: &Value) -> Option<i64> {
-    let schedule = Schedule::parse(text(&cron_job["spec"]["schedule"])).ok()?;
+/// Returns the time between the first two runs of a schedule.
+fn interval_s(schedule: &str) -> Option<i64> {
+    let schedule = Schedule::parse(schedule).ok()?;
     let zone = cron::zone("UTC")?;
     let first = schedule.next(Default::default(), &zone)?;
     Some(schedule.next(first, &zone)?.as_second() - first.as_second())

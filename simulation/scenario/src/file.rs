@@ -49,7 +49,7 @@ fn decode(name: &str, bytes: &[u8]) -> Result<String, InputError> {
 }
 
 /// Sets the initial replicas of the autoscaled workloads: their minimum, or else the nearest number that is allowed.
-fn apply_autoscalers(manifests: &mut Manifests, starts_at_minimum: bool) {
+fn apply_autoscalers(manifests: &mut Manifests, starts_at_minimum: bool) -> Result<(), InputError> {
     let mut scaled = Vec::new();
     for workload in manifests
         .workloads()
@@ -61,16 +61,18 @@ fn apply_autoscalers(manifests: &mut Manifests, starts_at_minimum: bool) {
         } else {
             minimum.max(workload.replicas())
         };
-        scaled.push((workload.id, workload.object.clone(), replicas));
+        let written = workload.written_replicas();
+        scaled.push((workload.id, workload.object.clone(), written, replicas));
     }
 
-    for (id, mut object, replicas) in scaled {
-        if let Some(written) = object["spec"]["replicas"].as_u64() {
+    for (id, mut object, written, replicas) in scaled {
+        if let Some(written) = written {
             manifests.written_replicas.insert(id, written);
         }
         object["spec"]["replicas"] = replicas.into();
-        manifests.replace(object);
+        manifests.replace(object)?;
     }
+    Ok(())
 }
 
 impl Scenario {
@@ -105,7 +107,7 @@ impl Scenario {
             apply_autoscalers(
                 manifests,
                 isolates_faults && written["expectations"].is_null(),
-            );
+            )?;
         }
 
         let mut findings = StaticFindings::default();

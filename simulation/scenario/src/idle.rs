@@ -3,6 +3,7 @@
 //! The requests of a few quiet seconds then stand for all skipped ones. That is sound only if no timer can end the quiet,
 //! and if no failure is so rare that those seconds would miss it.
 
+use crate::manifests::Service;
 use crate::{Application, Manifests, Millis, Scenario};
 
 /// The kinds that act on timers, or that treat a small share of the requests differently.
@@ -48,8 +49,8 @@ pub(crate) fn max_latency(scenario: &Scenario, manifests: &Manifests) -> Option<
             .iter()
             .all(|expectation| expectation.latency_p99.is_none())
         && manifests
-            .of_kind("Service")
-            .all(|service| service["spec"]["publishNotReadyAddresses"] != true)
+            .all()
+            .all(|service: Service| !service.publishes_unready_pods())
         && ACTIVE_KINDS
             .iter()
             .all(|kind| manifests.of_kind(kind).next().is_none())

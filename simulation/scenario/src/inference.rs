@@ -4,13 +4,14 @@ mod dependencies;
 
 use std::collections::BTreeSet;
 
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 use trireme_model::ambient::PROXY_CONTAINER;
 
 use crate::config::{self, Setting};
 use crate::finding::StaticFindings;
-use crate::json::{items, text};
-use crate::manifests::{Container, sleep_time};
+
+use crate::manifests::{Budget, Container, Service, sleep_time, target_port};
 use crate::scenario::KnownFields;
 use crate::{Application, Bytes, Manifests, Millis, Scenario, Workload};
 pub(crate) use dependencies::shared_config_maps;
@@ -166,10 +167,7 @@ fn listening_ports(
 
     let mut probed = BTreeSet::new();
     for container in workload.containers() {
-        let numbers = container
-            .probe_ports()
-            .into_iter()
-            .filter_map(|probe| container.resolve_port(probe.port));
+        let numbers = container.probed_ports();
         // The pods of a snapshot run, so their probes pass.
         if manifests.snapshot_of.is_some() || container.ports().next().is_none() {
             ports.extend(numbers);
@@ -193,8 +191,8 @@ fn targeted_ports(manifests: &Manifests, workload: &Workload) -> BTreeSet<u16> {
     let services = manifests.services_of(workload);
     services
         .iter()
-        .flat_map(|service| items(&service["spec"]["ports"]))
-        .filter_map(|port| workload.resolve_port(&port["targetPort"]))
+        .flat_map(Service::ports)
+        .filter_map(|port| workload.resolve_port(&target_port(port)))
         .collect()
 }
 
@@ -217,11 +215,7 @@ impl Manifests {
     pub fn candidate_ports(&self, workload: &Workload) -> Vec<u16> {
         let mut ports = Vec::from_iter(targeted_ports(self, workload));
         for container in workload.containers() {
-            let probed = container
-                .probe_ports()
-                .into_iter()
-                .filter_map(|probe| container.resolve_port(probe.port));
-            ports.extend(container.ports().chain(probed));
+            ports.extend(container.ports().chain(container.probed_ports()));
         }
         let mentioned = mentioned_ports(&config::settings(self, workload));
         ports.extend(
@@ -241,7 +235,7 @@ fn add_health_ports(workload: &Workload, ports: &mut BTreeSet<u16>, findings: &m
     for container in workload.containers() {
         let mut seen = BTreeSet::new();
         for probe in container.probe_ports() {
-            if let Some(port) = container.resolve_port(probe.port)
+            if let Some(port) = container.resolve_port(&probe.port)
                 && !seen.insert(port)
                 && ports.insert(port)
             {
@@ -300,7 +294,7 @@ fn infer_quorum(
 
     let majority = replicas / 2 + 1;
     let keeps_majority =
-        |budget: &&Value| (majority..replicas).contains(&required_by_budget(budget, replicas));
+        |budget: &Budget| (majority..replicas).contains(&required_by_budget(*budget, replicas));
     let source = if has_image(&workload.container(&application.container), &QUORUM_IMAGES) {
         "image"
     } else if replicas % 2 == 1 && manifests.budgets_of(workload).iter().any(keeps_majority) {
@@ -321,14 +315,17 @@ fn infer_quorum(
 }
 
 /// Returns the number of pods that a PodDisruptionBudget keeps ready.
-pub(crate) fn required_by_budget(budget: &Value, replicas: u64) -> u64 {
-    let scaled = |value: &Value| match text(value).strip_suffix('%') {
-        Some(percent) => Some(replicas.saturating_mul(percent.parse().ok()?).div_ceil(100)),
-        None => value.as_u64(),
+pub(crate) fn required_by_budget(budget: Budget, replicas: u64) -> u64 {
+    let scaled = |value: &Option<IntOrString>| match value.as_ref()? {
+        IntOrString::Int(count) => u64::try_from(*count).ok(),
+        IntOrString::String(text) => {
+            let percent = text.strip_suffix('%')?.parse().ok()?;
+            Some(replicas.saturating_mul(percent).div_ceil(100))
+        }
     };
-    match scaled(&budget["spec"]["maxUnavailable"]) {
+    match scaled(&budget.spec.max_unavailable) {
         Some(unavailable) => replicas.saturating_sub(unavailable),
-        None => scaled(&budget["spec"]["minAvailable"]).unwrap_or(0),
+        None => scaled(&budget.spec.min_available).unwrap_or(0),
     }
 }
 
@@ -340,8 +337,7 @@ fn is_single_writer(manifests: &Manifests, workload: &Workload, main: &Container
         || main.ports().any(|port| DATABASE_PORTS.contains(&port))
             && !has_image(main, &["pgbouncer", "pgpool", "proxysql", "haproxy"]);
     // A controller without leader election uses Recreate, so that two of its pods never run at once.
-    let is_singleton_controller = workload.object["spec"]["strategy"]["type"] == "Recreate"
-        && manifests.has_role_binding(workload);
+    let is_singleton_controller = workload.uses_recreate() && manifests.has_role_binding(workload);
     (keeps_data || is_singleton_controller)
         && !workload.is_daemon_set()
         && manifests.max_replicas(workload) == 1
@@ -361,7 +357,7 @@ pub(crate) fn is_data_store(workload: &Workload, application: &Application) -> b
 /// of a stateless workload also suggests one.
 pub(crate) fn may_drop_connections(workload: &Workload, application: &Application) -> bool {
     let main = workload.container(&application.container);
-    let has_own_disks = !items(&workload.object["spec"]["volumeClaimTemplates"]).is_empty();
+    let has_own_disks = !workload.claim_templates().is_empty();
     application.single_writer
         || has_image(&main, &DATABASE_IMAGES)
         || has_image(&main, &QUORUM_IMAGES)

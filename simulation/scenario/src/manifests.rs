@@ -4,14 +4,17 @@
 
 mod adapt;
 mod container;
+mod decoded;
 mod relations;
 mod routes;
+mod service;
 mod source;
 mod storage;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use trireme_model::kinds::Kinds;
@@ -21,20 +24,23 @@ use trireme_rules::defaults;
 use crate::Rule;
 use crate::error::{InputError, Problem};
 use crate::finding::{Finding, StaticFindings, describe};
-use crate::json::{entries, text};
+use crate::json::entries;
 use crate::target::{self, Target, TargetError};
-pub(crate) use container::Container;
+pub(crate) use container::{Container, command_of};
 pub use container::{hook_time, sleep_time};
+use decoded::Entry;
+pub(crate) use decoded::{Autoscaler, Budget, Claim, Decoded, Service};
 pub(crate) use relations::Webhook;
 pub use relations::{INJECT_LABEL, MESH_NAMESPACE, WEBHOOK_KINDS};
 pub(crate) use routes::{Backend, RouteRule};
 pub use routes::{EntryPoint, GATEWAY_SERVICE};
+pub(crate) use service::{is_tcp, target_port};
 pub(crate) use source::ISTIO_GATEWAY;
 pub use source::{SIMULATED_KINDS, Source};
-pub(crate) use storage::stand_in_claim;
 pub use storage::{VolumeTopology, is_shared_claim};
-pub(crate) use workload::Toleration;
+pub(crate) use storage::{is_shared, stand_in_claim};
 use workload::{BATCH_KINDS, WORKLOAD_KINDS};
+pub(crate) use workload::{Controller, Labels, Toleration, unsigned};
 pub use workload::{Workload, pod_spec_pointer};
 
 /// Kinds that are skipped without a note. They cannot change the result, because applications are modelled.
@@ -66,7 +72,7 @@ pub struct Manifests {
     /// The main namespace, in which the load generators run.
     pub namespace: String,
     /// The objects by kind and ID.
-    objects: BTreeMap<String, BTreeMap<String, Source>>,
+    objects: BTreeMap<String, BTreeMap<String, Entry>>,
     /// The URLs on which routes expose Services.
     pub entry_points: BTreeMap<String, EntryPoint>,
     /// The `spec.replicas` that the manifest of an autoscaled workload sets, by ID. Each rollout applies it again.
@@ -148,12 +154,18 @@ impl Manifests {
     }
 
     /// Replaces the manifest of an existing object.
-    pub(crate) fn replace(&mut self, object: Value) {
+    pub(crate) fn replace(&mut self, object: Value) -> Result<(), InputError> {
         let id = self.id(&object);
         let of_kind = self.objects.get_mut(source::kind_key(&object));
-        if let Some(source) = of_kind.and_then(|objects| objects.get_mut(&id)) {
-            source.object = object;
+        if let Some(entry) = of_kind.and_then(|objects| objects.get_mut(&id))
+            && entry.source.object != object
+        {
+            *entry = Entry::try_from(Source {
+                object,
+                ..entry.source.clone()
+            })?;
         }
+        Ok(())
     }
 
     /// Adapts and adds an object, or skips it if it is not simulated.
@@ -198,7 +210,8 @@ impl Manifests {
         let id = self.id(object);
         self.check_insertion(&key, &id)
             .map_err(|problem| InputError::new(&source.location, problem))?;
-        self.objects.entry(key).or_default().insert(id, source);
+        let entry = Entry::try_from(source)?;
+        self.objects.entry(key).or_default().insert(id, entry);
         Ok(())
     }
 
@@ -278,22 +291,25 @@ impl Manifests {
     pub fn in_creation_order(&self) -> impl Iterator<Item = &Source> {
         SIMULATED_KINDS
             .iter()
-            .filter_map(|kind| self.objects.get(*kind))
+            .flat_map(|kind| self.entries(kind))
+            .map(|entry| &entry.source)
+    }
+
+    fn entries(&self, kind: &str) -> impl Iterator<Item = &Entry> + use<'_> {
+        self.objects
+            .get(kind)
+            .into_iter()
             .flat_map(BTreeMap::values)
     }
 
     /// Returns the objects of a kind, ordered by ID.
     pub fn of_kind(&self, kind: &str) -> impl Iterator<Item = &Value> + use<'_> {
-        self.objects
-            .get(kind)
-            .into_iter()
-            .flat_map(BTreeMap::values)
-            .map(|source| &source.object)
+        self.entries(kind).map(|entry| &entry.source.object)
     }
 
     /// Returns the object with this kind and ID.
     pub fn find(&self, kind: &str, id: &str) -> Option<&Source> {
-        self.objects.get(kind)?.get(id)
+        Some(&self.objects.get(kind)?.get(id)?.source)
     }
 
     /// Returns the manifest of the object with this kind and ID.
@@ -376,27 +392,31 @@ impl Manifests {
     ) -> impl Iterator<Item = Workload<'_>> {
         kinds
             .iter()
-            .flat_map(|kind| self.of_kind(kind))
-            .map(|object| self.as_workload(object))
+            .flat_map(|kind| self.entries(kind))
+            .filter_map(|entry| self.as_workload(entry))
     }
 
-    fn as_workload<'a>(&self, object: &'a Value) -> Workload<'a> {
-        let id = match meta::kind(object) {
+    fn as_workload<'a>(&self, entry: &'a Entry) -> Option<Workload<'a>> {
+        let Decoded { object, spec } = entry.decoded()?;
+        let id = self.id_of_owner(object);
+        Some(Workload { id, object, spec })
+    }
+
+    fn id_of_owner(&self, object: &Value) -> String {
+        match meta::kind(object) {
             kind if BATCH_KINDS.contains(&kind) => {
                 format!("{}/{}", kind.to_lowercase(), self.id(object))
             }
             _ => self.id(object),
-        };
-        Workload { id, object }
+        }
     }
 
     /// Returns the workload with this ID.
     pub fn workload(&self, id: &str) -> Option<Workload<'_>> {
-        let source = WORKLOAD_KINDS.iter().find_map(|kind| self.find(kind, id))?;
-        Some(Workload {
-            id: id.into(),
-            object: &source.object,
-        })
+        let entry = WORKLOAD_KINDS
+            .iter()
+            .find_map(|kind| self.objects.get(*kind)?.get(id))?;
+        self.as_workload(entry)
     }
 
     /// Returns the ID of the workload, Job or CronJob of a pod. If several selectors match, prefers the workload with the
@@ -426,7 +446,7 @@ impl Manifests {
             "Job" => find(kind, name).or_else(|| find("CronJob", parent_name)),
             _ => find(kind, name),
         };
-        Some(self.as_workload(object?).id)
+        Some(self.id_of_owner(object?))
     }
 
     /// Returns the workloads whose pods the Service with this ID selects, or to which the entry point with this URL leads.
@@ -438,21 +458,28 @@ impl Manifests {
                 .flat_map(|service| self.workloads_behind(service))
                 .collect();
         }
-        let Some(service) = self.find("Service", service) else {
+        let Some(service) = self.get(service) else {
             return Vec::new();
         };
         self.workloads()
-            .filter(|workload| workload.is_behind(&service.object))
+            .filter(|workload| workload.is_behind(service))
             .collect()
     }
 
     /// Returns the container port to which a workload's first Service sends requests.
     pub fn port_of(&self, workload: &Workload) -> Option<u64> {
-        let service = self
-            .of_kind("Service")
-            .find(|service| workload.is_behind(service))?;
-        let target_port = &service["spec"]["ports"][0]["targetPort"];
-        workload.resolve_port(target_port).map(u64::from)
+        let service = self.all().find(|service| workload.is_behind(*service))?;
+        let port = match service.ports().first() {
+            Some(port) => target_port(port),
+            // The clients of a Service without ports are assumed to use the first unnamed one of the pods.
+            None => {
+                let mut declared = workload
+                    .containers()
+                    .flat_map(|container| container.declared_ports());
+                IntOrString::Int(declared.find(|port| port.name.is_none())?.container_port)
+            }
+        };
+        workload.resolve_port(&port).map(u64::from)
     }
 
     /// Resolves `SERVICE[:PORT][/PATH]` or the URL of an entry point. The default port is the Service's first TCP port.
@@ -463,10 +490,7 @@ impl Manifests {
         let (authority, path) = destination.split_once('/').unwrap_or((destination, ""));
         let (id, requested_port) = authority.split_once(':').unwrap_or((authority, ""));
 
-        let Some(Source {
-            object: service, ..
-        }) = self.find("Service", id)
-        else {
+        let Some(service): Option<Service> = self.get(id) else {
             return Err(TargetError::UnknownService {
                 service: id.into(),
                 known: self
@@ -478,7 +502,11 @@ impl Manifests {
         if !target::is_url_encoded(path) {
             return Err(TargetError::UnencodedPath);
         }
-        let port = target::tcp_ports(service)
+        let port = service
+            .ports()
+            .iter()
+            .filter(|port| is_tcp(&port.protocol))
+            .map(|port| port.port)
             .find(|port| requested_port.is_empty() || port.to_string() == requested_port)
             .ok_or_else(|| TargetError::UnknownPort {
                 service: id.into(),
@@ -488,7 +516,7 @@ impl Manifests {
         Ok(Target {
             service: id.into(),
             route_host: None,
-            host: format!("{}.{}", meta::name(service), meta::namespace(service)),
+            host: format!("{}.{}", meta::name(service.object), service.namespace()),
             port: port as u16,
             path: format!("/{path}"),
         })
@@ -497,6 +525,6 @@ impl Manifests {
 
 /// Returns true for a hook that Helm does not create in an installation or an upgrade, such as a test.
 fn is_other_helm_hook(object: &Value) -> bool {
-    let events = text(&object["metadata"]["annotations"]["helm.sh/hook"]);
+    let events = meta::annotation(object, "helm.sh/hook").unwrap_or_default();
     !events.is_empty() && !events.contains("install") && !events.contains("upgrade")
 }

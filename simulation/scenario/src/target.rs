@@ -1,9 +1,5 @@
 //! The destination of requests, which a scenario writes as `SERVICE[:PORT][/PATH]`.
 
-use serde_json::Value;
-
-use crate::json::items;
-
 /// The punctuation that may appear unencoded in a path and its query.
 const PATH_PUNCTUATION: &[u8] = b"-._~/?&=%+,:;@";
 
@@ -55,11 +51,4 @@ pub enum TargetError {
 pub(crate) fn is_url_encoded(path: &str) -> bool {
     path.bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || PATH_PUNCTUATION.contains(&byte))
-}
-
-pub(crate) fn tcp_ports(service: &Value) -> impl Iterator<Item = u64> {
-    items(&service["spec"]["ports"])
-        .iter()
-        .filter(|port| port["protocol"] == "TCP")
-        .filter_map(|port| port["port"].as_u64())
 }

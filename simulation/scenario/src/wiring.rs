@@ -19,7 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use crate::finding::StaticFindings;
-use crate::json::{items, text};
+use crate::json::text;
+use crate::manifests::stand_in_claim;
 use crate::{InputError, Manifests, Rule, Scenario, inference};
 
 /// The inputs and the output of the checks.
@@ -53,7 +54,7 @@ pub(crate) fn check(manifests: &Manifests, scenario: &Scenario, findings: &mut S
         findings,
         has_operator: manifests.has_custom_resources(),
     };
-    for service in manifests.of_kind("Service") {
+    for service in manifests.all() {
         checker.check_service(service);
     }
     for workload in manifests
@@ -103,9 +104,11 @@ pub(crate) fn add_stand_ins(
             }
         };
 
-        let account = pod_spec["serviceAccountName"]
-            .as_str()
-            .unwrap_or(text(&pod_spec["serviceAccount"]));
+        let account = pod_spec
+            .service_account_name
+            .as_deref()
+            .or(pod_spec.service_account.as_deref())
+            .unwrap_or_default();
         if account != "default" {
             require(
                 "serviceAccountName",
@@ -113,7 +116,7 @@ pub(crate) fn add_stand_ins(
                 json!({"apiVersion": "v1", "kind": "ServiceAccount"}),
             );
         }
-        let priority = text(&pod_spec["priorityClassName"]);
+        let priority = pod_spec.priority_class_name.as_deref().unwrap_or_default();
         if !priority.starts_with("system-") {
             require(
                 "priorityClassName",
@@ -125,22 +128,17 @@ pub(crate) fn add_stand_ins(
             json!({"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "handler": "runc"});
         require(
             "runtimeClassName",
-            text(&pod_spec["runtimeClassName"]),
+            pod_spec.runtime_class_name.as_deref().unwrap_or_default(),
             runtime,
         );
 
-        let templates = items(&workload.object["spec"]["volumeClaimTemplates"]);
-        for (index, volume) in items(&pod_spec["volumes"]).iter().enumerate() {
-            if templates
-                .iter()
-                .all(|template| template["metadata"]["name"] != volume["name"])
+        for (index, volume) in workload.volumes().iter().enumerate() {
+            let mut templates = workload.claim_templates().iter();
+            if let Some(source) = &volume.persistent_volume_claim
+                && templates.all(|template| template.metadata.name.as_ref() != Some(&volume.name))
             {
                 let field = format!("volumes[{index}].persistentVolumeClaim.claimName");
-                require(
-                    &field,
-                    text(&volume["persistentVolumeClaim"]["claimName"]),
-                    crate::manifests::stand_in_claim(),
-                );
+                require(&field, &source.claim_name, stand_in_claim());
             }
         }
     }

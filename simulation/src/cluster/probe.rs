@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use serde_json::json;
 use trireme_model::ambient::PROXY_CONTAINER;
 use trireme_node_lifecycle::{HookKind, ProbeKind, ProbeOutcome};
 use trireme_scenario::{Millis, ProbeHandling, hook_time};
@@ -133,7 +132,7 @@ fn connected(is_listening: bool) -> ProbeOutcome {
 
 /// Returns how long a hook takes.
 pub fn hook_duration(kind: HookKind, handler: &LifecycleHandler) -> Duration {
-    match hook_time(&json!(handler)) {
+    match hook_time(handler) {
         Millis::ZERO if kind == HookKind::PreStop => UNKNOWN_PRE_STOP_TIME,
         time => time.duration(),
     }

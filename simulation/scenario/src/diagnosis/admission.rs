@@ -1,9 +1,11 @@
 //! Diagnosis rules for requests that admission rejects: webhooks, quotas, LimitRanges and Pod Security.
 
+use k8s_openapi::api::core::v1::LimitRangeSpec;
+
 use super::evidence::Evidence;
 use crate::cause::{Cause, Constraint, Plugin, RejectedField, Rejection};
 use crate::finding::Findings;
-use crate::json::{entries, items};
+
 use crate::manifests::Webhook;
 use crate::{Rule, Symptom, Workload};
 
@@ -50,10 +52,16 @@ pub(super) fn explain_rejection(
             constraints,
             resources,
         } => {
-            for range in manifests.in_namespace("LimitRange", workload.namespace()) {
-                if let Some(field) = violated_field(range, constraints, resources) {
+            for range in manifests.all_in(workload.namespace()) {
+                if let Some(field) = violated_field(range.spec, constraints, resources) {
                     let suggestion = "Change either this value or the pod's resources.";
-                    return findings.add(Rule::Admission, range, &field, &explanation, suggestion);
+                    return findings.add(
+                        Rule::Admission,
+                        range.object,
+                        &field,
+                        &explanation,
+                        suggestion,
+                    );
                 }
             }
         }
@@ -70,20 +78,24 @@ pub(super) fn explain_rejection(
 
 /// Returns the first field of a LimitRange that sets one of the constraints for one of the resources.
 fn violated_field(
-    range: &serde_json::Value,
+    range: &LimitRangeSpec,
     constraints: &[Constraint],
     resources: &[String],
 ) -> Option<String> {
-    for (index, limit) in items(&range["spec"]["limits"]).iter().enumerate() {
+    for (index, limit) in range.limits.iter().enumerate() {
         for constraint in constraints {
-            let field = match constraint {
-                Constraint::Max => "max",
-                Constraint::Min => "min",
-                Constraint::MaxLimitRequestRatio => "maxLimitRequestRatio",
-                Constraint::Default => "default",
+            let (field, values) = match constraint {
+                Constraint::Max => ("max", &limit.max),
+                Constraint::Min => ("min", &limit.min),
+                Constraint::MaxLimitRequestRatio => {
+                    ("maxLimitRequestRatio", &limit.max_limit_request_ratio)
+                }
+                Constraint::Default => ("default", &limit.default),
             };
-            if let Some((resource, _)) =
-                entries(&limit[field]).find(|(name, _)| resources.contains(name))
+            if let Some((resource, _)) = values
+                .iter()
+                .flatten()
+                .find(|(name, _)| resources.contains(name))
             {
                 return Some(format!("spec.limits[{index}].{field}.{resource}"));
             }

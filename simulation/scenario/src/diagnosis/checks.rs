@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use k8s_openapi::api::core::v1::PodSpec;
 use trireme_model::meta;
 
 use super::evidence::{Evidence, second_of};
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::finding::Findings;
 use crate::inference::may_drop_connections;
-use crate::json::text;
+use crate::manifests::{Controller, Service};
 use crate::verdict::Outages;
 use crate::{
     Check, FaultType, Finding, PlannedFault, Rule, Severity, Symptom, SymptomKind, Workload,
@@ -147,17 +147,19 @@ fn check_bare_pods(evidence: &Evidence, findings: &mut Findings) {
     {
         return;
     }
-    for pod in manifests.of_kind("Pod") {
-        let runs_to_completion =
-            matches!(text(&pod["spec"]["restartPolicy"]), "Never" | "OnFailure");
-        if !runs_to_completion && manifests.workload_of(pod).is_none() {
+    for pod in manifests.all::<PodSpec>() {
+        let runs_to_completion = matches!(
+            pod.spec.restart_policy.as_deref(),
+            Some("Never" | "OnFailure")
+        );
+        if !runs_to_completion && manifests.workload_of(pod.object).is_none() {
             let explanation = format!(
                 "Nothing replaces {} after a drain or the loss of its node.",
-                meta::name(pod)
+                meta::name(pod.object)
             );
             findings.add(
                 Rule::BarePod,
-                pod,
+                pod.object,
                 "kind",
                 &explanation,
                 "Use a Deployment or a StatefulSet.",
@@ -167,13 +169,12 @@ fn check_bare_pods(evidence: &Evidence, findings: &mut Findings) {
 }
 
 fn has_deadline(cron_job: &Workload) -> bool {
-    let specs = [
-        &cron_job.object["spec"]["jobTemplate"]["spec"],
-        cron_job.pod_spec(),
-    ];
-    specs
-        .iter()
-        .any(|spec| !spec["activeDeadlineSeconds"].is_null())
+    let job = match cron_job.controller() {
+        Controller::CronJob(spec) => spec.job_template.spec.as_ref(),
+        _ => None,
+    };
+    job.is_some_and(|job| job.active_deadline_seconds.is_some())
+        || cron_job.pod_spec().active_deadline_seconds.is_some()
 }
 
 /// Reports the CronJobs that never run again after one of their Jobs has hung.
@@ -183,7 +184,10 @@ fn check_blocked_schedules(evidence: &Evidence, findings: &mut Findings) {
         .iter()
         .filter(|fault| fault.fault_type == FaultType::JobHang);
     for cron_job in hangs.filter_map(|fault| evidence.manifests.pod_owner(&fault.target)) {
-        if cron_job.object["spec"]["concurrencyPolicy"] == "Forbid" && !has_deadline(&cron_job) {
+        if let Controller::CronJob(spec) = cron_job.controller()
+            && spec.concurrency_policy.as_deref() == Some("Forbid")
+            && !has_deadline(&cron_job)
+        {
             findings.add(
                 Rule::JobHang,
                 cron_job.object,
@@ -253,7 +257,6 @@ fn check_zero_downtime(evidence: &Evidence, findings: &mut Findings) {
 
 /// Returns false for a Service whose clients expect to lose a connection in a drain or a rollout.
 fn must_stay_up(evidence: &Evidence, service: &str, suspects: &Suspects) -> bool {
-    let spec: &Value = &evidence.destination(service)["spec"];
     let mut workloads = suspects
         .workloads
         .iter()
@@ -267,8 +270,11 @@ fn must_stay_up(evidence: &Evidence, service: &str, suspects: &Suspects) -> bool
         return true;
     }
 
-    spec["clusterIP"] != "None"
-        && !text(&spec["ports"][0]["name"]).contains("metrics")
+    let is_exempt = |service: Service| {
+        let port_name = service.ports().first().and_then(|port| port.name.as_ref());
+        service.is_headless() || port_name.is_some_and(|name| name.contains("metrics"))
+    };
+    !evidence.manifests.get(service).is_some_and(is_exempt)
         && !workloads.any(|workload| {
             may_drop_connections(&workload, &evidence.scenario.application(&workload.id))
         })

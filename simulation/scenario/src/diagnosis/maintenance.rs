@@ -1,16 +1,12 @@
 //! Diagnosis rules for drains and rollouts: those that do not finish, take too many pods or lose requests.
 
-use serde_json::Value;
-
 use super::evidence::Evidence;
 use super::{admission, has_failures, overload, pods, workloads};
 use crate::cause::Predicate;
 use crate::finding::Findings;
 use crate::inference::required_by_budget;
-use crate::manifests::is_shared_claim;
-use crate::{
-    FaultType, Finding, Millis, PlannedFault, Rule, Severity, Symptom, SymptomKind, Workload,
-};
+use crate::manifests::Budget;
+use crate::{FaultType, Finding, PlannedFault, Rule, Severity, Symptom, SymptomKind, Workload};
 
 pub(super) fn explain_stuck_rollout(
     evidence: &Evidence,
@@ -100,7 +96,7 @@ pub(super) fn explain_stuck_drain(
             };
             findings.add(
                 Rule::StuckDrain,
-                budget,
+                budget.object,
                 budget_field(budget),
                 &format!("No drain finishes, because the budget allows no eviction while {id} has {replicas} pod(s){autoscaled}."),
                 suggestion,
@@ -116,7 +112,7 @@ pub(super) fn explain_stuck_drain(
             }
             findings.add(
                 Rule::StuckDrain,
-                budget,
+                budget.object,
                 budget_field(budget),
                 &format!("A drain did not finish, because too few pods of {id} became ready for another eviction."),
                 "Make sure that an evicted pod can run on another node, and that the selector matches only this workload.",
@@ -128,7 +124,7 @@ pub(super) fn explain_stuck_drain(
                     format!("No drain finishes, because several budgets select the pods of {id}.");
                 findings.add(
                     Rule::StuckDrain,
-                    budget,
+                    budget.object,
                     "spec.selector",
                     &explanation,
                     "Give each pod at most one budget.",
@@ -152,11 +148,7 @@ pub(super) fn explain_shortage(
         workload.id
     );
     let is_rollout = fault.fault_type == FaultType::Rollout;
-    let has_exclusive_volume = evidence
-        .manifests
-        .claims_of(workload)
-        .into_iter()
-        .any(|claim| !is_shared_claim(claim));
+    let has_exclusive_volume = !evidence.manifests.exclusive_claims_of(workload).is_empty();
     let can_surge = is_rollout
         && !workload.is_stateful_set()
         && !has_exclusive_volume
@@ -164,7 +156,7 @@ pub(super) fn explain_shortage(
 
     if workload.replicas() <= required && !can_surge {
         workloads::suggest_replicas(evidence, workload, &explanation, required + 1, findings);
-    } else if is_rollout && object["spec"]["strategy"]["type"] == "Recreate" {
+    } else if is_rollout && workload.uses_recreate() {
         findings.add(
             Rule::RolloutOutage,
             object,
@@ -190,10 +182,10 @@ pub(super) fn explain_shortage(
             1 => finding.with_severity(Severity::Warning),
             _ => finding,
         });
-    } else if let Some(budget) = evidence.manifests.budgets_of(workload).first() {
+    } else if let Some(&budget) = evidence.manifests.budgets_of(workload).first() {
         findings.add(
             Rule::DisruptionBudget,
-            budget,
+            budget.object,
             budget_field(budget),
             &explanation,
             "Use maxUnavailable: 1.",
@@ -231,14 +223,12 @@ pub(super) fn explain_lost_requests(
     }
 
     for service in evidence.manifests.services_of(workload) {
-        if service["spec"]["publishNotReadyAddresses"] == true
-            && service["spec"]["clusterIP"] != "None"
-        {
+        if service.publishes_unready_pods() && !service.is_headless() {
             let explanation =
                 format!("During the {fault}, requests went to pods that were not ready.");
             findings.add(
                 Rule::UnreadyEndpoints,
-                service,
+                service.object,
                 "spec.publishNotReadyAddresses",
                 &explanation,
                 "Set it only on a headless Service for peer discovery.",
@@ -252,9 +242,7 @@ pub(super) fn explain_lost_requests(
 
     let main = evidence.main_container(workload);
     let propagation = evidence.scenario.profile.endpoint_propagation();
-    let has_unknown_hook =
-        main.spec["lifecycle"]["preStop"].is_object() && main.hook_time("preStop") == Millis::ZERO;
-    if !has_unknown_hook && main.hook_time("preStop") + application.shutdown <= propagation {
+    if !main.has_unknown_pre_stop() && main.pre_stop_time() + application.shutdown <= propagation {
         let finding = Finding::new(
             Rule::PreStop,
             workload.object,
@@ -314,12 +302,12 @@ fn explain_early_requests(
 ) {
     let application = evidence.scenario.application(&workload.id);
     let main = evidence.main_container(workload);
-    let has_probe = main.spec["startupProbe"].is_object()
+    let has_probe = main.spec.startup_probe.is_some()
         || workload
             .containers()
-            .any(|container| !container.is_init && container.spec["readinessProbe"].is_object());
+            .any(|container| !container.is_init && container.spec.readiness_probe.is_some());
     let startup = application.startup;
-    if !has_probe && startup > main.hook_time("postStart") {
+    if !has_probe && startup > main.post_start_time() {
         let finding = Finding::new(
             Rule::ReadinessProbe,
             workload.object,
@@ -348,8 +336,8 @@ fn max_unavailable_field(workload: &Workload) -> &'static str {
     }
 }
 
-fn budget_field(budget: &Value) -> &'static str {
-    match budget["spec"]["maxUnavailable"].is_null() {
+fn budget_field(budget: Budget) -> &'static str {
+    match budget.spec.max_unavailable.is_none() {
         true => "spec.minAvailable",
         false => "spec.maxUnavailable",
     }

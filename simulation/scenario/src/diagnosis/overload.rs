@@ -83,7 +83,8 @@ fn explain_probe_failure(
     findings: &mut Findings,
 ) {
     let application = evidence.scenario.application(&workload.id);
-    let field = workload.container(&probe.container).field(&probe.field);
+    let container = workload.container(&probe.container);
+    let field = container.field(&probe.field);
     let effect = match probe.field.as_str() {
         "readinessProbe" => "took pods out of service",
         _ => "killed containers",
@@ -95,7 +96,7 @@ fn explain_probe_failure(
         for service in evidence.manifests.services_of(workload) {
             connectivity::explain(
                 evidence,
-                &Suspects::find(evidence, &evidence.manifests.id(service)),
+                &Suspects::find(evidence, &evidence.manifests.id(service.object)),
                 findings,
             );
         }
@@ -106,11 +107,7 @@ fn explain_probe_failure(
         .iter()
         .any(|fault| fault.fault_type == FaultType::Slowdown && fault.target == workload.id);
     let waits_for_calls = !application.calls.is_empty() && !is_slowed;
-    let timeout = Millis::from_secs(
-        workload.container(&probe.container).spec[&probe.field]["timeoutSeconds"]
-            .as_u64()
-            .unwrap_or(1),
-    );
+    let timeout = container.probe_timeout(&probe.field);
     let is_slow_itself = application.latency >= timeout || evidence.is_overloaded(&workload.id);
     if (*cause == Cause::ErrorStatus || waits_for_calls) && !is_slow_itself {
         findings.add(
@@ -144,14 +141,13 @@ fn explain_oom_kill(evidence: &Evidence, workload: &Workload, name: &str, findin
         );
     }
 
-    let limit = &container.spec["resources"]["limits"]["memory"];
-    let (cause, suggestion) = match limit.is_null() {
-        true => (
+    let (cause, suggestion) = match container.limit("memory") {
+        None => (
             "a default limit or the node's memory".into(),
             "Set requests.memory and limits.memory to what it needs.",
         ),
-        false => (
-            format!("its limit of {limit}"),
+        Some(limit) => (
+            format!("its limit of \"{limit}\""),
             "Raise the limit, or lower the heap size and the number of open requests.",
         ),
     };
@@ -310,7 +306,7 @@ fn explain_autoscaler(evidence: &Evidence, workload: &Workload, findings: &mut F
     };
     findings.add(
         Rule::Overload,
-        autoscaler,
+        autoscaler.object,
         field,
         &format!("{id} was overloaded while its autoscaler {state}."),
         suggestion,

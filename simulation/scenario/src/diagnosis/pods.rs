@@ -1,14 +1,14 @@
 //! Diagnosis rules for pods that cannot be created, scheduled or started.
 
-use serde_json::Value;
+use k8s_openapi::api::scheduling::v1::PriorityClass;
 use trireme_model::meta;
 
 use super::evidence::Evidence;
 use super::{admission, overload};
 use crate::cause::{Predicate, Unschedulable};
 use crate::finding::Findings;
-use crate::json::{items, text};
-use crate::manifests::is_shared_claim;
+
+use crate::manifests::{Decoded, is_shared};
 use crate::{Rule, SymptomKind, Workload};
 
 const OWN_CLAIMS: &str = "Give each pod its own claim. Use ReadWriteMany only if the application supports several writers.";
@@ -32,9 +32,7 @@ pub(super) fn explain_missing_pods(
         explain_unschedulable(evidence, workload, unschedulable, findings);
     }
 
-    let is_ordered =
-        workload.is_stateful_set() && workload.object["spec"]["podManagementPolicy"] != "Parallel";
-    if is_ordered
+    if workload.starts_in_order()
         && !evidence.timeline.has_started()
         && evidence.has_symptom(&workload.id, &SymptomKind::NoQuorum)
     {
@@ -58,15 +56,10 @@ fn explain_shared_claims(evidence: &Evidence, workload: &Workload, findings: &mu
     {
         return;
     }
-    for claim in evidence
-        .manifests
-        .claims_of(workload)
-        .into_iter()
-        .filter(|claim| !is_shared_claim(claim))
-    {
+    for claim in evidence.manifests.exclusive_claims_of(workload) {
         findings.add(
             Rule::AccessMode,
-            claim,
+            claim.object,
             "spec.accessModes",
             &format!(
                 "A pod of {} cannot use the volume, because another pod has it.",
@@ -84,18 +77,21 @@ fn explain_priority(
     findings: &mut Findings,
 ) {
     let manifests = evidence.manifests;
-    let priority = |owner: &Workload| match text(&owner.pod_spec()["priorityClassName"]) {
-        name if name.starts_with("system-") => i64::MAX,
-        name => {
-            let is_chosen = |class: &&Value| {
-                meta::name(class) == name || name.is_empty() && class["globalDefault"] == true
-            };
-            manifests
-                .of_kind("PriorityClass")
-                .find(is_chosen)
-                .and_then(|class| class["value"].as_i64())
-                .unwrap_or(0)
+    let priority = |owner: &Workload| {
+        let name = owner
+            .pod_spec()
+            .priority_class_name
+            .as_deref()
+            .unwrap_or_default();
+        if name.starts_with("system-") {
+            return i32::MAX;
         }
+        let is_chosen = |class: &Decoded<PriorityClass>| {
+            meta::name(class.object) == name
+                || name.is_empty() && class.spec.global_default == Some(true)
+        };
+        let class = manifests.all().find(is_chosen);
+        class.and_then(|class| class.spec.value).unwrap_or(0)
     };
     let was_displaced = evidence.has_symptom(&workload.id, &SymptomKind::Preempted)
         || !evidence.timeline.has_started() && unschedulable.involves(Predicate::Resources);
@@ -189,8 +185,7 @@ fn explain_unschedulable(
             );
         }
     } else if !is_explained && !workload.is_daemon_set() {
-        let field =
-            super::workloads::placement_restriction(workload.pod_spec()).unwrap_or("tolerations");
+        let field = super::workloads::placement_restriction(workload).unwrap_or("tolerations");
         findings.add(
             Rule::Unschedulable,
             workload.object,
@@ -209,37 +204,54 @@ pub(super) fn explain_pinning_volumes(
     findings: &mut Findings,
 ) -> bool {
     let manifests = evidence.manifests;
-    let templates = items(&workload.object["spec"]["volumeClaimTemplates"]);
-    for claim in manifests
-        .claims_of(workload)
-        .into_iter()
-        .chain(templates)
-        .filter(|claim| !is_shared_claim(claim))
+    let claims = manifests.exclusive_claims_of(workload);
+    if workload.replicas() > 1
+        && let Some(claim) = claims.first()
     {
-        let class = manifests
-            .object("StorageClass", text(&claim["spec"]["storageClassName"]))
-            .unwrap_or(&Value::Null);
-        if workload.replicas() > 1 && !templates.contains(claim) {
-            findings.add(
-                Rule::AccessMode,
-                claim,
-                "spec.accessModes",
-                explanation,
-                OWN_CLAIMS,
-            );
-        } else if class.is_object() && class["volumeBindingMode"] != "WaitForFirstConsumer" {
-            findings.add(Rule::Spreading, class, "volumeBindingMode", explanation, "Use WaitForFirstConsumer, so that each volume is created where its pod should run.");
-        } else if !items(&class["allowedTopologies"]).is_empty() {
-            findings.add(
-                Rule::Spreading,
-                class,
+        findings.add(
+            Rule::AccessMode,
+            claim.object,
+            "spec.accessModes",
+            explanation,
+            OWN_CLAIMS,
+        );
+        return true;
+    }
+
+    let templates = workload
+        .claim_templates()
+        .iter()
+        .flat_map(|template| &template.spec)
+        .filter(|spec| !is_shared(spec));
+    let specs = claims.iter().map(|claim| claim.spec).chain(templates);
+    for class in specs.filter_map(|spec| manifests.class_of(spec)) {
+        let (field, suggestion) = if class.spec.volume_binding_mode.as_deref()
+            != Some("WaitForFirstConsumer")
+        {
+            (
+                "volumeBindingMode",
+                "Use WaitForFirstConsumer, so that each volume is created where its pod should run.",
+            )
+        } else if class
+            .spec
+            .allowed_topologies
+            .as_ref()
+            .is_some_and(|terms| !terms.is_empty())
+        {
+            (
                 "allowedTopologies",
-                explanation,
                 "Allow every zone in which the pods should run.",
-            );
+            )
         } else {
             continue;
-        }
+        };
+        findings.add(
+            Rule::Spreading,
+            class.object,
+            field,
+            explanation,
+            suggestion,
+        );
         return true;
     }
     false
@@ -247,7 +259,7 @@ pub(super) fn explain_pinning_volumes(
 
 /// Returns the path of the field that defines a workload's volumes.
 pub(super) fn storage_field(workload: &Workload) -> String {
-    match items(&workload.object["spec"]["volumeClaimTemplates"]) {
+    match workload.claim_templates() {
         [] => workload.pod_field("volumes"),
         _ => "spec.volumeClaimTemplates".into(),
     }

@@ -7,6 +7,7 @@ use super::evidence::{Disruption, Evidence};
 use crate::finding::Findings;
 use crate::inference::is_data_store;
 use crate::json::items;
+use crate::manifests::Service;
 use crate::mesh::{
     self, ACTIVE_OVERFLOWS, EJECTED_HOSTS, HOST_ERRORS, PENDING_OVERFLOWS, RETRY_OVERFLOWS,
     TIMEOUTS,
@@ -194,12 +195,12 @@ impl<'a> ServiceRules<'a> {
         let is_stateless = |workload: &Workload| {
             !is_data_store(workload, &self.evidence.scenario.application(&workload.id))
         };
-        if let Some(service) = self.service_object() {
-            if service["spec"]["publishNotReadyAddresses"] == true {
+        if let Some(service) = self.manifests().get(self.service) {
+            if Service::publishes_unready_pods(&service) {
                 let suggestion = "Set it only on a headless Service for peer discovery.";
                 return findings.add(
                     Rule::UnreadyEndpoints,
-                    service,
+                    service.object,
                     "spec.publishNotReadyAddresses",
                     symptom,
                     suggestion,
@@ -207,8 +208,7 @@ impl<'a> ServiceRules<'a> {
             }
 
             // A proxy cannot choose another pod for a client that addresses one, and retries only HTTP.
-            let suggestion = match service["spec"]["clusterIP"] != "None"
-                && self.workloads.iter().all(is_stateless)
+            let suggestion = match !service.is_headless() && self.workloads.iter().all(is_stateless)
             {
                 true => {
                     "Add a VirtualService with retries and a perTryTimeout, and a DestinationRule with outlierDetection. Clients must be in the mesh."
@@ -217,7 +217,7 @@ impl<'a> ServiceRules<'a> {
             };
             findings.add(
                 Rule::OutlierDetection,
-                service,
+                service.object,
                 "spec.selector",
                 &format!("{symptom} No outlier detection removes failing endpoints."),
                 suggestion,
@@ -256,11 +256,6 @@ impl<'a> ServiceRules<'a> {
     fn is_host(&self, object: &Value, host: &Value) -> bool {
         let host = host.as_str().unwrap_or_default();
         self.manifests().id_of_host(host, meta::namespace(object)) == self.service
-    }
-
-    fn service_object(&self) -> Option<&'a Value> {
-        let source = self.manifests().find("Service", self.service)?;
-        Some(&source.object)
     }
 
     fn manifests(&self) -> &'a Manifests {

@@ -1,7 +1,5 @@
 //! Diagnosis rules for a workload's number of replicas and their placement.
 
-use serde_json::Value;
-
 use super::evidence::{Disruption, Evidence, ready_counts};
 use super::{maintenance, overload, pods};
 use crate::finding::Findings;
@@ -11,14 +9,6 @@ use crate::nodes::HOSTNAME_LABEL;
 use crate::{
     FaultType, Finding, PlannedFault, Profile, Rule, Severity, SymptomKind, Workload, ZONE_LABEL,
 };
-
-/// The fields of a pod spec that restrict its placement. A finding names the first one that is set.
-const PLACEMENT_FIELDS: [&str; 4] = [
-    "nodeName",
-    "affinity.nodeAffinity",
-    "affinity.podAffinity",
-    "nodeSelector",
-];
 
 /// Explains why a workload had fewer than `required` ready pods, if it had.
 pub(super) fn explain_availability(
@@ -164,7 +154,7 @@ pub(super) fn suggest_replicas(
         };
         findings.add(
             rule,
-            autoscaler,
+            autoscaler.object,
             "spec.minReplicas",
             explanation,
             &format!("Set it to at least {count}."),
@@ -240,7 +230,7 @@ fn suggest_spreading(
         FaultType::ZoneLoss => ZONE_LABEL,
         _ => HOSTNAME_LABEL,
     };
-    let restriction = placement_restriction(workload.pod_spec());
+    let restriction = placement_restriction(workload);
     let action = match restriction {
         Some(_) => "Relax this restriction, and add",
         None => "Add",
@@ -255,23 +245,29 @@ fn suggest_spreading(
 }
 
 /// Returns the first field of a pod spec that restricts its placement to more than an OS or a CPU architecture.
-pub(super) fn placement_restriction(pod_spec: &Value) -> Option<&'static str> {
-    PLACEMENT_FIELDS.into_iter().find(|field| {
-        let pointer = format!("/{}", field.replace('.', "/"));
-        pod_spec
-            .pointer(&pointer)
-            .is_some_and(|value| !selects_only_platform(value))
-    })
+pub(super) fn placement_restriction(workload: &Workload) -> Option<&'static str> {
+    let pod_spec = workload.pod_spec();
+    let mut selected_labels = pod_spec.node_selector.iter().flatten();
+    if pod_spec.node_name.is_some() {
+        Some("nodeName")
+    } else if has_rules(workload.node_affinity()) {
+        Some("affinity.nodeAffinity")
+    } else if has_rules(workload.pod_affinity()) {
+        Some("affinity.podAffinity")
+    } else if selected_labels.any(|(key, _)| !is_platform_label(key)) {
+        Some("nodeSelector")
+    } else {
+        None
+    }
 }
 
-fn selects_only_platform(selector: &Value) -> bool {
-    let Some(labels) = selector.as_object() else {
-        return false;
-    };
-    labels.keys().all(|key| {
-        matches!(
-            key.trim_start_matches("beta."),
-            "kubernetes.io/os" | "kubernetes.io/arch"
-        )
-    })
+fn has_rules<A: Default + PartialEq>(affinity: Option<&A>) -> bool {
+    affinity.is_some_and(|affinity| *affinity != A::default())
+}
+
+fn is_platform_label(key: &str) -> bool {
+    matches!(
+        key.trim_start_matches("beta."),
+        "kubernetes.io/os" | "kubernetes.io/arch"
+    )
 }

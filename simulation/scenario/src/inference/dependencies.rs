@@ -63,7 +63,7 @@ pub(crate) fn shared_config_maps(manifests: &Manifests) -> BTreeSet<String> {
         let references = config::references(&workload);
         let ids: BTreeSet<String> = references
             .iter()
-            .map(|reference| manifests.id_in(workload.namespace(), reference.name()))
+            .map(|reference| manifests.id_in(workload.namespace(), reference.name))
             .collect();
         shared.extend(ids.into_iter().filter(|id| !seen.insert(id.clone())));
     }
@@ -121,7 +121,7 @@ fn resolve(
     }
 
     let service = manifests.id_of_host(host, workload.namespace());
-    let Some(object) = manifests.object("Service", &service) else {
+    let Some(object) = manifests.get(&service) else {
         let is_short_name =
             is_variable && !host.contains('.') && address.port.is_some() && host != "localhost";
         if (qualified.is_some() || is_short_name)
@@ -157,14 +157,9 @@ fn resolve(
     match manifests.target(&destination) {
         Ok(_) => Some(destination),
         // The clients of a headless Service can use any port of its pods.
-        Err(TargetError::UnknownPort { port, .. })
-            if is_certain && object["spec"]["clusterIP"] != "None" =>
-        {
+        Err(TargetError::UnknownPort { port, .. }) if is_certain && !object.is_headless() => {
             let number = address.port?;
-            if crate::json::items(&object["spec"]["ports"])
-                .iter()
-                .all(|port| port["port"] != number)
-            {
+            if !object.has_port(number) {
                 let explanation = format!(
                     "The address has port {port}, which the Service {service} does not have."
                 );

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use trireme_model::{ambient, meta};
 
-use super::{Manifests, Workload};
+use super::{Autoscaler, Budget, Claim, Manifests, Service, Workload, is_shared, unsigned};
 use crate::json::{items, text};
 
 /// The namespace whose policies apply to the whole mesh, and in which the gateway runs.
@@ -34,26 +34,27 @@ impl Manifests {
             .filter(move |object| meta::namespace(object) == namespace)
     }
 
-    pub(crate) fn services_of(&self, workload: &Workload) -> Vec<&Value> {
-        self.of_kind("Service")
-            .filter(|service| workload.is_behind(service))
+    pub(crate) fn services_of(&self, workload: &Workload) -> Vec<Service<'_>> {
+        self.all()
+            .filter(|service| workload.is_behind(*service))
             .collect()
     }
 
-    pub(crate) fn budgets_of<'a>(&'a self, workload: &Workload<'a>) -> Vec<&'a Value> {
-        let budgets = self.in_namespace("PodDisruptionBudget", workload.namespace());
-        budgets
-            .filter(|budget| workload.matches(&budget["spec"]["selector"]))
+    pub(crate) fn budgets_of<'a>(&'a self, workload: &Workload<'a>) -> Vec<Budget<'a>> {
+        self.all_in(workload.namespace())
+            .filter(|budget: &Budget| workload.matches(budget.spec.selector.as_ref()))
             .collect()
     }
 
     /// Returns true if the input binds a role to the ServiceAccount of a workload.
     pub(crate) fn has_role_binding(&self, workload: &Workload) -> bool {
-        let account = &workload.pod_spec()["serviceAccountName"];
+        let account = workload.pod_spec().service_account_name.as_deref();
         self.skipped
             .values()
             .flat_map(|source| items(&source.object["subjects"]))
-            .any(|subject| subject["kind"] == "ServiceAccount" && subject["name"] == *account)
+            .any(|subject| {
+                subject["kind"] == "ServiceAccount" && subject["name"].as_str() == account
+            })
     }
 
     /// Returns the NetworkPolicies that isolate a workload for the `policy_type` `Ingress` or `Egress`.
@@ -68,7 +69,7 @@ impl Manifests {
                     .iter()
                     .any(|name| name == policy_type)
             })
-            .filter(|policy| workload.matches(&policy["spec"]["podSelector"]))
+            .filter(|policy| workload.matches_json(&policy["spec"]["podSelector"]))
             .collect()
     }
 
@@ -126,21 +127,18 @@ impl Manifests {
         has_sidecar || mode == Some(ambient::AMBIENT)
     }
 
-    /// Returns the workload that a HorizontalPodAutoscaler scales.
-    pub fn scale_target(&self, autoscaler: &Value) -> Option<Workload<'_>> {
-        let reference = &autoscaler["spec"]["scaleTargetRef"];
-        let id = self.id_in(meta::namespace(autoscaler), text(&reference["name"]));
-        self.workload(&id)
-            .filter(|workload| workload.object["kind"] == reference["kind"])
+    /// Returns the workload that an object scales, if it is a HorizontalPodAutoscaler of the manifests.
+    pub fn scale_target(&self, object: &Value) -> Option<Workload<'_>> {
+        let autoscaler: Autoscaler = self.get(&self.id(object))?;
+        let name = &autoscaler.spec.scale_target_ref.name;
+        let workload = self.workload(&self.id_in(autoscaler.namespace(), name))?;
+        (meta::kind(object) == meta::kind(autoscaler.object) && workload.is_scaled_by(autoscaler))
+            .then_some(workload)
     }
 
-    pub(crate) fn autoscaler_of(&self, workload: &Workload) -> Option<&Value> {
-        self.of_kind("HorizontalPodAutoscaler").find(|autoscaler| {
-            let reference = &autoscaler["spec"]["scaleTargetRef"];
-            reference["name"] == meta::name(workload.object)
-                && reference["kind"] == workload.object["kind"]
-                && meta::namespace(autoscaler) == workload.namespace()
-        })
+    pub(crate) fn autoscaler_of(&self, workload: &Workload) -> Option<Autoscaler<'_>> {
+        self.all()
+            .find(|autoscaler| workload.is_scaled_by(*autoscaler))
     }
 
     /// Returns the fewest replicas that a workload can have.
@@ -148,7 +146,7 @@ impl Manifests {
         match self.autoscaler_of(workload) {
             // An autoscaler ignores a workload without replicas.
             Some(autoscaler) if workload.replicas() > 0 => {
-                autoscaler["spec"]["minReplicas"].as_u64().unwrap_or(1)
+                unsigned(autoscaler.spec.min_replicas).unwrap_or(1)
             }
             _ => workload.replicas(),
         }
@@ -157,22 +155,25 @@ impl Manifests {
     pub(crate) fn max_replicas(&self, workload: &Workload) -> u64 {
         let limit = self
             .autoscaler_of(workload)
-            .and_then(|autoscaler| autoscaler["spec"]["maxReplicas"].as_u64());
-        limit.unwrap_or(0).max(workload.replicas())
+            .map(|autoscaler| autoscaler.spec.max_replicas);
+        unsigned(limit).unwrap_or(0).max(workload.replicas())
     }
 
     /// Returns the claims that all pods of a workload share.
-    pub(crate) fn claims_of(&self, workload: &Workload) -> Vec<&Value> {
-        items(&workload.pod_spec()["volumes"])
+    pub(crate) fn claims_of(&self, workload: &Workload) -> Vec<Claim<'_>> {
+        workload
+            .volumes()
             .iter()
-            .filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
-            .filter_map(|name| {
-                self.object(
-                    "PersistentVolumeClaim",
-                    &self.id_in(workload.namespace(), name),
-                )
-            })
+            .filter_map(|volume| volume.persistent_volume_claim.as_ref())
+            .filter_map(|source| self.get(&self.id_in(workload.namespace(), &source.claim_name)))
             .collect()
+    }
+
+    /// Returns those of the [`Manifests::claims_of`] a workload whose volumes only one node can use at a time.
+    pub(crate) fn exclusive_claims_of(&self, workload: &Workload) -> Vec<Claim<'_>> {
+        let mut claims = self.claims_of(workload);
+        claims.retain(|claim| !is_shared(claim.spec));
+        claims
     }
 
     pub(crate) fn webhooks(&self) -> impl Iterator<Item = Webhook<'_>> {
@@ -191,19 +192,34 @@ impl Manifests {
     pub fn webhook_backends(&self, webhook: &Value) -> Vec<Workload<'_>> {
         let reference = &webhook["clientConfig"]["service"];
         let id = self.id_in(text(&reference["namespace"]), text(&reference["name"]));
-        match self.object("Service", &id) {
-            Some(service) if service["spec"]["type"] != "ExternalName" => {
-                self.workloads_behind(&id)
-            }
+        match self.get(&id) {
+            Some(service) if !Service::is_external_name(&service) => self.workloads_behind(&id),
             _ => Vec::new(),
         }
     }
 }
 
 impl Workload<'_> {
+    fn is_scaled_by(&self, autoscaler: Autoscaler) -> bool {
+        let target = &autoscaler.spec.scale_target_ref;
+        target.name == meta::name(self.object)
+            && target.kind == meta::kind(self.object)
+            && autoscaler.namespace() == self.namespace()
+    }
+
+    pub(crate) fn matches_json(&self, selector: &Value) -> bool {
+        trireme_model::selector::LabelSelector::from_json(selector)
+            .is_ok_and(|selector| selector.matches(self.labels()))
+    }
+
+    pub(crate) fn has_json_labels(&self, expected: &Value) -> bool {
+        crate::json::entries(expected)
+            .all(|(key, value)| self.labels().get(key).is_some_and(|own| value == own))
+    }
+
     /// Returns true if an Istio policy applies to the pods. One in the mesh's root namespace applies in all namespaces.
     pub(crate) fn has_mesh_policy(&self, policy: &Value) -> bool {
         [MESH_NAMESPACE, self.namespace()].contains(&meta::namespace(policy))
-            && self.has_labels(&policy["spec"]["selector"]["matchLabels"])
+            && self.has_json_labels(&policy["spec"]["selector"]["matchLabels"])
     }
 }

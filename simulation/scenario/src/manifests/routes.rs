@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use trireme_model::meta;
 
-use super::container::port_number;
 use super::source::ISTIO_GATEWAY;
 use super::{MESH_NAMESPACE, Manifests};
 use crate::json::{entries, items, text};
@@ -199,7 +198,10 @@ impl Manifests {
             };
             let gateway = self.object(ISTIO_GATEWAY, &id).unwrap_or(&Value::Null);
             for server in items(&gateway["spec"]["servers"]) {
-                let port = port_number(&server["port"]["number"]).unwrap_or(HTTP_PORT);
+                let port = (&server["port"]["number"])
+                    .as_u64()
+                    .and_then(|port| port.try_into().ok())
+                    .unwrap_or(HTTP_PORT);
                 let hosts = items(&server["hosts"])
                     .iter()
                     .filter_map(|host| text(host).rsplit('/').next());
@@ -222,9 +224,14 @@ impl Manifests {
             specs.sort_by_key(|spec| {
                 spec["name"] != parent["sectionName"] && spec["port"] != parent["port"]
             });
-            listeners.extend(specs.into_iter().map(|spec| Listener {
-                port: port_number(&spec["port"]).unwrap_or(HTTP_PORT),
-                host: text(&spec["hostname"]),
+            listeners.extend(specs.into_iter().map(|spec| {
+                Listener {
+                    port: (&spec["port"])
+                        .as_u64()
+                        .and_then(|port| port.try_into().ok())
+                        .unwrap_or(HTTP_PORT),
+                    host: text(&spec["hostname"]),
+                }
             }));
         }
         listeners

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use k8s_openapi::api::core::v1::{PersistentVolumeClaimSpec, PersistentVolumeSpec};
+use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 use trireme_model::{meta, volumes};
 
-use super::Manifests;
 use super::workload::{pod_field, pod_spec_pointer};
+use super::{Decoded, Manifests};
 use crate::Rule;
 use crate::error::InputError;
 use crate::json::{items, items_mut, remove, text};
@@ -72,6 +74,15 @@ pub fn is_shared_claim(claim: &Value) -> bool {
         .any(|mode| text(mode).ends_with("Many"))
 }
 
+/// Like [`is_shared_claim`], for a typed claim.
+pub(crate) fn is_shared(claim: &PersistentVolumeClaimSpec) -> bool {
+    claim
+        .access_modes
+        .iter()
+        .flatten()
+        .any(|mode| mode.ends_with("Many"))
+}
+
 /// Returns a claim without metadata that any number of pods can use.
 pub(crate) fn stand_in_claim() -> Value {
     let spec = json!({"storageClassName": ASSUMED_SHARED_CLASS, "accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1"}}});
@@ -103,26 +114,30 @@ fn visit_claims(object: &mut Value, mut visit: impl FnMut(&str, &mut Value)) {
 }
 
 impl Manifests {
-    /// Returns true if a claim gets a network disk that only one node can attach.
-    pub(crate) fn is_exclusive_disk(&self, claim: &Value) -> bool {
-        let class = self.object("StorageClass", text(&claim["spec"]["storageClassName"]));
-        let provisioner = class
-            .map(|class| text(&class["provisioner"]))
-            .filter(|name| *name != NO_PROVISIONER);
-        let is_disk = |provisioner| {
-            matches!(
-                VolumeTopology::of(provisioner),
-                None | Some(VolumeTopology::Zone | VolumeTopology::Cluster)
-            )
-        };
-        provisioner.is_some_and(is_disk) && !is_shared_claim(claim)
+    pub(crate) fn class_of(
+        &self,
+        claim: &PersistentVolumeClaimSpec,
+    ) -> Option<Decoded<'_, StorageClass>> {
+        self.get(claim.storage_class_name.as_ref()?)
+    }
+
+    /// Returns true if a claim gets a network disk.
+    pub(crate) fn is_network_disk(&self, claim: &PersistentVolumeClaimSpec) -> bool {
+        self.class_of(claim).is_some_and(|class| {
+            let provisioner = &class.spec.provisioner;
+            provisioner != NO_PROVISIONER
+                && matches!(
+                    VolumeTopology::of(provisioner),
+                    None | Some(VolumeTopology::Zone | VolumeTopology::Cluster)
+                )
+        })
     }
 
     /// Gives every claim a class that exists, unless a PersistentVolume of the input is meant for it.
     pub(super) fn adapt_storage(&mut self) -> Result<(), InputError> {
         let static_classes: BTreeSet<String> = self
-            .of_kind("PersistentVolume")
-            .map(|volume| text(&volume["spec"]["storageClassName"]).into())
+            .all::<PersistentVolumeSpec>()
+            .map(|volume| volume.spec.storage_class_name.clone().unwrap_or_default())
             .collect();
 
         let objects: Vec<Value> = self
@@ -134,7 +149,7 @@ impl Manifests {
             visit_claims(&mut object, |path, claim| {
                 self.adapt_claim(&original, path, claim, &static_classes)
             });
-            self.replace(object);
+            self.replace(object)?;
         }
 
         for (name, mode) in [
@@ -171,8 +186,13 @@ impl Manifests {
         if items(&spec["accessModes"]).is_empty() {
             spec["accessModes"] = json!(["ReadWriteOnce"]);
         }
-        if let Some(volume) = self.object("PersistentVolume", text(&spec["volumeName"])) {
-            spec["storageClassName"] = text(&volume["spec"]["storageClassName"]).into();
+        if let Some(volume) = self.get::<PersistentVolumeSpec>(text(&spec["volumeName"])) {
+            spec["storageClassName"] = volume
+                .spec
+                .storage_class_name
+                .as_deref()
+                .unwrap_or_default()
+                .into();
             return;
         }
         remove(spec, "volumeName");
@@ -194,8 +214,8 @@ impl Manifests {
         }
         remove(spec, "selector");
 
-        let provisioner = match self.object("StorageClass", &class) {
-            Some(class) => text(&class["provisioner"]),
+        let provisioner = match self.get::<StorageClass>(&class) {
+            Some(class) => &class.spec.provisioner,
             None if class == LOCAL_CLASS => volumes::LOCAL_PATH,
             None => "",
         };

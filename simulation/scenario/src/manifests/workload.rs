@@ -1,12 +1,22 @@
 //! The objects that have a pod template.
 
-use serde_json::Value;
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use k8s_openapi::api::apps::v1::{
+    DaemonSetSpec, DeploymentSpec, DeploymentStrategy, StatefulSetSpec,
+};
+use k8s_openapi::api::batch::v1::{CronJobSpec, JobSpec};
+use k8s_openapi::api::core::v1 as core;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta_v1;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde_json::{Value, json};
 use trireme_model::meta;
 use trireme_model::selector::LabelSelector;
 
+use super::Service;
 use super::container::{Container, port_number, sleep_time};
 use crate::Millis;
-use crate::json::{entries, items};
 
 pub(super) const WORKLOAD_KINDS: [&str; 3] = ["Deployment", "StatefulSet", "DaemonSet"];
 pub(super) const BATCH_KINDS: [&str; 2] = ["Job", "CronJob"];
@@ -20,6 +30,52 @@ pub struct Workload<'a> {
     pub id: String,
     /// The workload's manifest.
     pub object: &'a Value,
+    pub(super) spec: &'a WorkloadSpec,
+}
+
+pub(crate) type Labels = BTreeMap<String, String>;
+
+/// The spec of a workload's own kind.
+pub(crate) enum Controller {
+    Deployment(DeploymentSpec),
+    StatefulSet(StatefulSetSpec),
+    DaemonSet(DaemonSetSpec),
+    Job(JobSpec),
+    CronJob(CronJobSpec),
+}
+
+/// The spec of a workload, and the parts that all kinds share.
+pub(super) struct WorkloadSpec {
+    controller: Controller,
+    selector: LabelSelector,
+    labels: Labels,
+    pod: core::PodSpec,
+}
+
+impl WorkloadSpec {
+    pub(super) fn new(controller: Controller) -> WorkloadSpec {
+        let (selector, template) = match &controller {
+            Controller::Deployment(spec) => (Some(&spec.selector), Some(&spec.template)),
+            Controller::StatefulSet(spec) => (Some(&spec.selector), Some(&spec.template)),
+            Controller::DaemonSet(spec) => (Some(&spec.selector), Some(&spec.template)),
+            Controller::Job(spec) => (None, Some(&spec.template)),
+            Controller::CronJob(spec) => (
+                None,
+                spec.job_template.spec.as_ref().map(|job| &job.template),
+            ),
+        };
+        let template = template.cloned().unwrap_or_default();
+        WorkloadSpec {
+            selector: parse_selector(selector),
+            labels: template
+                .metadata
+                .unwrap_or_default()
+                .labels
+                .unwrap_or_default(),
+            pod: template.spec.unwrap_or_default(),
+            controller,
+        }
+    }
 }
 
 /// The time for which a pod stays on a node that is unreachable.
@@ -44,49 +100,83 @@ pub(super) fn pod_field(object: &Value, name: &str) -> String {
     format!("{}.{name}", pod_spec_pointer(object)[1..].replace('/', "."))
 }
 
-fn seconds(value: &Value, default: u64) -> Millis {
-    Millis::from_secs(value.as_u64().unwrap_or(default).min(MAX_DELAY_S))
+/// Parses a label selector. One that is absent or invalid matches nothing.
+pub(crate) fn parse_selector(selector: Option<&meta_v1::LabelSelector>) -> LabelSelector {
+    LabelSelector::from_json(&json!(selector)).unwrap_or_else(|_| LabelSelector::nothing())
+}
+
+/// Treats a negative number, which the API server rejects, as absent.
+pub(crate) fn unsigned(number: Option<impl TryInto<u64>>) -> Option<u64> {
+    number?.try_into().ok()
+}
+
+fn seconds(value: Option<impl TryInto<u64>>, default: u64) -> Millis {
+    Millis::from_secs(unsigned(value).unwrap_or(default).min(MAX_DELAY_S))
+}
+
+/// Returns the time that a probe needs to pass.
+fn time_to_pass(probe: &core::Probe) -> Millis {
+    let successes = unsigned(probe.success_threshold).unwrap_or(1);
+    let period = seconds(probe.period_seconds, 10);
+    seconds(probe.initial_delay_seconds, 0) + Millis(period.0 * successes.min(MAX_DELAY_S))
 }
 
 impl<'a> Workload<'a> {
     /// Returns the desired number of pods. A DaemonSet counts as one replica.
     pub fn replicas(&self) -> u64 {
-        self.object["spec"]["replicas"].as_u64().unwrap_or(1)
+        self.written_replicas().unwrap_or(1)
+    }
+
+    pub(crate) fn written_replicas(&self) -> Option<u64> {
+        match self.controller() {
+            Controller::Deployment(spec) => unsigned(spec.replicas),
+            Controller::StatefulSet(spec) => unsigned(spec.replicas),
+            _ => None,
+        }
     }
 
     /// Returns true if the workload is a DaemonSet.
     pub fn is_daemon_set(&self) -> bool {
-        meta::kind(self.object) == "DaemonSet"
+        matches!(self.controller(), Controller::DaemonSet(_))
     }
 
     /// Returns true if a change of the pod template replaces all pods.
     pub fn rolls_out(&self) -> bool {
-        let spec = &self.object["spec"];
-        let strategy = &spec["updateStrategy"];
-        let partition = strategy["rollingUpdate"]["partition"].as_u64().unwrap_or(0);
-        spec["paused"] != true && strategy["type"] != "OnDelete" && partition == 0
+        match self.controller() {
+            Controller::Deployment(spec) => spec.paused != Some(true),
+            Controller::StatefulSet(spec) => spec.update_strategy.as_ref().is_none_or(|strategy| {
+                let partition = strategy
+                    .rolling_update
+                    .as_ref()
+                    .and_then(|update| update.partition);
+                strategy.type_.as_deref() != Some("OnDelete") && partition <= Some(0)
+            }),
+            Controller::DaemonSet(spec) => spec
+                .update_strategy
+                .as_ref()
+                .is_none_or(|strategy| strategy.type_.as_deref() != Some("OnDelete")),
+            Controller::Job(_) | Controller::CronJob(_) => true,
+        }
     }
 
     /// Returns the time that init containers, hooks, probes and `minReadySeconds` can add to the replacement of a pod.
     pub fn replacement_delay(&self) -> Millis {
-        let mut delay = seconds(&self.object["spec"]["minReadySeconds"], 0);
+        let min_ready_s = match self.controller() {
+            Controller::Deployment(spec) => spec.min_ready_seconds,
+            Controller::StatefulSet(spec) => spec.min_ready_seconds,
+            Controller::DaemonSet(spec) => spec.min_ready_seconds,
+            Controller::Job(_) | Controller::CronJob(_) => None,
+        };
+
+        let mut delay = seconds(min_ready_s, 0);
         for container in self.containers() {
-            delay = delay + container.hook_time("postStart") + container.hook_time("preStop");
+            delay = delay + container.post_start_time() + container.pre_stop_time();
             if container.is_init {
                 delay = delay + sleep_time(container.arguments());
             }
-            for probe in [
-                &container.spec["startupProbe"],
-                &container.spec["readinessProbe"],
-            ] {
-                let successes = probe["successThreshold"].as_u64().unwrap_or(1);
-                let period = seconds(
-                    &probe["periodSeconds"],
-                    if probe.is_null() { 0 } else { 10 },
-                );
-                delay = delay
-                    + seconds(&probe["initialDelaySeconds"], 0)
-                    + Millis(period.0 * successes.min(MAX_DELAY_S));
+            let spec = container.spec;
+            for probe in spec.startup_probe.iter().chain(&spec.readiness_probe) {
+                delay = delay + time_to_pass(probe);
             }
         }
         delay.min(Millis::from_secs(MAX_DELAY_S))
@@ -100,32 +190,72 @@ impl<'a> Workload<'a> {
         }
     }
 
+    pub(crate) fn controller(&self) -> &'a Controller {
+        &self.spec.controller
+    }
+
     pub(crate) fn grace_period(&self) -> Millis {
-        seconds(&self.pod_spec()["terminationGracePeriodSeconds"], 30)
+        seconds(self.pod_spec().termination_grace_period_seconds, 30)
     }
 
     pub(crate) fn lost_node_toleration(&self) -> Toleration {
-        let tolerates_loss = |toleration: &&Value| {
-            let matches_key = toleration["key"].is_null()
-                || toleration["key"] == "node.kubernetes.io/unreachable";
-            matches_key && (toleration["effect"].is_null() || toleration["effect"] == "NoExecute")
+        let tolerates_loss = |toleration: &&core::Toleration| {
+            matches!(
+                toleration.key.as_deref(),
+                None | Some("node.kubernetes.io/unreachable")
+            ) && matches!(toleration.effect.as_deref(), None | Some("NoExecute"))
         };
-        match items(&self.pod_spec()["tolerations"])
+        let toleration = self
+            .pod_spec()
+            .tolerations
             .iter()
-            .find(tolerates_loss)
-        {
+            .flatten()
+            .find(tolerates_loss);
+        match toleration.map(|toleration| toleration.toleration_seconds) {
             None => Toleration::Default,
-            Some(toleration) if toleration["tolerationSeconds"].is_null() => Toleration::Forever,
-            Some(toleration) => Toleration::For(seconds(&toleration["tolerationSeconds"], 0)),
+            Some(None) => Toleration::Forever,
+            Some(time) => Toleration::For(seconds(time, 0)),
         }
     }
 
     pub(crate) fn is_deployment(&self) -> bool {
-        meta::kind(self.object) == "Deployment"
+        matches!(self.controller(), Controller::Deployment(_))
+    }
+
+    /// Returns the strategy of a Deployment.
+    pub(crate) fn strategy(&self) -> Option<&'a DeploymentStrategy> {
+        match self.controller() {
+            Controller::Deployment(spec) => spec.strategy.as_ref(),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn uses_recreate(&self) -> bool {
+        self.strategy()
+            .is_some_and(|strategy| strategy.type_.as_deref() == Some("Recreate"))
+    }
+
+    pub(crate) fn stateful_set(&self) -> Option<&'a StatefulSetSpec> {
+        match self.controller() {
+            Controller::StatefulSet(spec) => Some(spec),
+            _ => None,
+        }
     }
 
     pub(crate) fn is_stateful_set(&self) -> bool {
-        meta::kind(self.object) == "StatefulSet"
+        self.stateful_set().is_some()
+    }
+
+    /// Returns true for a StatefulSet that starts a pod only when the previous one is ready.
+    pub(crate) fn starts_in_order(&self) -> bool {
+        self.stateful_set()
+            .is_some_and(|spec| spec.pod_management_policy.as_deref() != Some("Parallel"))
+    }
+
+    pub(crate) fn claim_templates(&self) -> &'a [core::PersistentVolumeClaim] {
+        self.stateful_set()
+            .and_then(|spec| spec.volume_claim_templates.as_deref())
+            .unwrap_or_default()
     }
 
     pub(crate) fn is_batch(&self) -> bool {
@@ -136,8 +266,33 @@ impl<'a> Workload<'a> {
         meta::namespace(self.object)
     }
 
-    pub(crate) fn pod_spec(&self) -> &'a Value {
-        &self.template()["spec"]
+    /// Returns the labels of the pods.
+    pub(crate) fn labels(&self) -> &'a Labels {
+        &self.spec.labels
+    }
+
+    pub(crate) fn pod_spec(&self) -> &'a core::PodSpec {
+        &self.spec.pod
+    }
+
+    pub(crate) fn volumes(&self) -> &'a [core::Volume] {
+        self.pod_spec().volumes.as_deref().unwrap_or_default()
+    }
+
+    pub(crate) fn node_affinity(&self) -> Option<&'a core::NodeAffinity> {
+        self.pod_spec().affinity.as_ref()?.node_affinity.as_ref()
+    }
+
+    pub(crate) fn pod_affinity(&self) -> Option<&'a core::PodAffinity> {
+        self.pod_spec().affinity.as_ref()?.pod_affinity.as_ref()
+    }
+
+    pub(crate) fn pod_anti_affinity(&self) -> Option<&'a core::PodAntiAffinity> {
+        self.pod_spec()
+            .affinity
+            .as_ref()?
+            .pod_anti_affinity
+            .as_ref()
     }
 
     /// Returns the path of a field of the pod spec.
@@ -149,83 +304,86 @@ impl<'a> Workload<'a> {
     pub(crate) fn containers(&self) -> impl Iterator<Item = Container<'a>> + use<'a> {
         let object = self.object;
         let pod_spec = self.pod_spec();
-        ["containers", "initContainers"]
-            .into_iter()
-            .flat_map(move |list| {
-                items(&pod_spec[list])
-                    .iter()
-                    .enumerate()
-                    .map(move |(index, spec)| Container {
-                        path: pod_field(object, &format!("{list}[{index}]")),
-                        spec,
-                        is_init: list == "initContainers",
-                    })
-            })
+        let init_containers = pod_spec.init_containers.as_deref().unwrap_or_default();
+        [
+            ("containers", &pod_spec.containers[..]),
+            ("initContainers", init_containers),
+        ]
+        .into_iter()
+        .flat_map(move |(list, specs)| {
+            specs
+                .iter()
+                .enumerate()
+                .map(move |(index, spec)| Container {
+                    path: pod_field(object, &format!("{list}[{index}]")),
+                    spec,
+                    is_init: list == "initContainers",
+                })
+        })
     }
 
     /// Returns the named container. One that is not in the template, such as an injected sidecar, has no fields.
     pub(crate) fn container(&self, name: &str) -> Container<'a> {
+        static UNKNOWN: LazyLock<core::Container> = LazyLock::new(core::Container::default);
         let found = self.containers().find(|container| container.name() == name);
         found.unwrap_or_else(|| Container {
             path: self.pod_field(&format!("containers[{name}]")),
-            spec: &Value::Null,
+            spec: &UNKNOWN,
             is_init: false,
         })
     }
 
     /// Returns the path of the first host port.
     pub(crate) fn host_port_field(&self) -> Option<String> {
-        if self.pod_spec()["hostNetwork"] == true {
+        if self.pod_spec().host_network == Some(true) {
             return Some(self.pod_field("hostNetwork"));
         }
         self.containers().find_map(|container| {
-            let ports = items(&container.spec["ports"]);
-            let index = ports
-                .iter()
-                .position(|port| port["hostPort"].as_u64() > Some(0))?;
+            let index = container
+                .declared_ports()
+                .position(|port| port.host_port > Some(0))?;
             Some(container.field(&format!("ports[{index}].hostPort")))
         })
     }
 
     /// Returns true if a host port or a required anti-affinity keeps the pods on different nodes.
     pub(crate) fn needs_node_per_pod(&self) -> bool {
-        let terms = &self.pod_spec()["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+        let mut terms = self
+            .pod_anti_affinity()
+            .into_iter()
+            .flat_map(|rules| &rules.required_during_scheduling_ignored_during_execution)
+            .flatten();
         self.host_port_field().is_some()
-            || items(terms)
-                .iter()
-                .any(|term| self.matches(&term["labelSelector"]))
+            || terms.any(|term| self.matches(term.label_selector.as_ref()))
     }
 
-    /// Returns true if the workload's pods have all labels in the map `expected`.
-    pub(crate) fn has_labels(&self, expected: &Value) -> bool {
-        let labels = &self.template()["metadata"]["labels"];
-        entries(expected).all(|(key, value)| labels[key] == *value)
+    /// Returns true if the workload's pods have all of these labels.
+    pub(crate) fn has_labels(&self, expected: &Labels) -> bool {
+        expected
+            .iter()
+            .all(|(key, value)| self.labels().get(key) == Some(value))
     }
 
     /// Returns true if a label selector matches the workload's pods.
-    pub(crate) fn matches(&self, selector: &Value) -> bool {
-        !selector.is_null()
-            && LabelSelector::from_json(selector)
-                .is_ok_and(|selector| selector.matches_object(self.template()))
+    pub(crate) fn matches(&self, selector: Option<&meta_v1::LabelSelector>) -> bool {
+        parse_selector(selector).matches(self.labels())
     }
 
     /// Returns true if a Service selects the workload's pods.
-    pub(crate) fn is_behind(&self, service: &Value) -> bool {
-        let selector = &service["spec"]["selector"];
-        meta::namespace(service) == self.namespace()
-            && entries(selector).next().is_some()
-            && self.has_labels(selector)
+    pub(crate) fn is_behind(&self, service: Service) -> bool {
+        service.namespace() == self.namespace()
+            && service
+                .selector()
+                .is_some_and(|selector| self.has_labels(selector))
     }
 
     /// Returns true if the workload's selector matches a pod.
     pub(super) fn selects(&self, pod: &Value) -> bool {
-        self.namespace() == meta::namespace(pod)
-            && LabelSelector::from_json(&self.object["spec"]["selector"])
-                .is_ok_and(|selector| selector.matches_object(pod))
+        self.namespace() == meta::namespace(pod) && self.spec.selector.matches_object(pod)
     }
 
     /// Returns the number of a port that is given by its number or by its name.
-    pub(crate) fn resolve_port(&self, port: &Value) -> Option<u16> {
+    pub(crate) fn resolve_port(&self, port: &IntOrString) -> Option<u16> {
         port_number(port).or_else(|| {
             self.containers()
                 .find_map(|container| container.resolve_port(port))

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::api::core::v1::{NodeSelector, PersistentVolumeSpec};
+use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::Value;
 use trireme_model::meta;
 
 use super::{HOSTNAME_LABEL, ZONE_LABEL};
 use crate::Manifests;
 use crate::finding::StaticFindings;
-use crate::json::{entries, items, text};
 
 /// The amount of each extended resource on a node, such as its GPUs.
 const EXTENDED_RESOURCE_AMOUNT: &str = "8";
@@ -18,39 +19,58 @@ const EXTENDED_RESOURCE_AMOUNT: &str = "8";
 struct Requirements<'a>(BTreeMap<&'a str, BTreeSet<&'a str>>);
 
 impl<'a> Requirements<'a> {
-    fn add_expressions(&mut self, expressions: &'a Value) {
-        for expression in items(expressions)
+    fn add(&mut self, key: &'a str, values: &'a [String]) {
+        // One value satisfies the rule, but the number of nodes or zones that it allows matters.
+        let count = if key == HOSTNAME_LABEL || is_zone_label(key) {
+            usize::MAX
+        } else {
+            1
+        };
+        let values = values.iter().take(count).map(String::as_str);
+        self.0.entry(key).or_default().extend(values);
+    }
+
+    /// Adds the first term of a selector, which suffices to meet it.
+    fn add_selector(&mut self, selector: Option<&'a NodeSelector>) {
+        let term = selector.and_then(|selector| selector.node_selector_terms.first());
+        for expression in term
             .iter()
-            .filter(|expression| matches!(text(&expression["operator"]), "" | "In" | "Exists"))
+            .flat_map(|term| &term.match_expressions)
+            .flatten()
         {
-            let key = text(&expression["key"]);
-            // One value satisfies the rule, but the number of nodes or zones that it allows matters.
-            let count = if key == HOSTNAME_LABEL || is_zone_label(key) {
-                usize::MAX
-            } else {
-                1
-            };
-            self.0
-                .entry(key)
-                .or_default()
-                .extend(items(&expression["values"]).iter().take(count).map(text));
+            if matches!(expression.operator.as_str(), "" | "In" | "Exists") {
+                self.add(
+                    &expression.key,
+                    expression.values.as_deref().unwrap_or_default(),
+                );
+            }
         }
     }
 
     fn of(manifests: &'a Manifests) -> Requirements<'a> {
         let mut requirements = Requirements::default();
-        for pod_spec in manifests.pod_owners().map(|owner| owner.pod_spec()) {
-            for (key, value) in entries(&pod_spec["nodeSelector"]) {
-                requirements.0.entry(key).or_default().insert(text(value));
+        for owner in manifests.pod_owners() {
+            for (key, value) in owner.pod_spec().node_selector.iter().flatten() {
+                requirements.0.entry(key).or_default().insert(value);
             }
-            let affinity = &pod_spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-            requirements.add_expressions(&affinity["nodeSelectorTerms"][0]["matchExpressions"]);
+            if let Some(affinity) = owner.node_affinity() {
+                let required = &affinity.required_during_scheduling_ignored_during_execution;
+                requirements.add_selector(required.as_ref());
+            }
         }
-        for volume in manifests.of_kind("PersistentVolume") {
-            requirements.add_expressions(&volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"]);
+        for volume in manifests.all::<PersistentVolumeSpec>() {
+            if let Some(affinity) = &volume.spec.node_affinity {
+                requirements.add_selector(affinity.required.as_ref());
+            }
         }
-        for class in manifests.of_kind("StorageClass") {
-            requirements.add_expressions(&class["allowedTopologies"][0]["matchLabelExpressions"]);
+        for class in manifests.all::<StorageClass>() {
+            let first_term = class.spec.allowed_topologies.iter().flatten().take(1);
+            for expression in first_term
+                .flat_map(|term| &term.match_label_expressions)
+                .flatten()
+            {
+                requirements.add(&expression.key, &expression.values);
+            }
         }
         requirements
     }
@@ -111,8 +131,8 @@ pub(crate) fn meet(manifests: &Manifests, nodes: &mut [Value], findings: &mut St
     }
 
     let containers = manifests.pod_owners().flat_map(|owner| owner.containers());
-    let resources: BTreeSet<&String> = containers
-        .flat_map(|container| entries(&container.spec["resources"]["limits"]))
+    let resources: BTreeSet<&str> = containers
+        .flat_map(|container| container.limits())
         .map(|(name, _)| name)
         .collect();
     for resource in resources.into_iter().filter(|name| name.contains('/')) {

@@ -1,11 +1,9 @@
 //! Checks the address and the protocol on which a container listens. A simulated one serves HTTP on every address.
 
-use serde_json::Value;
-
 use super::Checker;
 use crate::inference::DATABASE_PORTS;
-use crate::json::text;
-use crate::manifests::Container;
+
+use crate::manifests::{Container, Service, target_port};
 use crate::{Rule, Workload, config};
 
 const LOOPBACK_HOSTS: [&str; 2] = ["127.0.0.1", "localhost"];
@@ -46,28 +44,24 @@ impl Checker<'_> {
     /// The mesh takes a port's protocol from its `appProtocol`, or else from the start of its name.
     pub(super) fn check_mesh_protocol(
         &mut self,
-        service: &Value,
+        service: Service,
         index: usize,
         workload: &Workload,
     ) {
-        let port = &service["spec"]["ports"][index];
-        let field = if port["appProtocol"].is_null() {
-            "name"
-        } else {
-            "appProtocol"
+        let port = &service.ports()[index];
+        let (field, protocol) = match &port.app_protocol {
+            Some(protocol) => ("appProtocol", protocol.as_str()),
+            None => ("name", port.name.as_deref().unwrap_or_default()),
         };
-        let is_http = matches!(
-            text(&port[field]).split('-').next(),
-            Some("http" | "http2" | "grpc")
-        );
-        if let Some(number) = workload.resolve_port(&port["targetPort"])
+        let is_http = matches!(protocol.split('-').next(), Some("http" | "http2" | "grpc"));
+        if let Some(number) = workload.resolve_port(&target_port(port))
             && is_http
             && self.manifests.is_meshed(workload)
             && (DATABASE_PORTS.contains(&number) || TLS_PORTS.contains(&number))
         {
             self.findings.mistake(
                 Rule::ServicePort,
-                service,
+                service.object,
                 &format!("spec.ports[{index}].{field}"),
                 &format!("The mesh parses this traffic as plain HTTP, which port {number} usually does not serve."),
                 "Set appProtocol to tcp, or to tls for an encrypted port.",

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde_json::json;
 use trireme_model::quantity::Quantity;
 
 use super::{Checker, list};
 use crate::config::{self, Reference};
-use crate::json::{entries, items, text};
-use crate::manifests::Container;
+use crate::json::entries;
+use crate::manifests::{Claim, Container};
 use crate::nodes::HOSTNAME_LABEL;
-use crate::{Application, FaultType, Millis, ProbeHandling, Rule, Workload};
+use crate::{Application, FaultType, ProbeHandling, Rule, Workload};
 
 /// The ConfigMaps that the cluster creates in every namespace.
 const BUILT_IN_CONFIG_MAPS: [&str; 2] = ["kube-root-ca.crt", "istio-ca-root-cert"];
@@ -45,14 +46,8 @@ impl Checker<'_> {
     }
 
     fn check_config(&mut self, workload: &Workload, reference: &Reference) {
-        let Reference {
-            kind,
-            path,
-            spec,
-            name_field,
-        } = reference;
-        let name = reference.name();
-        if spec["optional"] == true || BUILT_IN_CONFIG_MAPS.contains(&name) {
+        let Reference { kind, name, .. } = *reference;
+        if reference.is_optional || BUILT_IN_CONFIG_MAPS.contains(&name) {
             return;
         }
 
@@ -62,25 +57,18 @@ impl Checker<'_> {
                 .mistake(
                     Rule::MissingObject,
                     workload.object,
-                    &format!("{path}.{name_field}"),
+                    &reference.name_field(),
                     &format!(
                         "The {kind} {name} is not in the input. Without it, the pods do not start."
                     ),
                     "Correct the name, or add the object to the input.",
                 )
-                .unless(*kind == "Secret");
+                .unless(kind == "Secret");
             return;
         };
 
-        let in_items = items(&spec["items"])
-            .iter()
-            .enumerate()
-            .map(|(index, item)| (format!("{path}.items[{index}].key"), item));
-        for (field, selector) in in_items.chain([(format!("{path}.key"), *spec)]) {
-            if let Some(key) = selector["key"].as_str()
-                && object["data"].get(key).is_none()
-                && object["binaryData"].get(key).is_none()
-            {
+        for (field, key) in reference.keys() {
+            if object["data"].get(key).is_none() && object["binaryData"].get(key).is_none() {
                 // A controller fills an empty object.
                 let is_empty = entries(&object["data"]).next().is_none();
                 let explanation = format!(
@@ -107,8 +95,8 @@ impl Checker<'_> {
     ) {
         let ports = &application.ports;
         for probe in container.probe_ports() {
-            let explanation = match container.resolve_port(probe.port) {
-                None => format!("The container has no port named {}.", probe.port),
+            let explanation = match container.resolve_port(&probe.port) {
+                None => format!("The container has no port named {}.", json!(probe.port)),
                 Some(port) if ports.is_empty() || ports.contains(&port) => continue,
                 Some(port) => format!(
                     "The probe uses port {port}, but {} listens on {}.",
@@ -150,13 +138,17 @@ impl Checker<'_> {
 
     /// A variable can refer only to those before it.
     fn check_variable_order(&mut self, workload: &Workload, container: &Container) {
-        let variables = items(&container.spec["env"]);
+        let variables = container.spec.env.as_deref().unwrap_or_default();
         let mut undefined: BTreeSet<&str> = variables
             .iter()
-            .map(|variable| text(&variable["name"]))
+            .map(|variable| variable.name.as_str())
             .collect();
         for (index, variable) in variables.iter().enumerate() {
-            let value = text(&variable["value"]).replace("$$", "");
+            let value = variable
+                .value
+                .as_deref()
+                .unwrap_or_default()
+                .replace("$$", "");
             let mut references = value
                 .split("$(")
                 .skip(1)
@@ -172,9 +164,9 @@ impl Checker<'_> {
                         ),
                         "Define that variable first.",
                     )
-                    .unless(container.spec["envFrom"].is_array());
+                    .unless(container.spec.env_from.is_some());
             }
-            undefined.remove(text(&variable["name"]));
+            undefined.remove(variable.name.as_str());
         }
     }
 
@@ -184,9 +176,8 @@ impl Checker<'_> {
             .filter(|container| !container.is_init && container.name() != application.container);
         for container in others {
             let is_proxy = container.image_name().contains("proxy");
-            let pod_spec = job.pod_spec();
-            let may_be_stopped = pod_spec["shareProcessNamespace"] == true
-                || pod_spec.to_string().contains("quitquitquit")
+            let may_be_stopped = job.pod_spec().share_process_namespace == Some(true)
+                || job.template()["spec"].to_string().contains("quitquitquit")
                 || container
                     .arguments()
                     .any(|argument| argument.contains("kill"));
@@ -203,7 +194,7 @@ impl Checker<'_> {
     }
 
     fn check_pre_stop(&mut self, workload: &Workload, container: &Container) {
-        let delay = container.hook_time("preStop");
+        let delay = container.pre_stop_time();
         let grace_period = workload.grace_period();
         if delay > grace_period {
             self.findings.mistake(
@@ -213,7 +204,7 @@ impl Checker<'_> {
                 &format!("The preStop hook sleeps for {delay}, but the container is killed after {grace_period}, with no time to shut down."),
                 "Make the grace period longer than the hook and the shutdown together.",
             );
-        } else if delay == Millis::ZERO && container.spec["lifecycle"]["preStop"].is_object() {
+        } else if container.has_unknown_pre_stop() {
             self.findings.assumption(
                 workload.object,
                 &container.field("lifecycle.preStop"),
@@ -225,11 +216,15 @@ impl Checker<'_> {
 
     /// Checks the settings with which no container starts, whatever it runs.
     fn check_runtime_settings(&mut self, workload: &Workload, container: &Container) {
-        let effective = |field: &str| match &container.spec["securityContext"][field] {
-            Value::Null => &workload.pod_spec()["securityContext"][field],
-            own => own,
-        };
-        if *effective("runAsNonRoot") == true && *effective("runAsUser") == 0 {
+        let own = container.spec.security_context.as_ref();
+        let of_pod = workload.pod_spec().security_context.as_ref();
+        let run_as_non_root = own
+            .and_then(|context| context.run_as_non_root)
+            .or_else(|| of_pod?.run_as_non_root);
+        let run_as_user = own
+            .and_then(|context| context.run_as_user)
+            .or_else(|| of_pod?.run_as_user);
+        if run_as_non_root == Some(true) && run_as_user == Some(0) {
             let field = container.field("securityContext.runAsNonRoot");
             self.findings.mistake(
                 Rule::ContainerSettings,
@@ -240,16 +235,16 @@ impl Checker<'_> {
             );
         }
 
-        let limit = container.spec["resources"]["limits"]["memory"].to_string();
-        if Quantity::parse(limit.trim_matches('"'))
-            .is_ok_and(|quantity| (1..MIN_MEMORY_BYTES).contains(&quantity.value()))
+        if let Some(limit) = container.limit("memory")
+            && Quantity::parse(limit)
+                .is_ok_and(|quantity| (1..MIN_MEMORY_BYTES).contains(&quantity.value()))
         {
             self.findings
                 .mistake(
                     Rule::ContainerSettings,
                     workload.object,
                     &container.field("resources.limits.memory"),
-                    &format!("No container starts within {limit}."),
+                    &format!("No container starts within \"{limit}\"."),
                     "Check the unit: m is a thousandth of a byte.",
                 )
                 .explains(&workload.id);
@@ -258,8 +253,8 @@ impl Checker<'_> {
 
     fn check_dns_policy(&mut self, workload: &Workload, application: &Application) {
         let pod_spec = workload.pod_spec();
-        let uses_node_dns = match text(&pod_spec["dnsPolicy"]) {
-            "" | "ClusterFirst" => pod_spec["hostNetwork"] == true,
+        let uses_node_dns = match pod_spec.dns_policy.as_deref().unwrap_or_default() {
+            "" | "ClusterFirst" => pod_spec.host_network == Some(true),
             policy => policy == "Default",
         };
         if uses_node_dns && application.is_client() {
@@ -275,28 +270,19 @@ impl Checker<'_> {
 
     /// A simulated rollout misses this mistake whenever the new pod happens to get the node of the old one.
     fn check_volume_handover(&mut self, workload: &Workload) {
-        let strategy = &workload.object["spec"]["strategy"];
-        let max_unavailable = &strategy["rollingUpdate"]["maxUnavailable"];
-        let stops_old_pod = strategy["type"] == "Recreate"
-            || max_unavailable.as_u64() > Some(0)
-            || max_unavailable == "100%"
-            || strategy["rollingUpdate"]["maxSurge"] == 0;
-        let pod_spec = workload.pod_spec();
-        let keeps_node = pod_spec["affinity"]["podAffinity"].is_object()
-            || [
-                &pod_spec["nodeSelector"],
-                &pod_spec["affinity"]["nodeAffinity"],
-            ]
-            .iter()
-            .any(|rule| rule.to_string().contains(HOSTNAME_LABEL))
+        let keeps_node = workload.pod_affinity().is_some()
+            || selects_hostname(workload)
             || self.manifests.nodes().count() == 1;
-
-        let is_disk = |claim: &Value| self.manifests.is_exclusive_disk(claim);
+        let is_disk = |claim: &Claim| self.manifests.is_network_disk(claim.spec);
         if workload.is_deployment()
             && workload.replicas() == 1
-            && !stops_old_pod
+            && !stops_old_pod_first(workload)
             && !keeps_node
-            && self.manifests.claims_of(workload).into_iter().any(is_disk)
+            && self
+                .manifests
+                .exclusive_claims_of(workload)
+                .iter()
+                .any(is_disk)
         {
             self.findings.mistake(
                 Rule::StuckRollout,
@@ -312,9 +298,9 @@ impl Checker<'_> {
     fn list_unknown_costs(&mut self, workload: &Workload, application: &Application) {
         let default = Application::default();
         let main = workload.container(&application.container);
-        let limits = &main.spec["resources"]["limits"];
-        let lacks_cpu = !limits["cpu"].is_null() && application.cpu == default.cpu;
-        let lacks_memory = !limits["memory"].is_null() && application.memory == default.memory;
+
+        let lacks_cpu = main.limit("cpu").is_some() && application.cpu == default.cpu;
+        let lacks_memory = main.limit("memory").is_some() && application.memory == default.memory;
         if lacks_cpu || lacks_memory {
             self.findings.assumption(
                 workload.object,
@@ -324,11 +310,10 @@ impl Checker<'_> {
             );
         }
 
-        let probe = &main.spec["livenessProbe"];
-        if probe.is_object()
-            && main.spec["startupProbe"].is_null()
-            && application.startup == default.startup
-        {
+        let Some(probe) = &main.spec.liveness_probe else {
+            return;
+        };
+        if main.spec.startup_probe.is_none() && application.startup == default.startup {
             self.findings.assumption(
                 workload.object,
                 &main.field("startupProbe"),
@@ -337,9 +322,9 @@ impl Checker<'_> {
             );
         }
 
-        let timeout = Millis::from_secs(probe["timeoutSeconds"].as_u64().unwrap_or(1));
+        let timeout = main.probe_timeout("livenessProbe");
         let can_fail = application.latency >= timeout || !application.calls.is_empty();
-        if probe["httpGet"].is_object() && application.probes == ProbeHandling::Queued && can_fail {
+        if probe.http_get.is_some() && application.probes == ProbeHandling::Queued && can_fail {
             self.findings.assumption(
                 workload.object,
                 &main.field("livenessProbe.httpGet.path"),
@@ -351,9 +336,9 @@ impl Checker<'_> {
 
     fn check_placement(&mut self, workload: &Workload) {
         let replicas = workload.replicas();
-        let pod_spec = workload.pod_spec();
-        let has_rule = !items(&pod_spec["topologySpreadConstraints"]).is_empty()
-            || pod_spec["affinity"]["podAntiAffinity"].is_object();
+        let constraints = workload.pod_spec().topology_spread_constraints.as_ref();
+        let has_rule = constraints.is_some_and(|constraints| !constraints.is_empty())
+            || workload.pod_anti_affinity().is_some();
         let is_drained = self
             .scenario
             .faults
@@ -391,10 +376,31 @@ impl Checker<'_> {
 
 /// Returns true if the pods of a workload require each other's node, so that the simulation does not spread them.
 fn must_share_node(workload: &Workload) -> bool {
-    let affinity = &workload.pod_spec()["affinity"]["podAffinity"];
-    items(&affinity["requiredDuringSchedulingIgnoredDuringExecution"])
-        .iter()
+    workload
+        .pod_affinity()
+        .into_iter()
+        .flat_map(|rules| &rules.required_during_scheduling_ignored_during_execution)
+        .flatten()
         .any(|term| {
-            term["topologyKey"] == HOSTNAME_LABEL && workload.matches(&term["labelSelector"])
+            term.topology_key == HOSTNAME_LABEL && workload.matches(term.label_selector.as_ref())
         })
+}
+
+/// Returns true if the rollout of a Deployment with one replica may stop the old pod before the new one is ready.
+fn stops_old_pod_first(workload: &Workload) -> bool {
+    let rolling_update = workload
+        .strategy()
+        .and_then(|strategy| strategy.rolling_update.as_ref());
+    workload.uses_recreate()
+        || rolling_update.is_some_and(|update| match &update.max_unavailable {
+            Some(IntOrString::Int(1..)) => true,
+            Some(IntOrString::String(percent)) if percent == "100%" => true,
+            _ => update.max_surge == Some(IntOrString::Int(0)),
+        })
+}
+
+/// Returns true if the node selector or any term of the node affinity refers to the names of nodes.
+fn selects_hostname(workload: &Workload) -> bool {
+    let rules = json!([workload.pod_spec().node_selector, workload.node_affinity()]);
+    rules.to_string().contains(HOSTNAME_LABEL)
 }

@@ -1,23 +1,33 @@
 //! Checks the objects that apply to workloads: budgets, autoscalers, webhooks and access policies.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 use trireme_model::meta;
 
 use super::Checker;
 use crate::json::{entries, items, text};
+use crate::manifests::{Autoscaler, Budget, Controller, Service};
 use crate::{Millis, Rule, Workload};
 
 impl<'a> Checker<'a> {
     pub(super) fn check_policies(&mut self) {
-        for budget in self.manifests.of_kind("PodDisruptionBudget") {
+        for budget in self.manifests.all() {
             self.check_budget(budget);
         }
-        for autoscaler in self.manifests.of_kind("HorizontalPodAutoscaler") {
+        for autoscaler in self.manifests.all() {
             self.check_autoscaler(autoscaler);
         }
         for policy in self.manifests.of_kind("NetworkPolicy") {
             self.list_unknown_peers(policy);
-            let selected = self.selected_by(policy, &policy["spec"]["podSelector"]);
+            let selected = self
+                .manifests
+                .pod_owners()
+                .filter(|owner| {
+                    owner.namespace() == meta::namespace(policy)
+                        && owner.matches_json(&policy["spec"]["podSelector"])
+                })
+                .collect::<Vec<_>>();
             self.check_selector(policy, "podSelector", &selected);
         }
         for kind in ["AuthorizationPolicy", "PeerAuthentication"] {
@@ -49,21 +59,21 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Returns the workloads, Jobs and CronJobs in a policy's namespace that a label selector matches.
-    fn selected_by(&self, policy: &Value, selector: &Value) -> Vec<Workload<'a>> {
+    /// Returns the workloads, Jobs and CronJobs in a namespace that a label selector matches.
+    fn selected_by(&self, namespace: &str, selector: Option<&LabelSelector>) -> Vec<Workload<'a>> {
         self.manifests
             .pod_owners()
-            .filter(|owner| owner.namespace() == meta::namespace(policy) && owner.matches(selector))
+            .filter(|owner| owner.namespace() == namespace && owner.matches(selector))
             .collect()
     }
 
-    fn check_budget(&mut self, budget: &Value) {
-        let selected = self.selected_by(budget, &budget["spec"]["selector"]);
+    fn check_budget(&mut self, budget: Budget) {
+        let selected = self.selected_by(budget.namespace(), budget.spec.selector.as_ref());
         if selected.is_empty() {
             self.findings
                 .mistake(
                     Rule::BudgetSelector,
-                    budget,
+                    budget.object,
                     "spec.selector",
                     "The selector matches no workload, so the budget protects no pod.",
                     "Use the workload's own selector.",
@@ -73,7 +83,7 @@ impl<'a> Checker<'a> {
 
         for job in selected.iter().filter(|owner| owner.is_batch()) {
             // Only an integer minAvailable works without the number of replicas.
-            let needs_replicas = !budget["spec"]["minAvailable"].is_number();
+            let needs_replicas = !matches!(budget.spec.min_available, Some(IntOrString::Int(_)));
             let explanation = match needs_replicas {
                 true => format!(
                     "The selector matches the pods of {}, which has no replicas. While one exists, no eviction is allowed.",
@@ -84,13 +94,13 @@ impl<'a> Checker<'a> {
                     job.id
                 ),
             };
-            let is_brief = !job.object["spec"]["ttlSecondsAfterFinished"].is_null()
+            let is_brief = matches!(job.controller(), Controller::Job(spec) if spec.ttl_seconds_after_finished.is_some())
                 || meta::annotation(job.object, "helm.sh/hook-delete-policy")
                     .is_some_and(|policy| policy.contains("succeeded"));
             self.findings
                 .mistake(
                     Rule::BudgetSelector,
-                    budget,
+                    budget.object,
                     "spec.selector",
                     &explanation,
                     "Select by a label that only the servers have.",
@@ -121,19 +131,15 @@ impl<'a> Checker<'a> {
                 let ports = self.scenario.application(&workload.id).ports;
                 ports.is_empty() || ports.contains(&number)
             };
-            let services: Vec<&Value> = workloads
+            let services: Vec<Service> = workloads
                 .iter()
                 .flat_map(|workload| manifests.services_of(workload))
-                .filter(|service| {
-                    items(&service["spec"]["ports"])
-                        .iter()
-                        .any(|port| port["port"] == number)
-                })
+                .filter(|service| service.has_port(number))
                 .collect();
             if let Some(service) = services.first()
                 && !workloads.iter().any(is_pod_port)
             {
-                let id = manifests.id(service);
+                let id = manifests.id(service.object);
                 let explanation = format!(
                     "{number} is a port of the Service {id}, and matches no request to its pods."
                 );
@@ -152,11 +158,14 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn check_autoscaler(&mut self, autoscaler: &Value) {
-        let spec = &autoscaler["spec"];
+    fn check_autoscaler(&mut self, autoscaler: Autoscaler) {
+        let Autoscaler {
+            object: autoscaler,
+            spec,
+        } = autoscaler;
         let Some(workload) = self.manifests.scale_target(autoscaler) else {
             let is_built_in = matches!(
-                text(&spec["scaleTargetRef"]["kind"]),
+                spec.scale_target_ref.kind.as_str(),
                 "Deployment" | "StatefulSet"
             );
             self.findings
@@ -171,7 +180,11 @@ impl<'a> Checker<'a> {
             return;
         };
 
-        if self.manifests.autoscaler_of(&workload) != Some(autoscaler) {
+        if self
+            .manifests
+            .autoscaler_of(&workload)
+            .is_none_or(|first| first.object != autoscaler)
+        {
             self.findings.mistake(
                 Rule::Autoscaler,
                 autoscaler,
@@ -181,9 +194,11 @@ impl<'a> Checker<'a> {
             );
         }
 
-        if items(&spec["metrics"])
+        if spec
+            .metrics
             .iter()
-            .any(|metric| !text(&metric["type"]).ends_with("Resource"))
+            .flatten()
+            .any(|metric| !metric.type_.ends_with("Resource"))
         {
             self.findings.assumption(
                 autoscaler,

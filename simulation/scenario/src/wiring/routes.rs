@@ -206,7 +206,7 @@ impl Checker<'_> {
         let workloads = self.manifests.workloads_behind(service);
         if !workloads
             .iter()
-            .any(|workload| workload.has_labels(labels) && workload.replicas() > 0)
+            .any(|workload| workload.has_json_labels(labels) && workload.replicas() > 0)
         {
             self.findings
                 .mistake(

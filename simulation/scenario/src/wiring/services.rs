@@ -1,12 +1,13 @@
 //! Checks the selector, the ports and the traffic policies of a Service.
 
-use serde_json::Value;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde_json::{Value, json};
 use trireme_model::meta;
+use trireme_model::selector::LabelSelector;
 
 use super::{Checker, list};
-use crate::Rule;
-use crate::Workload;
-use crate::json::{entries, items};
+use crate::manifests::{Labels, Service, is_tcp, target_port};
+use crate::{Rule, Workload};
 
 /// Parts of the labels with which a database marks its primary, and a StatefulSet identifies each pod.
 const DYNAMIC_LABELS: [&str; 8] = [
@@ -21,37 +22,34 @@ const DYNAMIC_LABELS: [&str; 8] = [
 ];
 
 impl Checker<'_> {
-    pub(super) fn check_service(&mut self, service: &Value) {
-        let spec = &service["spec"];
-        if spec["type"] == "ExternalName" || entries(&spec["selector"]).next().is_none() {
+    pub(super) fn check_service(&mut self, service: Service) {
+        let Some(selector) = service.selector().filter(|_| !service.is_external_name()) else {
             self.findings.assumption(
-                service,
+                service.object,
                 "spec",
                 "The Service leads outside the cluster, so calls to it always succeed.",
                 "Test it on a cluster.",
             );
             return;
-        }
+        };
 
-        let id = self.manifests.id(service);
+        let id = self.manifests.id(service.object);
         let mut workloads = self.manifests.workloads_behind(&id);
         if workloads.is_empty() {
-            workloads.extend(
-                self.manifests
-                    .workloads()
-                    .filter(|set| selects_member(service, set)),
-            );
+            workloads.extend(self.manifests.workloads().filter(|set| {
+                set.namespace() == service.namespace() && selects_member(selector, set)
+            }));
         }
         if workloads.is_empty() {
-            return self.report_unmatched_selector(service, &id);
+            return self.report_unmatched_selector(service, selector, &id);
         }
         if workloads.iter().all(|workload| workload.replicas() == 0) {
             return self.report_zero_replicas(&id, &workloads[0]);
         }
         workloads.retain(|workload| workload.replicas() > 0);
 
-        for (index, port) in items(&spec["ports"]).iter().enumerate() {
-            if port["protocol"] == "TCP" {
+        for (index, port) in service.ports().iter().enumerate() {
+            if is_tcp(&port.protocol) {
                 self.check_target_port(service, index, &workloads);
                 self.check_mesh_protocol(service, index, &workloads[0]);
             } else {
@@ -81,38 +79,42 @@ impl Checker<'_> {
     }
 
     /// Checks a port whose protocol is not TCP.
-    fn check_protocol(&mut self, service: &Value, index: usize, workload: &Workload) {
-        let ports = items(&service["spec"]["ports"]);
-        let port = &ports[index];
-        let target = &port["targetPort"];
-        let number = workload.resolve_port(target);
+    fn check_protocol(&mut self, service: Service, index: usize, workload: &Workload) {
+        let port = &service.ports()[index];
+        let target = target_port(port);
+        let number = workload.resolve_port(&target);
 
         // Containers often declare a port that serves both protocols only once. That works unless it is used by name.
-        let is_tcp = workload
+        let has_tcp_port = workload
             .containers()
             .any(|container| container.ports().any(|tcp| Some(tcp) == number));
         let is_declared = workload
             .containers()
-            .flat_map(|container| items(&container.spec["ports"]))
-            .any(|declared| declared["protocol"] == port["protocol"]);
-        let serves_both = target.is_number()
-            && ports
+            .flat_map(|container| container.declared_ports())
+            .any(|declared| declared.protocol == port.protocol);
+        let serves_both = matches!(target, IntOrString::Int(_))
+            && service
+                .ports()
                 .iter()
-                .any(|other| other["protocol"] == "TCP" && other["targetPort"] == *target);
+                .any(|other| is_tcp(&other.protocol) && target_port(other) == target);
 
         let field = format!("spec.ports[{index}].protocol");
-        if is_tcp && !is_declared && !serves_both {
-            let explanation = format!("{} declares port {target} only for TCP.", workload.id);
+        if has_tcp_port && !is_declared && !serves_both {
+            let explanation = format!(
+                "{} declares port {} only for TCP.",
+                workload.id,
+                json!(target)
+            );
             self.findings.mistake(
                 Rule::ServicePort,
-                service,
+                service.object,
                 &field,
                 &explanation,
                 "Use the same protocol in the Service and in the container.",
             );
         } else {
             self.findings.assumption(
-                service,
+                service.object,
                 &field,
                 "Only TCP ports get requests.",
                 "Test it on a cluster.",
@@ -121,28 +123,29 @@ impl Checker<'_> {
     }
 
     /// Returns true if a port of a Service is in use. Charts often list optional ports after the main one.
-    fn is_required_port(&self, service: &Value, index: usize, workload: &Workload) -> bool {
-        let port = &service["spec"]["ports"][index];
-        let has_name = |other: &Value| port["name"].is_string() && other["name"] == port["name"];
+    fn is_required_port(&self, service: Service, index: usize, workload: &Workload) -> bool {
+        let port = &service.ports()[index];
+        let has_name = |name: Option<&str>| name.is_some() && name == port.name.as_deref();
         let is_routed = self
             .routed_ports
-            .get(&self.manifests.id(service))
+            .get(&self.manifests.id(service.object))
             .into_iter()
             .flatten()
             .copied()
             .any(|routed| {
-                has_name(routed) || *routed == port["port"] || routed["number"] == port["port"]
+                has_name(routed["name"].as_str())
+                    || *routed == port.port
+                    || routed["number"] == port.port
             });
         let is_declared = workload
             .containers()
-            .flat_map(|container| items(&container.spec["ports"]))
-            .any(has_name);
-        is_routed || service["spec"]["clusterIP"] != "None" && (index == 0 || is_declared)
+            .flat_map(|container| container.declared_ports())
+            .any(|declared| has_name(declared.name.as_deref()));
+        is_routed || !service.is_headless() && (index == 0 || is_declared)
     }
 
-    fn report_unmatched_selector(&mut self, service: &Value, id: &str) {
-        let selector = &service["spec"]["selector"];
-        let namespace = meta::namespace(service);
+    fn report_unmatched_selector(&mut self, service: Service, selector: &Labels, id: &str) {
+        let namespace = service.namespace();
         let neighbours: Vec<Workload> = self
             .manifests
             .workloads()
@@ -156,16 +159,16 @@ impl Checker<'_> {
                     .any(|part| key.to_lowercase().contains(part))
         };
         let may_gain_labels = |workload: &Workload| {
-            let labels = &workload.template()["metadata"]["labels"];
             workload.is_stateful_set()
-                && entries(selector).all(|(key, value)| {
-                    labels[key].is_null() && is_dynamic(key) || labels[key] == *value
-                })
+                && selector
+                    .iter()
+                    .all(|(key, value)| match workload.labels().get(key) {
+                        Some(own) => own == value,
+                        None => is_dynamic(key),
+                    })
         };
         let lacks_service = |workload: &Workload| self.manifests.services_of(workload).is_empty();
-        let selects = |pod: &Value| {
-            entries(selector).all(|(key, value)| pod["metadata"]["labels"][key] == *value)
-        };
+        let selects = |pod: &Value| LabelSelector::from_map(selector).matches_object(pod);
         let may_match_later = neighbours.is_empty()
             || neighbours.iter().any(may_gain_labels)
             || self.has_operator && !neighbours.iter().any(lacks_service)
@@ -178,19 +181,22 @@ impl Checker<'_> {
         self.findings
             .mistake(
                 Rule::ServiceSelector,
-                service,
+                service.object,
                 "spec.selector",
-                &format!("The selector {selector} matches the pod template of no workload."),
+                &format!(
+                    "The selector {} matches the pod template of no workload.",
+                    json!(selector)
+                ),
                 "Correct it, or add the workload to the input.",
             )
             .unless(may_match_later)
             .explains(id);
     }
 
-    fn check_target_port(&mut self, service: &Value, index: usize, workloads: &[Workload]) {
-        let id = self.manifests.id(service);
-        let port = &service["spec"]["ports"][index];
-        let target = &port["targetPort"];
+    fn check_target_port(&mut self, service: Service, index: usize, workloads: &[Workload]) {
+        let id = self.manifests.id(service.object);
+        let port = &service.ports()[index];
+        let target = &target_port(port);
         let field = format!("spec.ports[{index}].targetPort");
         let ports_of = |workload: &Workload| self.scenario.application(&workload.id).ports;
         let serves = |workload: &Workload| {
@@ -206,7 +212,7 @@ impl Checker<'_> {
                 .manifests
                 .pod_owners()
                 .filter(|owner| owner.is_behind(service) && owner.replicas() > 0);
-            if target.is_number()
+            if let IntOrString::Int(target) = target
                 && let Some(other) = selected.find(|owner| !serves(owner))
             {
                 let explanation = format!(
@@ -216,7 +222,7 @@ impl Checker<'_> {
                 self.findings
                     .mistake(
                         Rule::ServiceSelector,
-                        service,
+                        service.object,
                         "spec.selector",
                         &explanation,
                         "Select by a label that only the servers have.",
@@ -233,9 +239,9 @@ impl Checker<'_> {
             let mut probes = workload
                 .containers()
                 .flat_map(|container| container.probe_ports());
-            if target.is_number() && !probes.any(|probe| probe.port == target) {
+            if matches!(target, IntOrString::Int(_)) && !probes.any(|probe| probe.port == *target) {
                 self.findings.assumption(
-                    service,
+                    service.object,
                     &field,
                     "The pods declare no port, so the targetPort is assumed to be right.",
                     "Declare it in the container's ports.",
@@ -244,9 +250,11 @@ impl Checker<'_> {
             return;
         }
 
-        let explanation = match target.as_str() {
-            Some(name) => format!("No container of {} has a port named {name}.", workload.id),
-            None => format!(
+        let explanation = match target {
+            IntOrString::String(name) => {
+                format!("No container of {} has a port named {name}.", workload.id)
+            }
+            IntOrString::Int(target) => format!(
                 "The targetPort is {target}, but {} listens on {}.",
                 workload.id,
                 list(ports)
@@ -255,7 +263,7 @@ impl Checker<'_> {
         self.findings
             .mistake(
                 Rule::ServicePort,
-                service,
+                service.object,
                 &field,
                 &explanation,
                 "Correct it, or declare the port in the container's ports.",
@@ -264,32 +272,32 @@ impl Checker<'_> {
             .explains(&id);
     }
 
-    fn check_traffic_policies(&mut self, service: &Value, workloads: &[Workload]) {
-        let spec = &service["spec"];
-        if spec["internalTrafficPolicy"] == "Local"
+    fn check_traffic_policies(&mut self, service: Service, workloads: &[Workload]) {
+        let spec = service.spec;
+        if spec.internal_traffic_policy.as_deref() == Some("Local")
             && !workloads.iter().any(Workload::is_daemon_set)
         {
             self.findings
                 .mistake(
                     Rule::Unreachable,
-                    service,
+                    service.object,
                     "spec.internalTrafficPolicy",
                     "Clients on nodes without a pod of this Service cannot reach it.",
                     "Use Cluster, or run a DaemonSet.",
                 )
-                .explains(&self.manifests.id(service));
+                .explains(&self.manifests.id(service.object));
         }
-        if spec["externalTrafficPolicy"] == "Local" {
+        if spec.external_traffic_policy.as_deref() == Some("Local") {
             self.findings.assumption(
-                service,
+                service.object,
                 "spec.externalTrafficPolicy",
                 "The external load balancer is assumed to follow the pods at once.",
                 "Make the preStop delay longer than the load balancer's health check.",
             );
         }
-        if spec["sessionAffinity"] == "ClientIP" {
+        if spec.session_affinity.as_deref() == Some("ClientIP") {
             self.findings.assumption(
-                service,
+                service.object,
                 "spec.sessionAffinity",
                 "The load is assumed to come from many addresses.",
                 "Check that no proxy hides them.",
@@ -298,15 +306,14 @@ impl Checker<'_> {
     }
 }
 
-/// Returns true if a Service selects one pod of a StatefulSet by its name.
-fn selects_member(service: &Value, set: &Workload) -> bool {
-    let is_pod_name = |name: &Value| {
-        (0..set.replicas()).any(|ordinal| *name == format!("{}-{ordinal}", meta::name(set.object)))
+/// Returns true if the selector of a Service selects one pod of a StatefulSet by its name.
+fn selects_member(selector: &Labels, set: &Workload) -> bool {
+    let is_pod_name = |name: &str| {
+        (0..set.replicas()).any(|ordinal| name == format!("{}-{ordinal}", meta::name(set.object)))
     };
     set.is_stateful_set()
-        && set.namespace() == meta::namespace(service)
-        && entries(&service["spec"]["selector"]).all(|(key, value)| match key.as_str() {
+        && selector.iter().all(|(key, value)| match key.as_str() {
             "statefulset.kubernetes.io/pod-name" => is_pod_name(value),
-            _ => set.template()["metadata"]["labels"][key] == *value,
+            _ => set.labels().get(key) == Some(value),
         })
 }

@@ -7,7 +7,7 @@ use trireme_model::meta;
 
 use super::Checker;
 use crate::finding::describe;
-use crate::json::text;
+
 use crate::manifests::Container;
 use crate::{Rule, Workload, config, inference};
 
@@ -76,16 +76,14 @@ impl Checker<'_> {
         };
 
         for reference in config::references(job) {
-            if reference.spec["optional"] != true {
-                let object = manifests.config(reference.kind, job.namespace(), reference.name());
-                require(
-                    &format!("{}.{}", reference.path, reference.name_field),
-                    object,
-                );
+            if !reference.is_optional {
+                let object = manifests.config(reference.kind, job.namespace(), reference.name);
+                require(&reference.name_field(), object);
             }
         }
 
-        let account = manifests.id_in(job.namespace(), text(&job.pod_spec()["serviceAccountName"]));
+        let account = job.pod_spec().service_account_name.as_deref();
+        let account = manifests.id_in(job.namespace(), account.unwrap_or_default());
         require(
             &job.pod_field("serviceAccountName"),
             manifests.input_object("ServiceAccount", &account),

@@ -1,25 +1,15 @@
 //! Checks that a workload keeps its data, and that the members of a StatefulSet can find each other.
 
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{Probe, Volume};
 use trireme_model::meta;
 
 use super::Checker;
 use crate::inference::{DATABASE_IMAGES, has_image, may_drop_connections};
-use crate::json::{items, text};
-use crate::manifests::Container;
+
+use crate::manifests::{Container, Service, command_of};
 use crate::{Check, ProbeHandling, Rule, Workload, config};
 
-/// The kinds of volumes whose content ends with the pod.
-const EPHEMERAL_VOLUMES: [&str; 6] = [
-    "emptyDir",
-    "ephemeral",
-    "configMap",
-    "secret",
-    "projected",
-    "downwardAPI",
-];
-
-impl Checker<'_> {
+impl<'a> Checker<'a> {
     pub(super) fn check_state(&mut self, workload: &Workload) {
         let application = self.scenario.application(&workload.id);
         let main = workload.container(&application.container);
@@ -30,41 +20,40 @@ impl Checker<'_> {
         if is_store && (application.quorum > 0 || has_image(&main, &DATABASE_IMAGES)) {
             self.check_persistence(workload, &main);
         }
-        if !workload.is_stateful_set() {
+        let Some(spec) = workload.stateful_set() else {
             return;
-        }
+        };
 
-        let service = self.check_peer_service(workload);
-        if application.quorum > 1 && main.spec["readinessProbe"].is_object() {
-            let needs_quorum = application.probes == ProbeHandling::Full || probes_quorum(&main);
-            self.check_quorum_start(workload, service.as_deref(), needs_quorum);
+        let service_name = spec.service_name.as_deref().unwrap_or_default();
+        let service = self.check_peer_service(workload, service_name);
+        if application.quorum > 1
+            && let Some(probe) = &main.spec.readiness_probe
+        {
+            let needs_quorum =
+                application.probes == ProbeHandling::Full || probes_quorum(&main, probe);
+            self.check_quorum_start(workload, service, needs_quorum);
         }
     }
 
     fn check_persistence(&mut self, workload: &Workload, main: &Container) {
-        let volumes = items(&workload.pod_spec()["volumes"])
+        let volumes = workload
+            .volumes()
             .iter()
-            .filter(|volume| {
-                EPHEMERAL_VOLUMES
-                    .iter()
-                    .all(|kind| volume.get(kind).is_none())
-            });
-        let templates = items(&workload.object["spec"]["volumeClaimTemplates"])
-            .iter()
-            .map(|template| &template["metadata"]);
-        let persistent: Vec<&Value> = volumes
-            .chain(templates)
-            .map(|volume| &volume["name"])
+            .filter(|volume| !is_ephemeral(volume));
+        let templates = workload.claim_templates().iter();
+        let persistent: Vec<&String> = volumes
+            .map(|volume| &volume.name)
+            .chain(templates.flat_map(|template| &template.metadata.name))
             .collect();
 
-        let is_mounted = workload
-            .containers()
-            .flat_map(|container| {
-                items(&container.spec["volumeMounts"])
-                    .iter()
-                    .chain(items(&container.spec["volumeDevices"]))
-            })
-            .any(|mount| persistent.contains(&&mount["name"]));
+        let is_mounted = workload.containers().any(|container| {
+            let mounts = container.spec.volume_mounts.iter().flatten();
+            let devices = container.spec.volume_devices.iter().flatten();
+            mounts
+                .map(|mount| &mount.name)
+                .chain(devices.map(|device| &device.name))
+                .any(|name| persistent.contains(&name))
+        });
         if !is_mounted {
             // A store without any volume can be a cache.
             self.findings.mistake(
@@ -77,14 +66,13 @@ impl Checker<'_> {
         }
     }
 
-    /// Returns the ID of the Service that gives the pods their DNS names, if it is in the input.
-    fn check_peer_service(&mut self, set: &Workload) -> Option<String> {
-        let id = self
+    /// Returns the Service that gives the pods their DNS names, if it is in the input.
+    fn check_peer_service(&mut self, set: &Workload, name: &str) -> Option<Service<'a>> {
+        let service = self
             .manifests
-            .id_in(set.namespace(), text(&set.object["spec"]["serviceName"]));
-        let service = self.manifests.object("Service", &id);
+            .get(&self.manifests.id_in(set.namespace(), name));
         if service.is_some_and(|service| set.is_behind(service)) {
-            return Some(id);
+            return service;
         }
 
         let first_pod = format!("{}-0.", meta::name(set.object));
@@ -95,7 +83,7 @@ impl Checker<'_> {
             .manifests
             .services_of(set)
             .iter()
-            .any(|service| service["spec"]["clusterIP"] == "None");
+            .any(Service::is_headless);
         if uses_names || has_headless_service {
             self.findings.mistake(
                 Rule::Unreachable,
@@ -108,20 +96,20 @@ impl Checker<'_> {
         None
     }
 
-    fn check_quorum_start(&mut self, set: &Workload, service: Option<&str>, needs_quorum: bool) {
-        if let Some(service) = service.and_then(|id| self.manifests.object("Service", id))
-            && service["spec"]["clusterIP"] == "None"
-            && service["spec"]["publishNotReadyAddresses"] != true
+    fn check_quorum_start(&mut self, set: &Workload, service: Option<Service>, needs_quorum: bool) {
+        if let Some(service) = service
+            && service.is_headless()
+            && !service.publishes_unready_pods()
         {
             self.findings.mistake(
                 Rule::StartOrder,
-                service,
+                service.object,
                 "spec.publishNotReadyAddresses",
                 "Only ready members have DNS names. If their readiness needs a quorum, they never find each other.",
                 "Set it to true, and give the clients another Service.",
             ).unless(!needs_quorum);
         }
-        if set.object["spec"]["podManagementPolicy"] != "Parallel" {
+        if set.starts_in_order() {
             self.findings.mistake(
                 Rule::StartOrder,
                 set.object,
@@ -133,13 +121,21 @@ impl Checker<'_> {
     }
 }
 
-/// Returns true if the readiness probe is a health check of etcd, Consul or ZooKeeper that fails without a leader.
-fn probes_quorum(container: &Container) -> bool {
-    let probe = &container.spec["readinessProbe"];
-    let command: Vec<&str> = items(&probe["exec"]["command"]).iter().map(text).collect();
-    let command = command.join(" ");
-    has_image(container, &["etcd"])
-        && matches!(text(&probe["httpGet"]["path"]), "/health" | "/readyz")
+/// Returns true for a volume whose content ends with the pod.
+fn is_ephemeral(volume: &Volume) -> bool {
+    volume.empty_dir.is_some()
+        || volume.ephemeral.is_some()
+        || volume.config_map.is_some()
+        || volume.secret.is_some()
+        || volume.projected.is_some()
+        || volume.downward_api.is_some()
+}
+
+/// Returns true if a probe is a health check of etcd, Consul or ZooKeeper that fails without a leader.
+fn probes_quorum(container: &Container, probe: &Probe) -> bool {
+    let command = Vec::from_iter(command_of(&probe.exec)).join(" ");
+    let path = probe.http_get.as_ref().and_then(|get| get.path.as_deref());
+    has_image(container, &["etcd"]) && matches!(path, Some("/health" | "/readyz"))
         || ["endpoint health", "/v1/status/leader", "zkServer.sh status"]
             .iter()
             .any(|check| command.contains(check))

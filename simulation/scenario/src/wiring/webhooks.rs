@@ -84,7 +84,9 @@ impl Checker<'_> {
             || LabelSelector::from_json(&spec["namespaceSelector"])
                 .is_ok_and(|selector| selector.matches(&namespace_labels(namespace)));
         selects_namespace
-            && (spec["objectSelector"].is_null() || workload.matches(&spec["objectSelector"]))
+            && (spec["objectSelector"].is_null()
+                || LabelSelector::from_json(&spec["objectSelector"])
+                    .is_ok_and(|selector| selector.matches(workload.labels())))
     }
 }
 
