@@ -17,6 +17,12 @@ pub(crate) fn entries(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
     map.as_object().into_iter().flatten()
 }
 
+/// Returns the value of a field such as `spec.ports[0]`, as the manifest spells it, or `Null`.
+pub(crate) fn field<'a>(object: &'a Value, path: &str) -> &'a Value {
+    let pointer = format!("/{}", path.replace(['.', '['], "/").replace(']', ""));
+    object.pointer(&pointer).unwrap_or(&Value::Null)
+}
+
 /// Returns the items of the array at `pointer`, or none if there is no such array.
 pub(crate) fn items_mut<'a>(object: &'a mut Value, pointer: &str) -> &'a mut [Value] {
     match object.pointer_mut(pointer) {

@@ -28,11 +28,14 @@ use crate::json::entries;
 use crate::target::{self, Target, TargetError};
 pub(crate) use container::{Container, command_of};
 pub use container::{hook_time, sleep_time};
-use decoded::Entry;
-pub(crate) use decoded::{Autoscaler, Budget, Claim, Decoded, Service};
-pub(crate) use relations::Webhook;
+pub(crate) use decoded::{
+    Autoscaler, Budget, Claim, Decoded, DestinationRule, HttpRoute, NetworkPolicy, Service,
+    VirtualService, is_empty,
+};
+use decoded::{Entry, unsigned};
+pub(crate) use relations::{Direction, MeshPolicy, Webhook};
 pub use relations::{INJECT_LABEL, MESH_NAMESPACE, WEBHOOK_KINDS};
-pub(crate) use routes::{Backend, RouteRule};
+pub(crate) use routes::{Backend, BackendPort, Route, RouteRule};
 pub use routes::{EntryPoint, GATEWAY_SERVICE};
 pub(crate) use service::{is_tcp, target_port};
 pub(crate) use source::ISTIO_GATEWAY;
@@ -40,7 +43,7 @@ pub use source::{SIMULATED_KINDS, Source};
 pub use storage::{VolumeTopology, is_shared_claim};
 pub(crate) use storage::{is_shared, stand_in_claim};
 use workload::{BATCH_KINDS, WORKLOAD_KINDS};
-pub(crate) use workload::{Controller, Labels, Toleration, unsigned};
+pub(crate) use workload::{Controller, Labels, Toleration, parse_selector};
 pub use workload::{Workload, pod_spec_pointer};
 
 /// Kinds that are skipped without a note. They cannot change the result, because applications are modelled.

@@ -17,10 +17,11 @@ mod webhooks;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
+use trireme_model::meta;
 
 use crate::finding::StaticFindings;
-use crate::json::text;
-use crate::manifests::stand_in_claim;
+
+use crate::manifests::{BackendPort, stand_in_claim};
 use crate::{InputError, Manifests, Rule, Scenario, inference};
 
 /// The inputs and the output of the checks.
@@ -30,20 +31,20 @@ struct Checker<'a> {
     findings: &'a mut StaticFindings,
     /// True if an operator may create the objects that the input lacks.
     has_operator: bool,
-    /// The `port` field of each reference from a route to a Service, by the Service's ID.
-    routed_ports: BTreeMap<String, Vec<&'a Value>>,
+    /// The ports to which routes refer, by the Service's ID.
+    routed_ports: BTreeMap<String, Vec<BackendPort<'a>>>,
     /// The IDs of the ConfigMaps that several workloads read.
     shared_config: BTreeSet<String>,
 }
 
 /// Runs all checks. The scenario's applications and load must be complete.
 pub(crate) fn check(manifests: &Manifests, scenario: &Scenario, findings: &mut StaticFindings) {
-    let mut routed_ports: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
+    let mut routed_ports: BTreeMap<String, Vec<BackendPort>> = BTreeMap::new();
     for backend in manifests.rules().into_iter().flat_map(|rule| rule.backends) {
         routed_ports
             .entry(backend.service)
             .or_default()
-            .push(&backend.reference["port"]);
+            .extend(backend.port);
     }
 
     let mut checker = Checker {
@@ -79,7 +80,7 @@ pub(crate) fn add_stand_ins(
     for workload in manifests.pod_owners() {
         let pod_spec = workload.pod_spec();
         let mut require = |field: &str, name: &str, mut stand_in: Value| {
-            let kind = text(&stand_in["kind"]);
+            let kind = meta::kind(&stand_in);
             // Classes belong to the cluster, and not to an application.
             let is_class = kind.ends_with("Class");
             let namespace = if is_class { "" } else { workload.namespace() };

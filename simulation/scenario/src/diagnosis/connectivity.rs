@@ -1,13 +1,17 @@
 //! Diagnosis rules for requests that fail without a fault: wiring, routes, NetworkPolicies, mTLS and authorization.
 
 use serde_json::Value;
+use trireme_model::istio::gateway_api::RouteSpec;
+use trireme_model::istio::{
+    AuthorizationPolicySpec, ClientTlsMode, MutualTlsMode, PeerAuthenticationSpec,
+};
 use trireme_model::meta;
 
 use super::Suspects;
 use super::evidence::Evidence;
 use super::services::policy_setting;
 use crate::finding::{Findings, describe};
-use crate::json::{items, text};
+use crate::manifests::{Direction, Route, VirtualService};
 use crate::{Rule, SymptomKind, Workload};
 
 const STATUS_FORBIDDEN: u16 = 403;
@@ -101,31 +105,32 @@ pub(super) fn explain_network_policies(
     const ALLOW_PEER: &str =
         "Allow that peer and port. A policy sees the pod's port, not the Service's.";
     for symptom in evidence.symptoms_of(&workload.id) {
-        let (policy_type, suggestion) = match symptom.kind {
-            SymptomKind::IngressDenied(_) => ("Ingress", ALLOW_PEER),
-            SymptomKind::EgressDenied(_) => ("Egress", ALLOW_PEER),
+        let (direction, suggestion) = match symptom.kind {
+            SymptomKind::IngressDenied(_) => (Direction::Ingress, ALLOW_PEER),
+            SymptomKind::EgressDenied(_) => (Direction::Egress, ALLOW_PEER),
             SymptomKind::DnsDenied => (
-                "Egress",
+                Direction::Egress,
                 "On Kubernetes, allow UDP and TCP port 53 to the DNS pods in kube-system. Trireme needs no such rule; if you deploy only there, set the profile trireme explicitly.",
             ),
             _ => continue,
         };
 
+        let field = match direction {
+            Direction::Ingress => "spec.ingress",
+            Direction::Egress => "spec.egress",
+        };
+
         // A policy with rules is more likely to be wrong than one that denies everything.
-        let direction = policy_type.to_lowercase();
-        let mut policies = evidence
-            .manifests
-            .network_policies_of(workload, policy_type);
-        let has_rules = |policy: &&Value| !items(&policy["spec"][&direction]).is_empty();
-        if policies.iter().any(has_rules) {
-            policies.retain(has_rules);
+        let mut policies = evidence.manifests.network_policies_of(workload, direction);
+        if policies.iter().any(|policy| policy.has_rules(direction)) {
+            policies.retain(|policy| policy.has_rules(direction));
         }
         for policy in policies {
             findings.add_for_peer(
                 Rule::NetworkPolicy,
                 &symptom.message,
-                policy,
-                &format!("spec.{direction}"),
+                policy.object,
+                field,
                 &format!("No rule allows {}.", symptom.message),
                 suggestion,
             );
@@ -134,31 +139,37 @@ pub(super) fn explain_network_policies(
 }
 
 /// Returns the PeerAuthentication that decides a workload's mTLS mode, and that mode.
-fn server_tls_mode<'a>(evidence: &Evidence<'a>, server: &Workload) -> Option<(&'a Value, &'a str)> {
+fn server_tls_mode<'a>(
+    evidence: &Evidence<'a>,
+    server: &Workload,
+) -> Option<(&'a Value, MutualTlsMode)> {
     let policies = evidence
         .manifests
-        .mesh_policies_of("PeerAuthentication", server);
-    let mut modes = policies
+        .mesh_policies_of::<PeerAuthenticationSpec>(server);
+    policies
         .into_iter()
-        .map(|policy| (policy, text(&policy["spec"]["mtls"]["mode"])));
-    modes.find(|(_, mode)| !matches!(*mode, "" | "UNSET"))
+        .filter_map(|policy| Some((policy.object, policy.spec.mtls.as_ref()?.mode)))
+        .find(|(_, mode)| *mode != MutualTlsMode::Unset)
 }
 
 fn explain_client_tls(evidence: &Evidence, service: &str, findings: &mut Findings) {
-    let Some(tls) = policy_setting(evidence.manifests, service, "tls")
-        .filter(|setting| setting.value.is_object())
-    else {
+    let Some(tls) = policy_setting(evidence.manifests, service, "tls", |policy| policy.tls) else {
         return;
     };
-    let client_mode = tls.value["mode"].as_str().unwrap_or("DISABLE");
+    let Some(client_mode) = tls.value.map(|settings| settings.mode) else {
+        return;
+    };
     for server in evidence.manifests.workloads_behind(service) {
-        let server_mode = server_tls_mode(evidence, &server).map_or("PERMISSIVE", |(_, mode)| mode);
+        let server_mode = server_tls_mode(evidence, &server).map(|(_, mode)| mode);
+        let is_meshed = evidence.manifests.is_meshed(&server);
         let conflict = match (client_mode, server_mode) {
-            ("ISTIO_MUTUAL", _) if !evidence.manifests.is_meshed(&server) => "is not in the mesh",
-            ("ISTIO_MUTUAL", "DISABLE") => "has a PeerAuthentication that disables mTLS",
-            ("ISTIO_MUTUAL", _) => continue,
-            (_, "STRICT") => "has a PeerAuthentication that requires mTLS",
-            ("DISABLE", _) => continue,
+            (ClientTlsMode::IstioMutual, _) if !is_meshed => "is not in the mesh",
+            (ClientTlsMode::IstioMutual, Some(MutualTlsMode::Disable)) => {
+                "has a PeerAuthentication that disables mTLS"
+            }
+            (ClientTlsMode::IstioMutual, _) => continue,
+            (_, Some(MutualTlsMode::Strict)) => "has a PeerAuthentication that requires mTLS",
+            (ClientTlsMode::Disable, _) => continue,
             _ => "is modelled as a server of plain HTTP",
         };
         findings.add(
@@ -166,7 +177,8 @@ fn explain_client_tls(evidence: &Evidence, service: &str, findings: &mut Finding
             tls.rule,
             &format!("{}.mode", tls.path),
             &format!(
-                "Clients use the TLS mode {client_mode}, but {} {conflict}.",
+                "Clients use the TLS mode {}, but {} {conflict}.",
+                ClientTlsMode::NAMES[client_mode as usize],
                 server.id
             ),
             "Remove the tls settings, so that clients follow the server's mode.",
@@ -182,7 +194,7 @@ fn explain_plaintext_client(
 ) {
     let manifests = evidence.manifests;
     for server in manifests.workloads_behind(service) {
-        if let Some((policy, "STRICT")) = server_tls_mode(evidence, &server)
+        if let Some((policy, MutualTlsMode::Strict)) = server_tls_mode(evidence, &server)
             && manifests.is_meshed(&server)
             && !manifests.is_meshed(client)
         {
@@ -205,9 +217,9 @@ fn explain_denial(evidence: &Evidence, service: &str, client: &str, findings: &m
     for server in evidence.manifests.workloads_behind(service) {
         for policy in evidence
             .manifests
-            .mesh_policies_of("AuthorizationPolicy", &server)
+            .mesh_policies_of::<AuthorizationPolicySpec>(&server)
         {
-            findings.add_for_peer(Rule::MeshPolicy, client, policy, "spec.rules",
+            findings.add_for_peer(Rule::MeshPolicy, client, policy.object, "spec.rules",
                 &format!(
                     "This policy selects the pods of {}, and the requests of {client} were denied.",
                     server.id
@@ -220,15 +232,16 @@ fn explain_denial(evidence: &Evidence, service: &str, client: &str, findings: &m
 
 fn explain_injected_faults(evidence: &Evidence, service: &str, findings: &mut Findings) {
     let manifests = evidence.manifests;
-    let applies = |route: &&Value| {
-        manifests.routes_mesh_traffic(route, service) || *route == evidence.destination(service)
+    let applies = |route: &VirtualService| {
+        manifests.routes_mesh_traffic(Route::Istio(*route), service)
+            || route.object == evidence.destination(service)
     };
-    for route in manifests.of_kind("VirtualService").filter(applies) {
-        for (index, rule) in items(&route["spec"]["http"]).iter().enumerate() {
-            if rule["fault"].is_object() {
+    for route in manifests.all().filter(applies) {
+        for (index, rule) in route.spec.http.iter().enumerate() {
+            if rule.fault.is_some() {
                 findings.add(
                     Rule::Route,
-                    route,
+                    route.object,
                     &format!("spec.http[{index}].fault"),
                     "The route injects faults into requests.",
                     "Remove it after the test.",
@@ -272,7 +285,7 @@ fn explain_route(evidence: &Evidence, service: &str, was_not_found: bool, findin
     }
 
     let explanation = format!("No route matches the requests to {service}, so they get a 404.");
-    if route["kind"] == "VirtualService" {
+    if meta::kind(route) == "VirtualService" {
         findings.add(
             Rule::Route,
             route,
@@ -281,14 +294,10 @@ fn explain_route(evidence: &Evidence, service: &str, was_not_found: bool, findin
             "Use a host that a server of the Gateway lists for this namespace.",
         );
     }
-    let manifests = evidence.manifests;
-    for route in manifests
-        .of_kind("VirtualService")
-        .filter(|route| manifests.routes_mesh_traffic(route, service))
-    {
+    for route in evidence.manifests.virtual_services_of(service) {
         findings.add(
             Rule::Route,
-            route,
+            route.object,
             "spec.http",
             &explanation,
             "Add a last route without a match.",
@@ -303,24 +312,18 @@ fn permission_for<'a>(
     reason: &str,
 ) -> Option<(&'a Value, &'static str)> {
     let manifests = evidence.manifests;
+    let route = manifests.get::<RouteSpec>(&manifests.id(route))?;
     match reason {
         "RefNotPermitted" => {
-            let backends = items(&route["spec"]["rules"])
-                .iter()
-                .flat_map(|rule| items(&rule["backendRefs"]));
+            let backends = route.spec.rules.iter().flat_map(|rule| &rule.backend_refs);
             let mut grants = backends.flat_map(|backend| {
-                manifests.in_namespace("ReferenceGrant", text(&backend["namespace"]))
+                manifests.in_namespace("ReferenceGrant", &backend.to.namespace)
             });
             Some((grants.next()?, "spec.from"))
         }
         "NotAllowedByListeners" => {
-            let parent = &route["spec"]["parentRefs"][0];
-            let id = manifests.id_in(
-                parent["namespace"]
-                    .as_str()
-                    .unwrap_or(meta::namespace(route)),
-                text(&parent["name"]),
-            );
+            let parent = route.spec.parent_refs.first()?;
+            let id = manifests.id_in(parent.namespace_or(route.namespace()), &parent.name);
             Some((
                 manifests.object("Gateway", &id)?,
                 "spec.listeners[*].allowedRoutes",

@@ -8,7 +8,7 @@ use super::{admission, overload};
 use crate::cause::{Predicate, Unschedulable};
 use crate::finding::Findings;
 
-use crate::manifests::{Decoded, is_shared};
+use crate::manifests::{Decoded, is_empty, is_shared};
 use crate::{Rule, SymptomKind, Workload};
 
 const OWN_CLAIMS: &str = "Give each pod its own claim. Use ReadWriteMany only if the application supports several writers.";
@@ -232,12 +232,7 @@ pub(super) fn explain_pinning_volumes(
                 "volumeBindingMode",
                 "Use WaitForFirstConsumer, so that each volume is created where its pod should run.",
             )
-        } else if class
-            .spec
-            .allowed_topologies
-            .as_ref()
-            .is_some_and(|terms| !terms.is_empty())
-        {
+        } else if !is_empty(&class.spec.allowed_topologies) {
             (
                 "allowedTopologies",
                 "Allow every zone in which the pods should run.",

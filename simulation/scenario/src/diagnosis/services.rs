@@ -1,13 +1,16 @@
 //! Diagnosis rules for a Service and its mesh configuration.
 
 use serde_json::Value;
-use trireme_model::meta;
+use trireme_model::istio::{
+    ClientTlsSettings, ConnectionPoolSettings, HttpRoute, OutlierDetection, TrafficPolicy,
+    VirtualServiceSpec,
+};
 
 use super::evidence::{Disruption, Evidence};
 use crate::finding::Findings;
 use crate::inference::is_data_store;
-use crate::json::items;
-use crate::manifests::Service;
+use crate::json;
+use crate::manifests::{Service, VirtualService};
 use crate::mesh::{
     self, ACTIVE_OVERFLOWS, EJECTED_HOSTS, HOST_ERRORS, PENDING_OVERFLOWS, RETRY_OVERFLOWS,
     TIMEOUTS,
@@ -19,13 +22,6 @@ const STORM_AMPLIFICATION: f64 = 2.0;
 const STORM_WINDOW_S: usize = 5;
 /// Envoy's default for `max_ejection_percent`.
 const DEFAULT_MAX_EJECTION_PERCENT: u64 = 10;
-
-/// The fields of a DestinationRule's `connectionPool.http`, each with the statistic that counts its rejections.
-const CIRCUIT_BREAKERS: [(&str, &str); 3] = [
-    ("http1MaxPendingRequests", PENDING_OVERFLOWS),
-    ("http2MaxRequests", ACTIVE_OVERFLOWS),
-    ("maxRetries", RETRY_OVERFLOWS),
-];
 
 /// Applies all rules to the Service with this ID.
 pub(super) fn diagnose(evidence: &Evidence, service: &str, findings: &mut Findings) {
@@ -48,11 +44,30 @@ struct ServiceRules<'a> {
 }
 
 /// One setting of a DestinationRule's traffic policy.
-pub(super) struct PolicySetting<'a> {
+pub(super) struct PolicySetting<'a, T> {
     pub(super) rule: &'a Value,
     pub(super) path: String,
-    /// `Null` if the rule does not have the setting.
-    pub(super) value: &'a Value,
+    pub(super) value: Option<&'a T>,
+}
+
+/// The settings that the traffic policies of a host, a subset and a port have in common.
+pub(super) struct Policy<'a> {
+    /// The path of the policy in its DestinationRule.
+    path: String,
+    connection_pool: Option<&'a ConnectionPoolSettings>,
+    outlier_detection: Option<&'a OutlierDetection>,
+    pub(super) tls: Option<&'a ClientTlsSettings>,
+}
+
+impl Policy<'_> {
+    fn new(path: String, policy: Option<&TrafficPolicy>) -> Policy<'_> {
+        Policy {
+            path,
+            connection_pool: policy.and_then(|policy| policy.connection_pool.as_ref()),
+            outlier_detection: policy.and_then(|policy| policy.outlier_detection.as_ref()),
+            tls: policy.and_then(|policy| policy.tls.as_ref()),
+        }
+    }
 }
 
 impl<'a> ServiceRules<'a> {
@@ -62,33 +77,33 @@ impl<'a> ServiceRules<'a> {
         let peak_amplification = self.peak_retry_amplification();
         let timeouts = self.evidence.mesh_total(service, &[TIMEOUTS]);
 
-        for virtual_service in self.manifests().of_kind("VirtualService") {
-            for (index, route) in items(&virtual_service["spec"]["http"]).iter().enumerate() {
+        for virtual_service in self.manifests().all::<VirtualServiceSpec>() {
+            for (index, route) in virtual_service.spec.http.iter().enumerate() {
                 if !self.is_destination_of(virtual_service, route) {
                     continue;
                 }
 
-                if let Some(attempts @ 1..) = route["retries"]["attempts"].as_u64()
+                if let Some(attempts @ 1..) = route.retries.as_ref().map(|retries| retries.attempts)
                     && peak_amplification >= STORM_AMPLIFICATION
                 {
                     // A window can contain the retries of earlier requests.
                     let factor = peak_amplification.min(attempts as f64 + 1.0);
                     findings.add(
                         Rule::RetryStorm,
-                        virtual_service,
+                        virtual_service.object,
                         &format!("spec.http[{index}].retries.attempts"),
                         &format!("With attempts: {attempts}, retries multiplied the load on {service} by up to {factor:.1} while it was already failing."),
                         "Lower attempts, or cap concurrent retries with connectionPool.http.maxRetries in a DestinationRule.",
                     );
                 }
 
-                if let Some(timeout) = route["timeout"].as_str()
-                    && timeouts > 0
-                {
+                if route.timeout.is_some() && timeouts > 0 {
+                    let field = format!("spec.http[{index}].timeout");
+                    let timeout = json::text(json::field(virtual_service.object, &field));
                     findings.add(
                         Rule::MeshLimit,
-                        virtual_service,
-                        &format!("spec.http[{index}].timeout"),
+                        virtual_service.object,
+                        &field,
                         &format!("{timeouts} requests to {service} reached the timeout of {timeout}."),
                         "Raise it, or set a shorter retries.perTryTimeout so that another pod is tried in time.",
                     );
@@ -106,16 +121,35 @@ impl<'a> ServiceRules<'a> {
     }
 
     fn check_circuit_breakers(&self, findings: &mut Findings) {
-        let Some(pool) = policy_setting(self.manifests(), self.service, "connectionPool") else {
+        let Some(pool) =
+            policy_setting(self.manifests(), self.service, "connectionPool", |policy| {
+                policy.connection_pool
+            })
+        else {
             return;
         };
+        let Some(http) = pool.value.and_then(|pool| pool.http.as_ref()) else {
+            return;
+        };
+        // Each limit has a statistic that counts its rejections.
+        let circuit_breakers = [
+            (
+                "http1MaxPendingRequests",
+                http.http1_max_pending_requests,
+                PENDING_OVERFLOWS,
+            ),
+            (
+                "http2MaxRequests",
+                http.http2_max_requests,
+                ACTIVE_OVERFLOWS,
+            ),
+            ("maxRetries", http.max_retries, RETRY_OVERFLOWS),
+        ];
 
         let service = self.service;
-        for (field, statistic) in CIRCUIT_BREAKERS {
+        for (field, limit, statistic) in circuit_breakers {
             let rejected = self.evidence.mesh_total(service, &[statistic]);
-            if let Some(limit) = pool.value["http"][field].as_u64()
-                && rejected > 0
-            {
+            if limit > 0 && rejected > 0 {
                 findings.add(
                     Rule::MeshLimit,
                     pool.rule,
@@ -138,16 +172,19 @@ impl<'a> ServiceRules<'a> {
             "During the {fault}, requests still went to {failing} of the {hosts} pods of {service}."
         );
 
-        let detection = policy_setting(self.manifests(), service, "outlierDetection")
-            .filter(|setting| setting.value.is_object());
-        let Some(detection) = detection else {
+        let Some(PolicySetting {
+            rule,
+            path,
+            value: Some(detection),
+        }) = self.outlier_detection()
+        else {
             self.suggest_outlier_detection(&symptom, findings);
             return;
         };
 
-        let percent = match detection.value["maxEjectionPercent"].as_u64() {
-            None | Some(0) => DEFAULT_MAX_EJECTION_PERCENT,
-            Some(percent) => percent,
+        let percent = match detection.max_ejection_percent {
+            percent @ 1.. => percent as u64,
+            _ => DEFAULT_MAX_EJECTION_PERCENT,
         };
         let ejectable = percent * hosts / 100;
         if ejectable < failing {
@@ -157,8 +194,8 @@ impl<'a> ServiceRules<'a> {
             };
             findings.add(
                 Rule::OutlierDetection,
-                detection.rule,
-                &format!("{}.maxEjectionPercent", detection.path),
+                rule,
+                &format!("{path}.maxEjectionPercent"),
                 &format!("maxEjectionPercent: {percent} with {hosts} replicas {effect}. {symptom}"),
                 &format!("Set it to at least {}.", (100 * failing).div_ceil(hosts)),
             );
@@ -166,8 +203,8 @@ impl<'a> ServiceRules<'a> {
             let errors = self.evidence.mesh_total(service, &HOST_ERRORS);
             findings.add(
                 Rule::OutlierDetection,
-                detection.rule,
-                &format!("{}.consecutive5xxErrors", detection.path),
+                rule,
+                &format!("{path}.consecutive5xxErrors"),
                 &format!("{symptom} The proxies counted {errors} errors and ejected no host."),
                 "Lower the threshold, and set a route timeout so that slow responses count as errors.",
             );
@@ -179,12 +216,12 @@ impl<'a> ServiceRules<'a> {
         let hosts: u64 = self.workloads.iter().map(Workload::replicas).sum();
         let mut seconds = self.evidence.timeline.seconds.chunks(1);
         if seconds.any(|second| mesh::total(second, service, &[EJECTED_HOSTS]) >= hosts.max(1))
-            && let Some(detection) = policy_setting(self.manifests(), service, "outlierDetection")
+            && let Some(PolicySetting { rule, path, .. }) = self.outlier_detection()
         {
             findings.add(
                 Rule::OutlierDetection,
-                detection.rule,
-                &format!("{}.maxEjectionPercent", detection.path),
+                rule,
+                &format!("{path}.maxEjectionPercent"),
                 &format!("All {hosts} pods of {service} were ejected, and got no requests after they had recovered."),
                 "Lower it to 50, or set minHealthPercent.",
             );
@@ -246,16 +283,21 @@ impl<'a> ServiceRules<'a> {
     }
 
     /// Returns true if an HTTP route of a VirtualService sends requests to the Service.
-    fn is_destination_of(&self, virtual_service: &Value, route: &Value) -> bool {
-        items(&route["route"])
-            .iter()
-            .any(|weighted| self.is_host(virtual_service, &weighted["destination"]["host"]))
+    fn is_destination_of(&self, virtual_service: VirtualService, route: &HttpRoute) -> bool {
+        route.route.iter().any(|weighted| {
+            self.manifests()
+                .id_of_host(&weighted.destination.host, virtual_service.namespace())
+                == self.service
+        })
     }
 
-    /// Returns true if `host`, which is a field of `object`, refers to the Service.
-    fn is_host(&self, object: &Value, host: &Value) -> bool {
-        let host = host.as_str().unwrap_or_default();
-        self.manifests().id_of_host(host, meta::namespace(object)) == self.service
+    fn outlier_detection(&self) -> Option<PolicySetting<'a, OutlierDetection>> {
+        policy_setting(
+            self.manifests(),
+            self.service,
+            "outlierDetection",
+            |policy| policy.outlier_detection,
+        )
     }
 
     fn manifests(&self) -> &'a Manifests {
@@ -265,37 +307,35 @@ impl<'a> ServiceRules<'a> {
 
 /// Returns a setting of a Service's DestinationRule, or `None` if there is no rule. The setting is taken from
 /// the first subset that has it, or else from the first port that has it, or else from the top level.
-pub(super) fn policy_setting<'a>(
+pub(super) fn policy_setting<'a, T>(
     manifests: &'a Manifests,
     service: &str,
     name: &str,
-) -> Option<PolicySetting<'a>> {
+    setting_of: fn(&Policy<'a>) -> Option<&'a T>,
+) -> Option<PolicySetting<'a, T>> {
     let rule = *manifests.destination_rules_of(service).first()?;
-    let setting_in = |policy_path: &str, policy: &'a Value| PolicySetting {
-        rule,
-        path: format!("spec.{policy_path}.{name}"),
-        value: &policy[name],
-    };
-
-    let top_level = &rule["spec"]["trafficPolicy"];
-    let in_subsets = items(&rule["spec"]["subsets"])
+    let top_level = rule.spec.traffic_policy.as_ref();
+    let of_subsets = rule.spec.subsets.iter().enumerate().map(|(index, subset)| {
+        let path = format!("spec.subsets[{index}].trafficPolicy");
+        Policy::new(path, subset.traffic_policy.as_ref())
+    });
+    let ports = top_level
         .iter()
-        .enumerate()
-        .map(|(index, subset)| {
-            setting_in(
-                &format!("subsets[{index}].trafficPolicy"),
-                &subset["trafficPolicy"],
-            )
-        });
-    let in_ports = items(&top_level["portLevelSettings"])
-        .iter()
-        .enumerate()
-        .map(|(index, port)| {
-            setting_in(&format!("trafficPolicy.portLevelSettings[{index}]"), port)
-        });
+        .flat_map(|policy| &policy.port_level_settings);
+    let of_ports = ports.enumerate().map(|(index, port)| Policy {
+        path: format!("spec.trafficPolicy.portLevelSettings[{index}]"),
+        connection_pool: port.connection_pool.as_ref(),
+        outlier_detection: port.outlier_detection.as_ref(),
+        tls: port.tls.as_ref(),
+    });
 
-    let specific = in_subsets
-        .chain(in_ports)
-        .find(|setting| setting.value.is_object());
-    Some(specific.unwrap_or_else(|| setting_in("trafficPolicy", top_level)))
+    let policy = of_subsets
+        .chain(of_ports)
+        .find(|policy| setting_of(policy).is_some())
+        .unwrap_or_else(|| Policy::new("spec.trafficPolicy".into(), top_level));
+    Some(PolicySetting {
+        rule: rule.object,
+        path: format!("{}.{name}", policy.path),
+        value: setting_of(&policy),
+    })
 }

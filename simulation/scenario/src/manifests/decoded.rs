@@ -9,17 +9,19 @@ use k8s_openapi::api::apps::v1 as apps;
 use k8s_openapi::api::autoscaling::v2 as autoscaling;
 use k8s_openapi::api::batch::v1 as batch;
 use k8s_openapi::api::core::v1 as core;
+use k8s_openapi::api::networking::v1 as networking;
 use k8s_openapi::api::policy::v1 as policy;
 use k8s_openapi::api::scheduling::v1 as scheduling;
 use k8s_openapi::api::storage::v1 as storage;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use trireme_model::istio::{self, gateway_api};
 use trireme_model::kinds::Kinds;
 use trireme_model::meta;
 use trireme_model::schema::FieldValidation;
 use trireme_model::status::Status;
 use trireme_model::typed::Typed;
-use trireme_rules::{schema, validate};
+use trireme_rules::{defaults, schema, validate};
 
 use super::Manifests;
 use super::source::{Source, kind_key};
@@ -36,7 +38,11 @@ pub(crate) struct Decoded<'a, S> {
 pub(crate) type Autoscaler<'a> = Decoded<'a, autoscaling::HorizontalPodAutoscalerSpec>;
 pub(crate) type Budget<'a> = Decoded<'a, policy::PodDisruptionBudgetSpec>;
 pub(crate) type Claim<'a> = Decoded<'a, core::PersistentVolumeClaimSpec>;
+pub(crate) type DestinationRule<'a> = Decoded<'a, istio::DestinationRuleSpec>;
+pub(crate) type HttpRoute<'a> = Decoded<'a, gateway_api::RouteSpec>;
+pub(crate) type NetworkPolicy<'a> = Decoded<'a, networking::NetworkPolicySpec>;
 pub(crate) type Service<'a> = Decoded<'a, core::ServiceSpec>;
+pub(crate) type VirtualService<'a> = Decoded<'a, istio::VirtualServiceSpec>;
 
 impl<S> Clone for Decoded<'_, S> {
     fn clone(&self) -> Self {
@@ -50,6 +56,16 @@ impl<'a, S> Decoded<'a, S> {
     pub(crate) fn namespace(&self) -> &'a str {
         meta::namespace(self.object)
     }
+}
+
+/// Returns true if an optional list has no items.
+pub(crate) fn is_empty<T>(list: &Option<Vec<T>>) -> bool {
+    list.as_ref().is_none_or(Vec::is_empty)
+}
+
+/// Treats a negative number, which the API server rejects, as absent.
+pub(super) fn unsigned(number: Option<impl TryInto<u64>>) -> Option<u64> {
+    number?.try_into().ok()
 }
 
 /// The typed spec of a kind. For a kind without a spec, it is the whole object.
@@ -81,8 +97,16 @@ macro_rules! specs {
 }
 
 specs! {
+    "AuthorizationPolicy": istio::AuthorizationPolicy => istio::AuthorizationPolicySpec, in spec;
+    "DestinationRule": istio::DestinationRule => istio::DestinationRuleSpec, in spec;
+    "Gateway": gateway_api::Gateway => gateway_api::GatewaySpec, in spec;
+    "Gateway.networking.istio.io": istio::Gateway => istio::GatewaySpec, in spec;
     "HorizontalPodAutoscaler": autoscaling::HorizontalPodAutoscaler => autoscaling::HorizontalPodAutoscalerSpec, in spec;
+    "HTTPRoute": gateway_api::Route => gateway_api::RouteSpec, in spec;
+    "Ingress": networking::Ingress => networking::IngressSpec, in spec;
     "LimitRange": core::LimitRange => core::LimitRangeSpec, in spec;
+    "NetworkPolicy": networking::NetworkPolicy => networking::NetworkPolicySpec, in spec;
+    "PeerAuthentication": istio::PeerAuthentication => istio::PeerAuthenticationSpec, in spec;
     "PersistentVolume": core::PersistentVolume => core::PersistentVolumeSpec, in spec;
     "PersistentVolumeClaim": core::PersistentVolumeClaim => core::PersistentVolumeClaimSpec, in spec;
     "Pod": core::Pod => core::PodSpec, in spec;
@@ -90,6 +114,7 @@ specs! {
     "PriorityClass": scheduling::PriorityClass => scheduling::PriorityClass;
     "Service": core::Service => core::ServiceSpec, in spec;
     "StorageClass": storage::StorageClass => storage::StorageClass;
+    "VirtualService": istio::VirtualService => istio::VirtualServiceSpec, in spec;
 }
 
 /// A simulated object. Only its source is serialized.
@@ -152,6 +177,11 @@ fn read<T: Typed>(object: &Value) -> Result<T, Problem> {
     schema::check(kind, &mut checked, FieldValidation::Ignore)
         .map_err(|error| Problem::Malformed(error.message))?;
 
+    // The typed HTTPRoute cannot tell an absent weight from zero.
+    if kind.kind() == "HTTPRoute" {
+        defaults::apply(kind, &mut checked);
+    }
+
     T::read(without_type_meta(checked.clone())).map_err(|error| {
         let errors = validate::create(kind, &checked);
         Problem::Malformed(match errors.is_empty() {
@@ -189,5 +219,44 @@ impl Manifests {
     /// Returns the object of a kind with this ID.
     pub(crate) fn get<S: Spec>(&self, id: &str) -> Option<Decoded<'_, S>> {
         self.objects.get(S::KIND)?.get(id)?.decoded()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Decodes a DestinationRule that has had no schema check, like that of a live cluster.
+    fn decode_load_balancer(simple: Value) -> Result<Entry, InputError> {
+        Entry::try_from(Source {
+            location: "here".into(),
+            object: json!({
+                "apiVersion": "networking.istio.io/v1",
+                "kind": "DestinationRule",
+                "metadata": {"name": "web", "namespace": "default"},
+                "spec": {"host": "web", "trafficPolicy": {"loadBalancer": {"simple": simple}}},
+            }),
+            origin: None,
+        })
+    }
+
+    #[test]
+    fn deprecated_value_is_decoded() {
+        let entry = decode_load_balancer(json!("LEAST_CONN")).unwrap();
+        let rule: DestinationRule = entry.decoded().unwrap();
+        assert_eq!(rule.spec.host, "web");
+    }
+
+    #[test]
+    fn decoding_error_names_the_field() {
+        for value in [json!("FASTEST"), json!(1)] {
+            let error = decode_load_balancer(value).unwrap_err().to_string();
+            assert!(
+                error.contains("spec.trafficPolicy.loadBalancer.simple"),
+                "{error}"
+            );
+        }
     }
 }

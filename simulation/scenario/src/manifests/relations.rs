@@ -1,9 +1,14 @@
 //! The objects that apply to a workload.
 
 use serde_json::Value;
+use trireme_model::istio::{AuthorizationPolicySpec, MatchLabelsSelector, PeerAuthenticationSpec};
 use trireme_model::{ambient, meta};
 
-use super::{Autoscaler, Budget, Claim, Manifests, Service, Workload, is_shared, unsigned};
+use super::decoded::Spec;
+use super::{
+    Autoscaler, Budget, Claim, Decoded, DestinationRule, Manifests, NetworkPolicy, Service,
+    Workload, is_empty, is_shared, unsigned,
+};
 use crate::json::{items, text};
 
 /// The namespace whose policies apply to the whole mesh, and in which the gateway runs.
@@ -22,6 +27,51 @@ pub(crate) struct Webhook<'a> {
     /// The path of the entry.
     pub(crate) path: String,
     pub(crate) spec: &'a Value,
+}
+
+/// The traffic for which a NetworkPolicy isolates pods.
+#[derive(Clone, Copy)]
+pub(crate) enum Direction {
+    Ingress,
+    Egress,
+}
+
+impl NetworkPolicy<'_> {
+    pub(crate) fn isolates(&self, direction: Direction) -> bool {
+        let name = match direction {
+            Direction::Ingress => "Ingress",
+            Direction::Egress => "Egress",
+        };
+        self.spec
+            .policy_types
+            .iter()
+            .flatten()
+            .any(|policy_type| policy_type == name)
+    }
+
+    pub(crate) fn has_rules(&self, direction: Direction) -> bool {
+        match direction {
+            Direction::Ingress => !is_empty(&self.spec.ingress),
+            Direction::Egress => !is_empty(&self.spec.egress),
+        }
+    }
+}
+
+/// The spec of an Istio policy that selects pods.
+pub(crate) trait MeshPolicy: Spec {
+    fn selector(&self) -> Option<&MatchLabelsSelector>;
+}
+
+impl MeshPolicy for AuthorizationPolicySpec {
+    fn selector(&self) -> Option<&MatchLabelsSelector> {
+        self.selector.as_ref()
+    }
+}
+
+impl MeshPolicy for PeerAuthenticationSpec {
+    fn selector(&self) -> Option<&MatchLabelsSelector> {
+        self.selector.as_ref()
+    }
 }
 
 impl Manifests {
@@ -57,39 +107,38 @@ impl Manifests {
             })
     }
 
-    /// Returns the NetworkPolicies that isolate a workload for the `policy_type` `Ingress` or `Egress`.
+    /// Returns the NetworkPolicies that isolate a workload in one direction.
     pub(crate) fn network_policies_of<'a>(
         &'a self,
         workload: &Workload<'a>,
-        policy_type: &str,
-    ) -> Vec<&'a Value> {
-        self.in_namespace("NetworkPolicy", workload.namespace())
-            .filter(|policy| {
-                items(&policy["spec"]["policyTypes"])
-                    .iter()
-                    .any(|name| name == policy_type)
-            })
-            .filter(|policy| workload.matches_json(&policy["spec"]["podSelector"]))
+        direction: Direction,
+    ) -> Vec<NetworkPolicy<'a>> {
+        self.all_in(workload.namespace())
+            .filter(|policy: &NetworkPolicy| policy.isolates(direction))
+            .filter(|policy| workload.matches(policy.spec.pod_selector.as_ref()))
             .collect()
     }
 
     /// Returns the Istio policies of a kind that apply to a workload, the most specific one first.
-    pub(crate) fn mesh_policies_of(&self, kind: &str, workload: &Workload) -> Vec<&Value> {
-        let mut policies: Vec<&Value> = self
-            .of_kind(kind)
-            .filter(|policy| workload.has_mesh_policy(policy))
+    pub(crate) fn mesh_policies_of<S: MeshPolicy>(
+        &self,
+        workload: &Workload,
+    ) -> Vec<Decoded<'_, S>> {
+        let mut policies: Vec<Decoded<S>> = self
+            .all()
+            .filter(|policy| workload.has_mesh_policy(*policy))
             .collect();
         policies.sort_by_key(|policy| {
             (
-                meta::namespace(policy) == MESH_NAMESPACE,
-                policy["spec"]["selector"].is_null(),
+                policy.namespace() == MESH_NAMESPACE,
+                policy.spec.selector().is_none(),
             )
         });
         policies
     }
 
     /// Returns the DestinationRules for the Service with this ID. Those with a wildcard host come last.
-    pub(crate) fn destination_rules_of(&self, service: &str) -> Vec<&Value> {
+    pub(crate) fn destination_rules_of(&self, service: &str) -> Vec<DestinationRule<'_>> {
         let Some(object) = self.object("Service", service) else {
             return Vec::new();
         };
@@ -98,11 +147,11 @@ impl Manifests {
             meta::name(object),
             meta::namespace(object)
         );
-        let exact = self.of_kind("DestinationRule").filter(|rule| {
-            self.id_of_host(text(&rule["spec"]["host"]), meta::namespace(rule)) == service
+        let exact = self.all().filter(|rule: &DestinationRule| {
+            self.id_of_host(&rule.spec.host, rule.namespace()) == service
         });
-        let wildcards = self.of_kind("DestinationRule").filter(|rule| {
-            let suffix = text(&rule["spec"]["host"]).strip_prefix('*');
+        let wildcards = self.all().filter(|rule: &DestinationRule| {
+            let suffix = rule.spec.host.strip_prefix('*');
             suffix.is_some_and(|suffix| full_name.ends_with(suffix))
         });
         exact.chain(wildcards).collect()
@@ -207,19 +256,12 @@ impl Workload<'_> {
             && autoscaler.namespace() == self.namespace()
     }
 
-    pub(crate) fn matches_json(&self, selector: &Value) -> bool {
-        trireme_model::selector::LabelSelector::from_json(selector)
-            .is_ok_and(|selector| selector.matches(self.labels()))
-    }
-
-    pub(crate) fn has_json_labels(&self, expected: &Value) -> bool {
-        crate::json::entries(expected)
-            .all(|(key, value)| self.labels().get(key).is_some_and(|own| value == own))
-    }
-
     /// Returns true if an Istio policy applies to the pods. One in the mesh's root namespace applies in all namespaces.
-    pub(crate) fn has_mesh_policy(&self, policy: &Value) -> bool {
-        [MESH_NAMESPACE, self.namespace()].contains(&meta::namespace(policy))
-            && self.has_json_labels(&policy["spec"]["selector"]["matchLabels"])
+    pub(crate) fn has_mesh_policy(&self, policy: Decoded<impl MeshPolicy>) -> bool {
+        [MESH_NAMESPACE, self.namespace()].contains(&policy.namespace())
+            && policy
+                .spec
+                .selector()
+                .is_none_or(|selector| self.has_labels(&selector.match_labels))
     }
 }

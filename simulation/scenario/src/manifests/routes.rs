@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::api::core::v1::ServicePort;
+use k8s_openapi::api::networking::v1::{IngressBackend, IngressSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use trireme_model::istio::{self, HttpMatchRequest, StringMatch, gateway_api};
 use trireme_model::meta;
 
-use super::source::ISTIO_GATEWAY;
-use super::{MESH_NAMESPACE, Manifests};
-use crate::json::{entries, items, text};
+use super::{Decoded, HttpRoute, MESH_NAMESPACE, Manifests, VirtualService};
+use crate::json;
 use crate::target::{self, Target, TargetError};
 
 /// The name of the simulated gateway's Service in [`MESH_NAMESPACE`].
@@ -19,9 +21,27 @@ const HTTP_PORT: u16 = 80;
 /// The host of requests to a route that accepts every host.
 const ANY_HOST: &str = "any-host.example";
 
+/// An object that has HTTP rules.
+#[derive(Clone, Copy)]
+pub(crate) enum Route<'a> {
+    Ingress(Decoded<'a, IngressSpec>),
+    Http(HttpRoute<'a>),
+    Istio(VirtualService<'a>),
+}
+
+impl<'a> Route<'a> {
+    pub(crate) fn object(self) -> &'a Value {
+        match self {
+            Route::Ingress(route) => route.object,
+            Route::Http(route) => route.object,
+            Route::Istio(route) => route.object,
+        }
+    }
+}
+
 /// A rule that sends requests to Services.
 pub(crate) struct RouteRule<'a> {
-    pub(crate) route: &'a Value,
+    pub(crate) route: Route<'a>,
     /// The first host of the rule. It is empty if the rule accepts every host.
     host: &'a str,
     /// A path whose GET requests match the rule. There is none if the rule has other conditions.
@@ -33,9 +53,29 @@ pub(crate) struct RouteRule<'a> {
 pub(crate) struct Backend<'a> {
     /// The path of the reference in its route.
     pub(crate) path: String,
-    pub(crate) reference: &'a Value,
     /// The ID of the Service.
     pub(crate) service: String,
+    pub(crate) port: Option<BackendPort<'a>>,
+    /// The destination of a VirtualService.
+    pub(crate) destination: Option<&'a istio::Destination>,
+    /// True if the reference has a `namespace` field.
+    pub(crate) has_namespace: bool,
+}
+
+/// The port of a Service to which a [`Backend`] refers.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum BackendPort<'a> {
+    Name(&'a str),
+    Number(i64),
+}
+
+impl BackendPort<'_> {
+    pub(crate) fn matches(self, port: &ServicePort) -> bool {
+        match self {
+            BackendPort::Name(name) => port.name.as_deref() == Some(name),
+            BackendPort::Number(number) => i64::from(port.port) == number,
+        }
+    }
 }
 
 /// A URL on the gateway that leads to Services of the manifests.
@@ -58,181 +98,196 @@ pub(crate) struct Listener<'a> {
     host: &'a str,
 }
 
+impl Listener<'_> {
+    fn new(port: u32, host: &str) -> Listener<'_> {
+        let port = port.try_into().unwrap_or(HTTP_PORT);
+        Listener { port, host }
+    }
+}
+
 impl Manifests {
+    pub(crate) fn routes(&self) -> impl Iterator<Item = Route<'_>> {
+        self.all()
+            .map(Route::Ingress)
+            .chain(self.all().map(Route::Http))
+            .chain(self.all().map(Route::Istio))
+    }
+
     pub(crate) fn rules(&self) -> Vec<RouteRule<'_>> {
+        self.routes()
+            .flat_map(|route| match route {
+                Route::Ingress(ingress) => self.ingress_rules(ingress),
+                Route::Http(route) => self.http_route_rules(route),
+                Route::Istio(route) => self.virtual_service_rules(route),
+            })
+            .collect()
+    }
+
+    fn ingress_rules<'a>(&self, ingress: Decoded<'a, IngressSpec>) -> Vec<RouteRule<'a>> {
+        let rule_for = |host, path, field: &str, backend: &'a IngressBackend| {
+            let reference = backend.service.as_ref()?;
+            let port = reference.port.as_ref().and_then(|port| match &port.name {
+                Some(name) => Some(BackendPort::Name(name)),
+                None => Some(BackendPort::Number(port.number?.into())),
+            });
+            let backend = Backend {
+                path: format!("{field}.service"),
+                service: self.id_in(ingress.namespace(), &reference.name),
+                port,
+                destination: None,
+                has_namespace: false,
+            };
+            Some(RouteRule {
+                route: Route::Ingress(ingress),
+                host,
+                path: Some(path),
+                backends: vec![backend],
+            })
+        };
+
         let mut rules = Vec::new();
-        for ingress in self.of_kind("Ingress") {
-            self.add_ingress_rules(ingress, &mut rules);
+        for (rule_index, rule) in ingress.spec.rules.iter().flatten().enumerate() {
+            let host = rule.host.as_deref().unwrap_or_default();
+            for (index, entry) in rule.http.iter().flat_map(|http| &http.paths).enumerate() {
+                let field = format!("spec.rules[{rule_index}].http.paths[{index}].backend");
+                let path = entry.path.as_deref().unwrap_or_default();
+                rules.extend(rule_for(host, path, &field, &entry.backend));
+            }
         }
-        for route in self.of_kind("HTTPRoute") {
-            self.add_http_route_rules(route, &mut rules);
-        }
-        for route in self.of_kind("VirtualService") {
-            self.add_virtual_service_rules(route, &mut rules);
+        if let Some(backend) = &ingress.spec.default_backend {
+            rules.extend(rule_for("", "/", "spec.defaultBackend", backend));
         }
         rules
     }
 
-    fn add_ingress_rules<'a>(&self, route: &'a Value, rules: &mut Vec<RouteRule<'a>>) {
-        let mut add = |host, path, field: &str, backend: &'a Value| {
-            let reference = &backend["service"];
-            if let Some(name) = reference["name"].as_str() {
-                let service = self.id_in(meta::namespace(route), name);
-                let backends = vec![Backend {
-                    path: format!("{field}.service"),
-                    reference,
-                    service,
-                }];
-                rules.push(RouteRule {
-                    route,
-                    host,
-                    path: Some(path),
-                    backends,
-                });
-            }
-        };
-
-        for (rule_index, rule) in items(&route["spec"]["rules"]).iter().enumerate() {
-            for (index, path) in items(&rule["http"]["paths"]).iter().enumerate() {
-                let field = format!("spec.rules[{rule_index}].http.paths[{index}].backend");
-                add(
-                    text(&rule["host"]),
-                    text(&path["path"]),
-                    &field,
-                    &path["backend"],
-                );
-            }
-        }
-        add(
-            "",
-            "/",
-            "spec.defaultBackend",
-            &route["spec"]["defaultBackend"],
-        );
-    }
-
-    fn add_http_route_rules<'a>(&self, route: &'a Value, rules: &mut Vec<RouteRule<'a>>) {
-        for (rule_index, rule) in items(&route["spec"]["rules"]).iter().enumerate() {
+    fn http_route_rules<'a>(&self, route: HttpRoute<'a>) -> Vec<RouteRule<'a>> {
+        let mut rules = Vec::new();
+        for (rule_index, rule) in route.spec.rules.iter().enumerate() {
             let mut backends = Vec::new();
-            for (index, reference) in items(&rule["backendRefs"]).iter().enumerate() {
-                if matches!(text(&reference["kind"]), "" | "Service") && reference["weight"] != 0 {
-                    let namespace = reference["namespace"]
-                        .as_str()
-                        .unwrap_or(meta::namespace(route));
+            for (index, weighted) in rule.backend_refs.iter().enumerate() {
+                let to = &weighted.to;
+                if to.kind == "Service" && weighted.weight != 0 {
                     backends.push(Backend {
                         path: format!("spec.rules[{rule_index}].backendRefs[{index}]"),
-                        reference,
-                        service: self.id_in(namespace, text(&reference["name"])),
+                        service: self.id_in(to.namespace_or(route.namespace()), &to.name),
+                        port: to.port.map(|number| BackendPort::Number(number.into())),
+                        destination: None,
+                        has_namespace: !to.namespace.is_empty(),
                     });
                 }
             }
-
-            let path = plain_path(&rule["matches"], "path", |path| {
-                path["value"]
-                    .as_str()
-                    .filter(|_| path["type"] != "RegularExpression")
-            });
             rules.push(RouteRule {
-                route,
-                host: text(&route["spec"]["hostnames"][0]),
-                path,
+                route: Route::Http(route),
+                host: route.spec.hostnames.first().map_or("", String::as_str),
+                path: plain_path(&rule.matches, http_route_path),
                 backends,
             });
         }
+        rules
     }
 
-    fn add_virtual_service_rules<'a>(&self, route: &'a Value, rules: &mut Vec<RouteRule<'a>>) {
-        for (rule_index, rule) in items(&route["spec"]["http"]).iter().enumerate() {
-            let destinations = items(&rule["route"]);
+    fn virtual_service_rules<'a>(&self, route: VirtualService<'a>) -> Vec<RouteRule<'a>> {
+        let mut rules = Vec::new();
+        for (rule_index, rule) in route.spec.http.iter().enumerate() {
             let mut backends = Vec::new();
-            for (index, weighted) in destinations.iter().enumerate() {
-                if destinations.len() == 1 || weighted["weight"].as_u64() > Some(0) {
-                    let reference = &weighted["destination"];
+            for (index, weighted) in rule.route.iter().enumerate() {
+                let destination = &weighted.destination;
+                if rule.route.len() == 1 || weighted.weight > 0 {
+                    let port = destination.port.as_ref();
                     backends.push(Backend {
                         path: format!("spec.http[{rule_index}].route[{index}].destination"),
-                        reference,
-                        service: self.id_of_host(text(&reference["host"]), meta::namespace(route)),
+                        service: self.id_of_host(&destination.host, route.namespace()),
+                        port: port.map(|port| BackendPort::Number(port.number.into())),
+                        destination: Some(destination),
+                        has_namespace: false,
                     });
                 }
             }
-
-            let path = plain_path(&rule["match"], "uri", |uri| {
-                uri["prefix"].as_str().or(uri["exact"].as_str())
-            });
             rules.push(RouteRule {
-                route,
-                host: text(&route["spec"]["hosts"][0]),
-                path,
+                route: Route::Istio(route),
+                host: route.spec.hosts.first().map_or("", String::as_str),
+                path: plain_path(&rule.r#match, virtual_service_path),
                 backends,
             });
         }
+        rules
     }
 
     /// Returns true if a route applies to the mesh's requests to the Service with this ID.
-    pub(crate) fn routes_mesh_traffic(&self, route: &Value, service: &str) -> bool {
-        let spec = &route["spec"];
+    pub(crate) fn routes_mesh_traffic(&self, route: Route, service: &str) -> bool {
         let is_service =
-            |host: &Value| self.id_of_host(text(host), meta::namespace(route)) == service;
-        let gateways = items(&spec["gateways"]);
-        let is_in_mesh = gateways.is_empty() || gateways.iter().any(|gateway| gateway == "mesh");
-        is_in_mesh && items(&spec["hosts"]).iter().any(is_service)
-            || items(&spec["parentRefs"])
+            |host: &String| self.id_of_host(host, meta::namespace(route.object())) == service;
+        match route {
+            Route::Ingress(_) => false,
+            Route::Http(route) => route
+                .spec
+                .parent_refs
                 .iter()
-                .any(|parent| parent["kind"] == "Service" && is_service(&parent["name"]))
+                .any(|parent| parent.kind == "Service" && is_service(&parent.name)),
+            Route::Istio(route) => {
+                let gateways = &route.spec.gateways;
+                let is_in_mesh = gateways.is_empty() || gateways.iter().any(|name| name == "mesh");
+                is_in_mesh && route.spec.hosts.iter().any(is_service)
+            }
+        }
+    }
+
+    /// Returns the VirtualServices that apply to the mesh's requests to the Service with this ID.
+    pub(crate) fn virtual_services_of(
+        &self,
+        service: &str,
+    ) -> impl Iterator<Item = VirtualService<'_>> {
+        self.all()
+            .filter(|route| self.routes_mesh_traffic(Route::Istio(*route), service))
     }
 
     /// Returns the listeners of the gateways in the manifests that a route names.
-    pub(crate) fn listeners_of(&self, route: &Value) -> Vec<Listener<'_>> {
-        if meta::kind(route) == "Ingress" {
-            return vec![Listener {
-                port: HTTP_PORT,
-                host: "",
-            }];
+    pub(crate) fn listeners_of(&self, route: Route) -> Vec<Listener<'_>> {
+        match route {
+            Route::Ingress(_) => vec![Listener::new(HTTP_PORT.into(), "")],
+            Route::Http(route) => self.gateway_listeners(route),
+            Route::Istio(route) => self.istio_listeners(route),
         }
+    }
 
-        let mut listeners = Vec::new();
-        for name in items(&route["spec"]["gateways"]).iter().map(text) {
+    fn istio_listeners(&self, route: VirtualService) -> Vec<Listener<'_>> {
+        let gateways = route.spec.gateways.iter().filter_map(|name| {
             let id = match name.split_once('/') {
                 Some((namespace, name)) => self.id_in(namespace, name),
-                None => self.id_of_host(name, meta::namespace(route)),
+                None => self.id_of_host(name, route.namespace()),
             };
-            let gateway = self.object(ISTIO_GATEWAY, &id).unwrap_or(&Value::Null);
-            for server in items(&gateway["spec"]["servers"]) {
-                let port = (&server["port"]["number"])
-                    .as_u64()
-                    .and_then(|port| port.try_into().ok())
-                    .unwrap_or(HTTP_PORT);
-                let hosts = items(&server["hosts"])
-                    .iter()
-                    .filter_map(|host| text(host).rsplit('/').next());
-                listeners.extend(hosts.map(|host| Listener { port, host }));
-            }
-        }
+            self.get::<istio::GatewaySpec>(&id)
+        });
 
-        for parent in items(&route["spec"]["parentRefs"])
-            .iter()
-            .filter(|parent| parent["kind"] != "Service")
-        {
-            let namespace = parent["namespace"]
-                .as_str()
-                .unwrap_or(meta::namespace(route));
-            let gateway = self.object("Gateway", &self.id_in(namespace, text(&parent["name"])));
-            let mut specs: Vec<&Value> =
-                items(&gateway.unwrap_or(&Value::Null)["spec"]["listeners"])
-                    .iter()
-                    .collect();
-            specs.sort_by_key(|spec| {
-                spec["name"] != parent["sectionName"] && spec["port"] != parent["port"]
-            });
-            listeners.extend(specs.into_iter().map(|spec| {
-                Listener {
-                    port: (&spec["port"])
-                        .as_u64()
-                        .and_then(|port| port.try_into().ok())
-                        .unwrap_or(HTTP_PORT),
-                    host: text(&spec["hostname"]),
-                }
-            }));
+        let mut listeners = Vec::new();
+        for server in gateways.flat_map(|gateway| &gateway.spec.servers) {
+            let port = server.port.as_ref().map_or(0, |port| port.number);
+            let hosts = server
+                .hosts
+                .iter()
+                .filter_map(|host| host.rsplit('/').next());
+            listeners.extend(hosts.map(|host| Listener::new(port, host)));
+        }
+        listeners
+    }
+
+    fn gateway_listeners(&self, route: HttpRoute) -> Vec<Listener<'_>> {
+        let mut listeners = Vec::new();
+        for parent in &route.spec.parent_refs {
+            let id = self.id_in(parent.namespace_or(route.namespace()), &parent.name);
+            if parent.kind != "Service"
+                && let Some(gateway) = self.get::<gateway_api::GatewaySpec>(&id)
+            {
+                let mut specs = Vec::from_iter(&gateway.spec.listeners);
+                specs.sort_by_key(|spec| {
+                    spec.name != parent.section_name && Some(spec.port) != parent.port
+                });
+                listeners.extend(
+                    specs
+                        .iter()
+                        .map(|spec| Listener::new(spec.port, &spec.hostname)),
+                );
+            }
         }
         listeners
     }
@@ -248,7 +303,7 @@ impl Manifests {
             let references: Vec<String> = rule
                 .backends
                 .iter()
-                .map(|backend| backend.reference.to_string())
+                .map(|backend| json::field(rule.route.object(), &backend.path).to_string())
                 .collect();
             if seen.insert((entry.route_kind.clone(), entry.route.clone(), references)) {
                 let url = format!("{URL_SCHEME}{}{}", entry.authority(), entry.path);
@@ -282,8 +337,8 @@ impl Manifests {
             _ => rule.host,
         };
         Some(EntryPoint {
-            route_kind: meta::kind(rule.route).into(),
-            route: self.id(rule.route),
+            route_kind: meta::kind(rule.route.object()).into(),
+            route: self.id(rule.route.object()),
             port: listener.port,
             host: match host {
                 "" | "*" => ANY_HOST.into(),
@@ -339,21 +394,38 @@ fn split_url(url: &str) -> Option<(&str, &str)> {
     Some(rest.split_once('/').unwrap_or((rest, "")))
 }
 
-/// Returns the path of the first of a rule's `matches` that has no other condition. `read` gets its field `path_field`.
-fn plain_path<'a>(
-    matches: &'a Value,
-    path_field: &str,
-    read: fn(&Value) -> Option<&str>,
-) -> Option<&'a str> {
-    if items(matches).is_empty() {
+/// Returns the path of the first of a rule's `matches` for which `path_of` has one.
+fn plain_path<M>(matches: &[M], path_of: fn(&M) -> Option<&str>) -> Option<&str> {
+    if matches.is_empty() {
         return Some("/");
     }
-    items(matches)
+    matches
         .iter()
-        .filter(|conditions| {
-            entries(conditions)
-                .all(|(key, _)| [path_field, "name", "ignoreUriCase"].contains(&key.as_str()))
-        })
-        .filter_map(|conditions| read(&conditions[path_field]))
+        .filter_map(path_of)
         .find(|path| target::is_url_encoded(path))
+}
+
+/// Returns the literal path of a match that has no other condition.
+fn http_route_path(conditions: &gateway_api::Match) -> Option<&str> {
+    let path = conditions.path.as_ref()?;
+    let is_plain = conditions.method.is_none()
+        && conditions.headers.is_empty()
+        && conditions.query_params.is_empty();
+    (is_plain && path.r#type != "RegularExpression").then_some(&path.value)
+}
+
+/// Returns the literal path of a match that has no other condition.
+fn virtual_service_path(conditions: &HttpMatchRequest) -> Option<&str> {
+    let others = HttpMatchRequest {
+        uri: None,
+        name: String::new(),
+        ignore_uri_case: false,
+        ..conditions.clone()
+    };
+    match conditions.uri.as_ref()? {
+        StringMatch::Prefix(path) | StringMatch::Exact(path) => {
+            (others == HttpMatchRequest::default()).then_some(path)
+        }
+        StringMatch::Regex(_) | StringMatch::Present => None,
+    }
 }

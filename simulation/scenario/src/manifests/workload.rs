@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use trireme_model::meta;
 use trireme_model::selector::LabelSelector;
 
-use super::Service;
 use super::container::{Container, port_number, sleep_time};
+use super::{Service, unsigned};
 use crate::Millis;
 
 pub(super) const WORKLOAD_KINDS: [&str; 3] = ["Deployment", "StatefulSet", "DaemonSet"];
@@ -103,11 +103,6 @@ pub(super) fn pod_field(object: &Value, name: &str) -> String {
 /// Parses a label selector. One that is absent or invalid matches nothing.
 pub(crate) fn parse_selector(selector: Option<&meta_v1::LabelSelector>) -> LabelSelector {
     LabelSelector::from_json(&json!(selector)).unwrap_or_else(|_| LabelSelector::nothing())
-}
-
-/// Treats a negative number, which the API server rejects, as absent.
-pub(crate) fn unsigned(number: Option<impl TryInto<u64>>) -> Option<u64> {
-    number?.try_into().ok()
 }
 
 fn seconds(value: Option<impl TryInto<u64>>, default: u64) -> Millis {

@@ -9,7 +9,7 @@ use trireme_model::quantity::Quantity;
 use super::{Checker, list};
 use crate::config::{self, Reference};
 use crate::json::entries;
-use crate::manifests::{Claim, Container};
+use crate::manifests::{Claim, Container, is_empty};
 use crate::nodes::HOSTNAME_LABEL;
 use crate::{Application, FaultType, ProbeHandling, Rule, Workload};
 
@@ -336,8 +336,7 @@ impl Checker<'_> {
 
     fn check_placement(&mut self, workload: &Workload) {
         let replicas = workload.replicas();
-        let constraints = workload.pod_spec().topology_spread_constraints.as_ref();
-        let has_rule = constraints.is_some_and(|constraints| !constraints.is_empty())
+        let has_rule = !is_empty(&workload.pod_spec().topology_spread_constraints)
             || workload.pod_anti_affinity().is_some();
         let is_drained = self
             .scenario

@@ -3,11 +3,15 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
+use trireme_model::istio::{AuthorizationPolicySpec, PeerAuthenticationSpec};
 use trireme_model::meta;
 
 use super::Checker;
-use crate::json::{entries, items, text};
-use crate::manifests::{Autoscaler, Budget, Controller, Service};
+
+use crate::manifests::{
+    Autoscaler, Budget, Controller, Decoded, Direction, MeshPolicy, NetworkPolicy, Service,
+    is_empty,
+};
 use crate::{Millis, Rule, Workload};
 
 impl<'a> Checker<'a> {
@@ -18,29 +22,24 @@ impl<'a> Checker<'a> {
         for autoscaler in self.manifests.all() {
             self.check_autoscaler(autoscaler);
         }
-        for policy in self.manifests.of_kind("NetworkPolicy") {
+        for policy in self.manifests.all() {
             self.list_unknown_peers(policy);
-            let selected = self
-                .manifests
-                .pod_owners()
-                .filter(|owner| {
-                    owner.namespace() == meta::namespace(policy)
-                        && owner.matches_json(&policy["spec"]["podSelector"])
-                })
-                .collect::<Vec<_>>();
-            self.check_selector(policy, "podSelector", &selected);
-        }
-        for kind in ["AuthorizationPolicy", "PeerAuthentication"] {
-            for policy in self.manifests.of_kind(kind) {
-                let mut selected: Vec<Workload> = self
-                    .manifests
-                    .pod_owners()
-                    .filter(|owner| owner.has_mesh_policy(policy))
-                    .collect();
-                self.check_selector(policy, "selector", &selected);
-                selected.retain(|owner| !owner.is_batch());
-                self.check_policy_ports(policy, &selected);
+            let selector = policy.spec.pod_selector.as_ref();
+            let selects_all = selector == Some(&LabelSelector::default());
+            if !selects_all && self.selected_by(policy.namespace(), selector).is_empty() {
+                self.list_unmatched_selector(policy.object, "spec.podSelector");
             }
+        }
+        for policy in self.manifests.all::<AuthorizationPolicySpec>() {
+            let has_target =
+                policy.spec.target_ref.is_some() || !policy.spec.target_refs.is_empty();
+            self.check_mesh_policy(policy, authorized_ports(policy.spec), has_target);
+        }
+        for policy in self.manifests.all::<PeerAuthenticationSpec>() {
+            let numbers = policy.spec.port_level_mtls.keys();
+            let ports = numbers
+                .filter_map(|port| Some(("spec.portLevelMtls".into(), (*port).try_into().ok()?)));
+            self.check_mesh_policy(policy, ports.collect(), false);
         }
 
         for webhook in self.manifests.webhooks() {
@@ -110,23 +109,37 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn check_selector(&mut self, policy: &Value, field: &str, selected: &[Workload]) {
-        let selector = &policy["spec"][field];
-        if entries(selector).next().is_some() && selected.is_empty() {
-            self.findings.assumption(
-                policy,
-                &format!("spec.{field}"),
-                "The selector matches no workload of the input, so the policy has no effect here.",
-                "Correct it, or add the workload to the input.",
-            );
-        }
+    fn list_unmatched_selector(&mut self, policy: &Value, field: &str) {
+        self.findings.assumption(
+            policy,
+            field,
+            "The selector matches no workload of the input, so the policy has no effect here.",
+            "Correct it, or add the workload to the input.",
+        );
     }
 
-    /// Istio's policies see the port of a pod, and not that of its Service.
-    fn check_policy_ports(&mut self, policy: &Value, workloads: &[Workload]) {
+    /// Checks the selector of an Istio policy, and its ports, each of which comes with the path of its field.
+    fn check_mesh_policy(
+        &mut self,
+        policy: Decoded<impl MeshPolicy>,
+        ports: Vec<(String, u16)>,
+        has_target: bool,
+    ) {
         let manifests = self.manifests;
-        let spec = &policy["spec"];
-        for (field, number) in policy_ports(spec) {
+        let mut workloads: Vec<Workload> = manifests
+            .pod_owners()
+            .filter(|owner| owner.has_mesh_policy(policy))
+            .collect();
+        let selector = policy.spec.selector();
+        if workloads.is_empty()
+            && selector.is_some_and(|selector| !selector.match_labels.is_empty())
+        {
+            self.list_unmatched_selector(policy.object, "spec.selector");
+        }
+        workloads.retain(|owner| !owner.is_batch());
+
+        // Istio's policies see the port of a pod, and not that of its Service.
+        for (field, number) in ports {
             let is_pod_port = |workload: &Workload| {
                 let ports = self.scenario.application(&workload.id).ports;
                 ports.is_empty() || ports.contains(&number)
@@ -147,12 +160,12 @@ impl<'a> Checker<'a> {
                 self.findings
                     .mistake(
                         Rule::MeshPolicy,
-                        policy,
+                        policy.object,
                         &field,
                         &explanation,
                         "Use the Service's targetPort.",
                     )
-                    .unless(!spec["targetRefs"].is_null() || !spec["targetRef"].is_null())
+                    .unless(has_target)
                     .explains(&id);
             }
         }
@@ -229,33 +242,22 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn list_unknown_peers(&mut self, policy: &Value) {
-        let spec = &policy["spec"];
-        let has_type = |name: &str| {
-            items(&spec["policyTypes"])
-                .iter()
-                .any(|policy_type| policy_type == name)
-        };
-        let allows_all = |direction: &str, peers: &str| {
-            items(&spec[direction])
-                .iter()
-                .any(|rule| items(&rule[peers]).is_empty() && items(&rule["ports"]).is_empty())
-        };
-
-        if items(&spec["ingress"])
-            .iter()
-            .any(|rule| !items(&rule["from"]).is_empty())
-        {
+    fn list_unknown_peers(&mut self, policy: NetworkPolicy) {
+        let mut ingress = policy.spec.ingress.iter().flatten();
+        if ingress.any(|rule| !is_empty(&rule.from)) {
             self.findings.assumption(
-                policy,
+                policy.object,
                 "spec.ingress[*].from",
                 "The load and the gateway are assumed to be among the allowed peers.",
                 "Add the clients to the input, and set their dependencies in the scenario.",
             );
         }
-        if has_type("Egress") && !allows_all("egress", "to") {
+
+        let mut egress = policy.spec.egress.iter().flatten();
+        let allows_all = egress.any(|rule| is_empty(&rule.to) && is_empty(&rule.ports));
+        if policy.isolates(Direction::Egress) && !allows_all {
             self.findings.assumption(
-                policy,
+                policy.object,
                 "spec.policyTypes",
                 "Egress is checked only for DNS and for the known calls and dependencies.",
                 "Set the dependencies of the selected workloads in the scenario.",
@@ -264,21 +266,14 @@ impl<'a> Checker<'a> {
     }
 }
 
-/// Returns the field and the number of each port in the spec of an AuthorizationPolicy or a PeerAuthentication.
-fn policy_ports(spec: &Value) -> Vec<(String, u16)> {
+/// Returns the field and the number of each port in an AuthorizationPolicy.
+fn authorized_ports(spec: &AuthorizationPolicySpec) -> Vec<(String, u16)> {
     let mut ports = Vec::new();
-    let mut add =
-        |field: String, port: &str| ports.extend(port.parse().map(|number| (field, number)));
-    for (port, _) in entries(&spec["portLevelMtls"]) {
-        add("spec.portLevelMtls".into(), port);
-    }
-    for (rule_index, rule) in items(&spec["rules"]).iter().enumerate() {
-        for (index, to) in items(&rule["to"]).iter().enumerate() {
-            for port in items(&to["operation"]["ports"]) {
-                add(
-                    format!("spec.rules[{rule_index}].to[{index}].operation.ports"),
-                    text(port),
-                );
+    for (rule_index, rule) in spec.rules.iter().enumerate() {
+        for (index, to) in rule.to.iter().enumerate() {
+            let field = format!("spec.rules[{rule_index}].to[{index}].operation.ports");
+            for port in to.operation.iter().flat_map(|operation| &operation.ports) {
+                ports.extend(port.parse().map(|number| (field.clone(), number)));
             }
         }
     }

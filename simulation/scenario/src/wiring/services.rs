@@ -125,22 +125,16 @@ impl Checker<'_> {
     /// Returns true if a port of a Service is in use. Charts often list optional ports after the main one.
     fn is_required_port(&self, service: Service, index: usize, workload: &Workload) -> bool {
         let port = &service.ports()[index];
-        let has_name = |name: Option<&str>| name.is_some() && name == port.name.as_deref();
         let is_routed = self
             .routed_ports
             .get(&self.manifests.id(service.object))
             .into_iter()
             .flatten()
-            .copied()
-            .any(|routed| {
-                has_name(routed["name"].as_str())
-                    || *routed == port.port
-                    || routed["number"] == port.port
-            });
+            .any(|routed| routed.matches(port));
         let is_declared = workload
             .containers()
             .flat_map(|container| container.declared_ports())
-            .any(|declared| has_name(declared.name.as_deref()));
+            .any(|declared| port.name.is_some() && declared.name == port.name);
         is_routed || !service.is_headless() && (index == 0 || is_declared)
     }
 
