@@ -20,7 +20,7 @@ use crate::finding::Findings;
 use crate::timeline::total_requests;
 use crate::{
     Check, Expectation, Finding, Manifests, Rule, Run, Scenario, Second, Severity, Status,
-    SymptomKind, Verdict,
+    SymptomKind, Verdict, Workload,
 };
 use evidence::Evidence;
 
@@ -178,13 +178,9 @@ fn explain_service(evidence: &Evidence, service: &str, findings: &mut Findings) 
     for service in &suspects.services {
         services::diagnose(evidence, service, findings);
     }
-    let workloads: Vec<_> = suspects
-        .workloads
-        .iter()
-        .filter_map(|id| evidence.manifests.workload(id))
-        .collect();
+    let workloads = suspects.workloads(evidence.manifests);
     for workload in &workloads {
-        let required = evidence.scenario.application(&workload.id).quorum.max(1);
+        let required = evidence.application(workload).quorum.max(1);
         workloads::explain_availability(evidence, workload, required, findings);
         workloads::explain_slow_failover(evidence, workload, findings);
         maintenance::explain_lost_requests(evidence, service, workload, findings);
@@ -233,6 +229,13 @@ struct Suspects {
 }
 
 impl Suspects {
+    fn workloads<'a>(&self, manifests: &'a Manifests) -> Vec<Workload<'a>> {
+        self.workloads
+            .iter()
+            .filter_map(|id| manifests.workload(id))
+            .collect()
+    }
+
     fn find(evidence: &Evidence, destination: &str) -> Suspects {
         let manifests = evidence.manifests;
         let rules = manifests.rules();
@@ -259,13 +262,7 @@ impl Suspects {
             );
 
             for workload in manifests.workloads_behind(&service) {
-                let calls = evidence.scenario.application(&workload.id).calls;
-                pending.extend(
-                    calls
-                        .iter()
-                        .filter_map(|call| manifests.target(call).ok())
-                        .map(|target| target.service),
-                );
+                pending.extend(evidence.called_services(&workload));
                 suspects.workloads.insert(workload.id);
             }
         }

@@ -24,27 +24,12 @@ pub struct LoadOptions {
 impl Suppression {
     /// Parses a baseline file. `name` identifies the file in errors.
     pub fn parse_baseline(name: &str, bytes: &[u8]) -> Result<Vec<Suppression>, InputError> {
-        let text = decode(name, bytes)?;
-        let file = ScenarioFile {
-            name,
-            bytes,
-            text: &text,
-        };
+        let file = ScenarioFile::decode(name, bytes)?;
         let mut entries: Vec<Suppression> = file.parse()?;
         for entry in &mut entries {
             entry.is_generated = true;
         }
         Ok(entries)
-    }
-}
-
-fn decode(name: &str, bytes: &[u8]) -> Result<String, InputError> {
-    match schema::decode_text(bytes) {
-        Ok(text) => Ok(text.into()),
-        Err(error) => Err(InputError::new(
-            format!("{name}:{FIRST_LINE}"),
-            Problem::Malformed(error.message),
-        )),
     }
 }
 
@@ -84,12 +69,7 @@ impl Scenario {
         manifests: &mut Manifests,
         options: LoadOptions,
     ) -> Result<Scenario, InputError> {
-        let text = decode(name, bytes)?;
-        let file = ScenarioFile {
-            name,
-            bytes,
-            text: &text,
-        };
+        let file = ScenarioFile::decode(name, bytes)?;
         let mut scenario: Scenario = file.parse()?;
         let written = file.parse_json()?;
 
@@ -165,12 +145,23 @@ struct ScenarioFile<'a> {
     name: &'a str,
     bytes: &'a [u8],
     /// The bytes after decoding from UTF-8 or UTF-16.
-    text: &'a str,
+    text: String,
 }
 
-impl ScenarioFile<'_> {
+impl<'a> ScenarioFile<'a> {
+    fn decode(name: &'a str, bytes: &'a [u8]) -> Result<Self, InputError> {
+        let text = schema::decode_text(bytes).map_err(|error| {
+            InputError::new(
+                format!("{name}:{FIRST_LINE}"),
+                Problem::Malformed(error.message),
+            )
+        })?;
+        let text = text.into();
+        Ok(ScenarioFile { name, bytes, text })
+    }
+
     fn parse<T: serde::de::DeserializeOwned>(&self) -> Result<T, InputError> {
-        trireme_yaml::from_str(self.text).map_err(|error| {
+        trireme_yaml::from_str(&self.text).map_err(|error| {
             let line = error
                 .location()
                 .map_or(FIRST_LINE, |location| location.line());
@@ -187,7 +178,7 @@ impl ScenarioFile<'_> {
         if let Some(warning) = duplicates.into_iter().next() {
             // The warning reads `duplicate field "PATH"`.
             let path = warning.split('"').nth(1).unwrap_or_default();
-            let line = line_of(self.text, path);
+            let line = line_of(&self.text, path);
             return Err(self.error(line, Problem::Malformed(warning)));
         }
         if !written.is_object() {
@@ -197,7 +188,7 @@ impl ScenarioFile<'_> {
     }
 
     fn field_error(&self, error: FieldError) -> InputError {
-        let line = line_of(self.text, &error.path);
+        let line = line_of(&self.text, &error.path);
         self.error(line, Problem::InvalidField(error))
     }
 

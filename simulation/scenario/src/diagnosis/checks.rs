@@ -257,25 +257,18 @@ fn check_zero_downtime(evidence: &Evidence, findings: &mut Findings) {
 
 /// Returns false for a Service whose clients expect to lose a connection in a drain or a rollout.
 fn must_stay_up(evidence: &Evidence, service: &str, suspects: &Suspects) -> bool {
-    let mut workloads = suspects
-        .workloads
-        .iter()
-        .filter_map(|id| evidence.manifests.workload(id));
-    let is_maintenance = evidence
-        .faults
-        .iter()
-        .all(|fault| fault.fault_type.is_maintenance());
     let has_lost_quorum = |id: &String| evidence.has_symptom(id, &SymptomKind::NoQuorum);
-    if is_maintenance && suspects.workloads.iter().any(has_lost_quorum) {
+    if evidence.has_only_maintenance() && suspects.workloads.iter().any(has_lost_quorum) {
         return true;
     }
 
+    let workloads = suspects.workloads(evidence.manifests);
     let is_exempt = |service: Service| {
         let port_name = service.ports().first().and_then(|port| port.name.as_ref());
         service.is_headless() || port_name.is_some_and(|name| name.contains("metrics"))
     };
     !evidence.manifests.get(service).is_some_and(is_exempt)
-        && !workloads.any(|workload| {
-            may_drop_connections(&workload, &evidence.scenario.application(&workload.id))
-        })
+        && !workloads
+            .iter()
+            .any(|workload| may_drop_connections(workload, &evidence.application(workload)))
 }

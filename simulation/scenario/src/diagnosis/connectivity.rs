@@ -20,11 +20,6 @@ const STATUS_NOT_FOUND: u16 = 404;
 /// Applies all rules to the suspects of one failing destination.
 pub(super) fn explain(evidence: &Evidence, suspects: &Suspects, findings: &mut Findings) {
     let manifests = evidence.manifests;
-    let workloads: Vec<Workload> = suspects
-        .workloads
-        .iter()
-        .filter_map(|id| manifests.workload(id))
-        .collect();
     let has_status = |status| {
         let all_requests = evidence
             .timeline
@@ -44,16 +39,10 @@ pub(super) fn explain(evidence: &Evidence, suspects: &Suspects, findings: &mut F
             explain_denial(evidence, service, "the load or one of its calls", findings);
         }
     }
-    for workload in &workloads {
+    for workload in &suspects.workloads(manifests) {
         explain_network_policies(evidence, workload, findings);
-        for target in evidence
-            .scenario
-            .application(&workload.id)
-            .calls
-            .iter()
-            .filter_map(|call| manifests.target(call).ok())
-        {
-            explain_plaintext_client(evidence, workload, &target.service, findings);
+        for service in evidence.called_services(workload) {
+            explain_plaintext_client(evidence, workload, &service, findings);
         }
     }
 

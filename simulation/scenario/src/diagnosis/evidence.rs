@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use crate::manifests::Container;
 use crate::{
-    Impact, Manifests, Millis, PlannedFault, Run, Scenario, Second, Symptom, SymptomKind, Timeline,
-    Workload, mesh,
+    Application, FaultType, Impact, Manifests, Millis, PlannedFault, Run, Scenario, Second,
+    Symptom, SymptomKind, Timeline, Workload, mesh,
 };
 
 pub(super) struct Evidence<'a> {
@@ -77,8 +77,19 @@ impl<'a> Evidence<'a> {
             || self.has_symptom(workload, &SymptomKind::Throttled)
     }
 
+    pub(super) fn application(&self, workload: &Workload) -> Application {
+        self.scenario.application(&workload.id)
+    }
+
+    /// Returns the IDs of the Services that a workload calls for each request.
+    pub(super) fn called_services(&self, workload: &Workload) -> Vec<String> {
+        let calls = self.application(workload).calls;
+        let targets = calls.iter().flat_map(|call| self.manifests.target(call));
+        targets.map(|target| target.service).collect()
+    }
+
     pub(super) fn main_container<'w>(&self, workload: &Workload<'w>) -> Container<'w> {
-        workload.container(&self.scenario.application(&workload.id).container)
+        workload.container(&self.application(workload).container)
     }
 
     /// Returns the Service with this ID, or the route of the entry point with this URL.
@@ -88,6 +99,31 @@ impl<'a> Evidence<'a> {
             None => self.manifests.object("Service", id),
         };
         object.unwrap_or(&Value::Null)
+    }
+
+    /// Returns true if the run has a fault of this type in a workload.
+    pub(super) fn has_fault(&self, fault_type: FaultType, workload: &Workload) -> bool {
+        self.faults
+            .iter()
+            .any(|fault| fault.fault_type == fault_type && fault.target == workload.id)
+    }
+
+    /// Returns true if the run has no faults other than drains and rollouts.
+    pub(super) fn has_only_maintenance(&self) -> bool {
+        self.faults
+            .iter()
+            .all(|fault| fault.fault_type.is_maintenance())
+    }
+
+    /// Returns the drains and rollouts that hit ready pods of a workload, in time order.
+    pub(super) fn maintenance_of(
+        &self,
+        workload: &Workload,
+    ) -> impl Iterator<Item = &'a PlannedFault> + use<'a> {
+        self.disruptions(&workload.id)
+            .into_iter()
+            .map(|disruption| disruption.fault)
+            .filter(|fault| fault.fault_type.is_maintenance())
     }
 
     /// Returns a phrase that names the run's only fault, with a leading space. It is empty if there are several.

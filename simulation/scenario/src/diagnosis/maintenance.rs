@@ -152,7 +152,7 @@ pub(super) fn explain_shortage(
     let can_surge = is_rollout
         && !workload.is_stateful_set()
         && !has_exclusive_volume
-        && !evidence.scenario.application(&workload.id).single_writer;
+        && !evidence.application(workload).single_writer;
 
     if workload.replicas() <= required && !can_surge {
         workloads::suggest_replicas(evidence, workload, &explanation, required + 1, findings);
@@ -182,21 +182,25 @@ pub(super) fn explain_shortage(
             1 => finding.with_severity(Severity::Warning),
             _ => finding,
         });
-    } else if let Some(&budget) = evidence.manifests.budgets_of(workload).first() {
-        findings.add(
-            Rule::DisruptionBudget,
-            budget.object,
-            budget_field(budget),
-            &explanation,
-            "Use maxUnavailable: 1.",
-        );
     } else {
+        let (object, field, suggestion) = match evidence.manifests.budgets_of(workload).first() {
+            Some(&budget) => (
+                budget.object,
+                budget_field(budget),
+                "Use maxUnavailable: 1.",
+            ),
+            None => (
+                object,
+                "PodDisruptionBudget",
+                "Add a PodDisruptionBudget with maxUnavailable: 1 that selects these pods.",
+            ),
+        };
         findings.add(
             Rule::DisruptionBudget,
             object,
-            "PodDisruptionBudget",
+            field,
             &explanation,
-            "Add a PodDisruptionBudget with maxUnavailable: 1 that selects these pods.",
+            suggestion,
         );
     }
 }
@@ -208,14 +212,9 @@ pub(super) fn explain_lost_requests(
     workload: &Workload,
     findings: &mut Findings,
 ) {
-    let application = evidence.scenario.application(&workload.id);
-    let mut faults = evidence
-        .disruptions(&workload.id)
-        .into_iter()
-        .map(|disruption| disruption.fault);
-    let Some(fault) = faults.find(|fault| {
-        fault.fault_type.is_maintenance() && has_failures(evidence.seconds_of(fault), service)
-    }) else {
+    let application = evidence.application(workload);
+    let mut faults = evidence.maintenance_of(workload);
+    let Some(fault) = faults.find(|fault| has_failures(evidence.seconds_of(fault), service)) else {
         return;
     };
     if application.single_writer {
@@ -236,9 +235,7 @@ pub(super) fn explain_lost_requests(
         }
     }
 
-    let mut causes = Findings::default();
-    explain_early_requests(evidence, workload, fault, &mut causes);
-    findings.extend(workloads::grade_quorum(evidence, workload, fault, causes));
+    explain_early_requests(evidence, workload, fault, findings);
 
     let main = evidence.main_container(workload);
     let propagation = evidence.scenario.profile.endpoint_propagation();
@@ -273,22 +270,11 @@ pub(super) fn explain_lost_quorum(
     workload: &Workload,
     findings: &mut Findings,
 ) {
-    let quorum = evidence.scenario.application(&workload.id).quorum;
-    let faults = evidence
-        .disruptions(&workload.id)
-        .into_iter()
-        .map(|disruption| disruption.fault);
-    for fault in faults.filter(|fault| fault.fault_type.is_maintenance()) {
-        let mut causes = Findings::default();
-        explain_early_requests(evidence, workload, fault, &mut causes);
-        findings.extend(workloads::grade_quorum(evidence, workload, fault, causes));
+    let quorum = evidence.application(workload).quorum;
+    for fault in evidence.maintenance_of(workload) {
+        explain_early_requests(evidence, workload, fault, findings);
     }
-    if findings.is_empty()
-        && evidence
-            .faults
-            .iter()
-            .all(|fault| fault.fault_type.is_maintenance())
-    {
+    if findings.is_empty() && evidence.has_only_maintenance() {
         workloads::explain_availability(evidence, workload, quorum, findings);
     }
 }
@@ -300,7 +286,7 @@ fn explain_early_requests(
     fault: &PlannedFault,
     findings: &mut Findings,
 ) {
-    let application = evidence.scenario.application(&workload.id);
+    let application = evidence.application(workload);
     let main = evidence.main_container(workload);
     let has_probe = main.spec.startup_probe.is_some()
         || workload
@@ -317,7 +303,9 @@ fn explain_early_requests(
             ),
             "Add a readiness probe.",
         );
-        findings.insert(finding.with_severity(severity_of_model(application.known.startup)));
+        let mut causes = Findings::default();
+        causes.insert(finding.with_severity(severity_of_model(application.known.startup)));
+        findings.extend(workloads::grade_quorum(evidence, workload, fault, causes));
     }
 }
 

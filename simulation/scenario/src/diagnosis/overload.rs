@@ -45,7 +45,7 @@ fn explain_probe_restart(
         "startupProbe" => "Raise its failureThreshold.",
         _ => "Add a startupProbe that allows for the slowest start, or raise initialDelaySeconds.",
     };
-    let startup = evidence.scenario.application(&workload.id).startup;
+    let startup = evidence.application(workload).startup;
     let explanation = format!(
         "The probe killed the container before it had started, which takes at least {startup}."
     );
@@ -82,7 +82,7 @@ fn explain_probe_failure(
     cause: &Cause,
     findings: &mut Findings,
 ) {
-    let application = evidence.scenario.application(&workload.id);
+    let application = evidence.application(workload);
     let container = workload.container(&probe.container);
     let field = container.field(&probe.field);
     let effect = match probe.field.as_str() {
@@ -102,10 +102,7 @@ fn explain_probe_failure(
         }
     }
 
-    let is_slowed = evidence
-        .faults
-        .iter()
-        .any(|fault| fault.fault_type == FaultType::Slowdown && fault.target == workload.id);
+    let is_slowed = evidence.has_fault(FaultType::Slowdown, workload);
     let waits_for_calls = !application.calls.is_empty() && !is_slowed;
     let timeout = container.probe_timeout(&probe.field);
     let is_slow_itself = application.latency >= timeout || evidence.is_overloaded(&workload.id);
@@ -132,7 +129,7 @@ fn explain_probe_failure(
 
 fn explain_oom_kill(evidence: &Evidence, workload: &Workload, name: &str, findings: &mut Findings) {
     let container = workload.container(name);
-    let application = evidence.scenario.application(&workload.id);
+    let application = evidence.application(workload);
     let mut usage = format!("It needs {}", application.memory);
     if application.memory_per_request.0 > 0 {
         usage += &format!(
@@ -192,7 +189,7 @@ pub(super) fn explain_application(
 ) {
     explain_capacity(evidence, workload, findings);
 
-    let latency = evidence.scenario.application(&workload.id).latency;
+    let latency = evidence.application(workload).latency;
     if evidence
         .scenario
         .load
@@ -209,7 +206,7 @@ pub(super) fn explain_application(
         );
     }
 
-    let error_rate = evidence.scenario.application(&workload.id).error_rate;
+    let error_rate = evidence.application(workload).error_rate;
     if error_rate.0 > 0.0 {
         findings.add(
             Rule::Overload,
@@ -229,27 +226,28 @@ fn explain_capacity(evidence: &Evidence, workload: &Workload, findings: &mut Fin
         return explain_autoscaler(evidence, workload, findings);
     }
 
-    let application = evidence.scenario.application(&workload.id);
+    let application = evidence.application(workload);
     let explanation = format!(
         "{queued} requests found a pod at its capacity of {} concurrent requests.",
         application.capacity
     );
-    match workloads::can_add_replicas(evidence, workload) {
-        true => findings.add(
-            Rule::Overload,
-            workload.object,
-            "spec.replicas",
-            &explanation,
+    let (field, suggestion) = match workloads::can_add_replicas(evidence, workload) {
+        true => (
+            "spec.replicas".into(),
             "Add replicas, or shorten the calls that the application waits for.",
         ),
-        false => findings.add(
-            Rule::Overload,
-            workload.object,
-            &format!("applications.{}.capacity", workload.id),
-            &explanation,
+        false => (
+            format!("applications.{}.capacity", workload.id),
             "Raise the pod's capacity, or limit its clients.",
         ),
-    }
+    };
+    findings.add(
+        Rule::Overload,
+        workload.object,
+        &field,
+        &explanation,
+        suggestion,
+    );
 }
 
 /// Explains why the autoscaler did not relieve an overloaded workload.
@@ -263,10 +261,7 @@ fn explain_autoscaler(evidence: &Evidence, workload: &Workload, findings: &mut F
     }
 
     let id = &workload.id;
-    let is_rolled_out = evidence
-        .faults
-        .iter()
-        .any(|fault| fault.fault_type == FaultType::Rollout && fault.target == *id);
+    let is_rolled_out = evidence.has_fault(FaultType::Rollout, workload);
     if is_rolled_out && let Some(written) = manifests.written_replicas.get(id) {
         let explanation = format!(
             "Applying the manifest overruled the autoscaler, and scaled the workload to {written}."

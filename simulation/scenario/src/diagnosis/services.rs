@@ -229,9 +229,8 @@ impl<'a> ServiceRules<'a> {
     }
 
     fn suggest_outlier_detection(&self, symptom: &str, findings: &mut Findings) {
-        let is_stateless = |workload: &Workload| {
-            !is_data_store(workload, &self.evidence.scenario.application(&workload.id))
-        };
+        let is_stateless =
+            |workload: &Workload| !is_data_store(workload, &self.evidence.application(workload));
         if let Some(service) = self.manifests().get(self.service) {
             if Service::publishes_unready_pods(&service) {
                 let suggestion = "Set it only on a headless Service for peer discovery.";

@@ -48,7 +48,7 @@ pub(super) fn grade_quorum(
     fault: &PlannedFault,
     causes: Findings,
 ) -> impl Iterator<Item = Finding> {
-    let application = evidence.scenario.application(&workload.id);
+    let application = evidence.application(workload);
     let is_lost = evidence.has_symptom(&workload.id, &SymptomKind::QuorumLost)
         || ready_counts(&evidence.timeline.seconds, &workload.id)
             .any(|ready| ready < application.quorum);
@@ -109,8 +109,7 @@ pub(super) fn explain_slow_failover(
 
 /// Returns true if another replica would share the work. That of a database would have its own data, or corrupt shared data.
 pub(super) fn can_add_replicas(evidence: &Evidence, workload: &Workload) -> bool {
-    !workload.is_daemon_set()
-        && !is_data_store(workload, &evidence.scenario.application(&workload.id))
+    !workload.is_daemon_set() && !is_data_store(workload, &evidence.application(workload))
 }
 
 /// Suggests `count` replicas if that is safe, and otherwise the nearest remedy that is.
@@ -121,63 +120,37 @@ pub(super) fn suggest_replicas(
     count: u64,
     findings: &mut Findings,
 ) {
+    let mut add = |rule, object, field: &str, suggestion: &str| {
+        findings.add(rule, object, field, explanation, suggestion)
+    };
     let object = workload.object;
-    if evidence.scenario.application(&workload.id).quorum > 0 {
-        findings.add(
-            Rule::TooFewReplicas,
-            object,
-            "spec.replicas",
-            explanation,
-            "Run an odd number of members, at least 3, in at least 3 zones.",
-        );
+    let rule = match workload.replicas() {
+        1 => Rule::SingleReplica,
+        _ => Rule::TooFewReplicas,
+    };
+
+    if evidence.application(workload).quorum > 0 {
+        let suggestion = "Run an odd number of members, at least 3, in at least 3 zones.";
+        add(Rule::TooFewReplicas, object, "spec.replicas", suggestion);
     } else if workload.is_daemon_set() {
-        findings.add(
-            Rule::TooFewReplicas,
-            object,
-            &workload.pod_field("nodeSelector"),
-            explanation,
-            "Run the DaemonSet on nodes in several zones.",
-        );
+        let field = workload.pod_field("nodeSelector");
+        let suggestion = "Run the DaemonSet on nodes in several zones.";
+        add(Rule::TooFewReplicas, object, &field, suggestion);
     } else if !can_add_replicas(evidence, workload) {
+        let field = pods::storage_field(workload);
         let suggestion = "Do not scale a single writer. Use the application's own failover, or accept the downtime with a suppression.";
-        findings.add(
-            Rule::SingleReplica,
-            object,
-            &pods::storage_field(workload),
-            explanation,
-            suggestion,
-        );
+        add(Rule::SingleReplica, object, &field, suggestion);
     } else if let Some(autoscaler) = evidence.manifests.autoscaler_of(workload) {
-        let rule = match workload.replicas() {
-            1 => Rule::SingleReplica,
-            _ => Rule::TooFewReplicas,
-        };
-        findings.add(
-            rule,
-            autoscaler.object,
-            "spec.minReplicas",
-            explanation,
-            &format!("Set it to at least {count}."),
-        );
+        let suggestion = format!("Set it to at least {count}.");
+        add(rule, autoscaler.object, "spec.minReplicas", &suggestion);
     } else if workload.replicas() == 1 {
         let suggestion = format!(
             "Run at least {count} replicas if several pods can safely run at once. Otherwise, set singleWriter in the scenario."
         );
-        findings.add(
-            Rule::SingleReplica,
-            object,
-            "spec.replicas",
-            explanation,
-            &suggestion,
-        );
+        add(rule, object, "spec.replicas", &suggestion);
     } else {
-        findings.add(
-            Rule::TooFewReplicas,
-            object,
-            "spec.replicas",
-            explanation,
-            &format!("Run at least {count} replicas."),
-        );
+        let suggestion = format!("Run at least {count} replicas.");
+        add(rule, object, "spec.replicas", &suggestion);
     }
 }
 

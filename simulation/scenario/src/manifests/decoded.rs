@@ -1,6 +1,6 @@
 //! The typed specs of the simulated objects.
 //!
-//! An object is decoded when it is added. Its JSON remains, because findings cite it and the cluster is given it.
+//! An object is decoded when it is added. Its JSON remains, because findings cite it and it is what gets deployed.
 
 use std::any::Any;
 use std::sync::Arc;

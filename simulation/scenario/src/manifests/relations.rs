@@ -237,10 +237,15 @@ impl Manifests {
         })
     }
 
+    /// Returns the ID of the Service that an entry of a webhook configuration calls.
+    pub(crate) fn webhook_service(&self, webhook: &Value) -> String {
+        let reference = &webhook["clientConfig"]["service"];
+        self.id_in(text(&reference["namespace"]), text(&reference["name"]))
+    }
+
     /// Returns the workloads that serve an entry of a webhook configuration. A webhook without any is not simulated.
     pub fn webhook_backends(&self, webhook: &Value) -> Vec<Workload<'_>> {
-        let reference = &webhook["clientConfig"]["service"];
-        let id = self.id_in(text(&reference["namespace"]), text(&reference["name"]));
+        let id = self.webhook_service(webhook);
         match self.get(&id) {
             Some(service) if !Service::is_external_name(&service) => self.workloads_behind(&id),
             _ => Vec::new(),

@@ -5,7 +5,7 @@ use trireme_model::selector::LabelSelector;
 
 use super::Checker;
 use crate::json::{items, text};
-use crate::manifests::Webhook;
+use crate::manifests::{Labels, Webhook};
 use crate::{Rule, TargetError, Workload, namespace_labels};
 
 const DEFAULT_WEBHOOK_PORT: u64 = 443;
@@ -30,11 +30,10 @@ impl Checker<'_> {
     }
 
     fn check_webhook_port(&mut self, webhook: &Webhook) {
-        let reference = &webhook.spec["clientConfig"]["service"];
-        let id = self
-            .manifests
-            .id_in(text(&reference["namespace"]), text(&reference["name"]));
-        let port = reference["port"].as_u64().unwrap_or(DEFAULT_WEBHOOK_PORT);
+        let id = self.manifests.webhook_service(webhook.spec);
+        let port = webhook.spec["clientConfig"]["service"]["port"]
+            .as_u64()
+            .unwrap_or(DEFAULT_WEBHOOK_PORT);
         if let Err(error @ TargetError::UnknownPort { .. }) =
             self.manifests.target(&format!("{id}:{port}"))
         {
@@ -80,13 +79,13 @@ impl Checker<'_> {
             .manifests
             .object("Namespace", workload.namespace())
             .unwrap_or(&unlabelled);
-        let selects_namespace = spec["namespaceSelector"].is_null()
-            || LabelSelector::from_json(&spec["namespaceSelector"])
-                .is_ok_and(|selector| selector.matches(&namespace_labels(namespace)));
-        selects_namespace
-            && (spec["objectSelector"].is_null()
-                || LabelSelector::from_json(&spec["objectSelector"])
-                    .is_ok_and(|selector| selector.matches(workload.labels())))
+        let selects = |field: &str, labels: &Labels| {
+            spec[field].is_null()
+                || LabelSelector::from_json(&spec[field])
+                    .is_ok_and(|selector| selector.matches(labels))
+        };
+        selects("namespaceSelector", &namespace_labels(namespace))
+            && selects("objectSelector", workload.labels())
     }
 }
 
