@@ -32,11 +32,8 @@ pub(crate) enum Plugin {
     Webhook(String),
     /// The pod would exceed the named ResourceQuota.
     ResourceQuota(String),
-    /// The pod violates these constraints of a LimitRange, for these resources.
-    LimitRanger {
-        constraints: Vec<Constraint>,
-        resources: Vec<String>,
-    },
+    /// The pod violates these constraints of a LimitRange, each for one resource.
+    LimitRanger(Vec<(Constraint, String)>),
     Other,
 }
 
@@ -102,11 +99,7 @@ impl Plugin {
             return Plugin::Other;
         }
         violations.sort();
-        let (constraints, resources) = violations.into_iter().unzip();
-        Plugin::LimitRanger {
-            constraints,
-            resources,
-        }
+        Plugin::LimitRanger(violations)
     }
 }
 

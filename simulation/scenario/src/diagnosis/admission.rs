@@ -48,12 +48,9 @@ pub(super) fn explain_rejection(
                 );
             }
         }
-        Plugin::LimitRanger {
-            constraints,
-            resources,
-        } => {
+        Plugin::LimitRanger(violations) => {
             for range in manifests.all_in(workload.namespace()) {
-                if let Some(field) = violated_field(range.spec, constraints, resources) {
+                if let Some(field) = violated_field(range.spec, violations) {
                     let suggestion = "Change either this value or the pod's resources.";
                     return findings.add(
                         Rule::Admission,
@@ -76,14 +73,10 @@ pub(super) fn explain_rejection(
     );
 }
 
-/// Returns the first field of a LimitRange that sets one of the constraints for one of the resources.
-fn violated_field(
-    range: &LimitRangeSpec,
-    constraints: &[Constraint],
-    resources: &[String],
-) -> Option<String> {
+/// Returns the first field of a LimitRange that sets one of the violated constraints.
+fn violated_field(range: &LimitRangeSpec, violations: &[(Constraint, String)]) -> Option<String> {
     for (index, limit) in range.limits.iter().enumerate() {
-        for constraint in constraints {
+        for (constraint, resource) in violations {
             let (field, values) = match constraint {
                 Constraint::Max => ("max", &limit.max),
                 Constraint::Min => ("min", &limit.min),
@@ -92,11 +85,7 @@ fn violated_field(
                 }
                 Constraint::Default => ("default", &limit.default),
             };
-            if let Some((resource, _)) = values
-                .iter()
-                .flatten()
-                .find(|(name, _)| resources.contains(name))
-            {
+            if values.iter().flatten().any(|(name, _)| name == resource) {
                 return Some(format!("spec.limits[{index}].{field}.{resource}"));
             }
         }
