@@ -15,6 +15,7 @@ const SHORT_RUN_STEP: usize = 4;
 struct Story {
     directory: PathBuf,
     needs_scenario: bool,
+    severity: String,
     kind: &'static str,
     /// The end of the field's path.
     field: &'static str,
@@ -27,6 +28,7 @@ fn stories() -> Vec<Story> {
         Story {
             directory: Path::new(CORPUS).join(cells[1].trim_matches('`')),
             needs_scenario: cells[3].contains("scenario"),
+            severity: cells[3].split(' ').next().unwrap().to_lowercase(),
             kind,
             field: field.trim_matches('`'),
         }
@@ -81,6 +83,7 @@ fn each_story_fails_at_its_field_and_passes_after_its_fix() {
         let is_named = findings.as_array().unwrap().iter().any(|finding| {
             finding["object"].as_str().unwrap().split(' ').next() == Some(story.kind)
                 && finding["field"].as_str().unwrap().ends_with(story.field)
+                && finding["severity"] == story.severity
         });
         assert!(is_named, "{}: {findings}", story.directory.display());
         report(command.args(["-f", "fix.yaml"]), 0);

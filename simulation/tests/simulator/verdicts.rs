@@ -315,6 +315,19 @@ fn a_lost_node_stays_away_until_its_pods_are_replaced() {
 }
 
 #[test]
+fn recreate_may_be_a_choice_for_one_replica() {
+    let recreate = single_replica().replace(
+        "  selector: {matchL",
+        "  strategy: {type: Recreate}\n  selector: {matchL",
+    );
+    let without_hook = recreate.replace("lifecycle: {preStop: {sleep: {seconds: 2}}}", "");
+    let scenario = "nodes: [{zone: a, count: 2}]";
+    Workspace::new(&recreate, scenario).simulate("--fail-on error", 1);
+    let report = Workspace::new(&without_hook, scenario).simulate("--fail-on error", 0);
+    assert!(report["findings"].to_string().contains("rollout-outage"));
+}
+
+#[test]
 fn the_lasting_effects_of_a_hang_and_of_an_eviction_are_noticed() {
     let cron_job = "{apiVersion: batch/v1, kind: CronJob, metadata: {name: sync}, spec: {schedule: '* * * * *', concurrencyPolicy: Forbid,
       jobTemplate: {spec: {template: {spec: {restartPolicy: Never, containers: [{name: job, image: job}]}}}}}}";

@@ -6,7 +6,9 @@ use crate::cause::Predicate;
 use crate::finding::Findings;
 use crate::inference::required_by_budget;
 use crate::manifests::Budget;
-use crate::{FaultType, Finding, PlannedFault, Rule, Severity, Symptom, SymptomKind, Workload};
+use crate::{
+    FaultType, Finding, Millis, PlannedFault, Rule, Severity, Symptom, SymptomKind, Workload,
+};
 
 pub(super) fn explain_stuck_rollout(
     evidence: &Evidence,
@@ -157,13 +159,21 @@ pub(super) fn explain_shortage(
     if workload.replicas() <= required && !can_surge {
         workloads::suggest_replicas(evidence, workload, &explanation, required + 1, findings);
     } else if is_rollout && workload.uses_recreate() {
-        findings.add(
+        let finding = Finding::new(
             Rule::RolloutOutage,
             object,
             "spec.strategy.type",
             "Recreate stops all pods before it starts new ones.",
             "Use RollingUpdate, if two versions may run at the same time.",
         );
+        // Several replicas or a delay before SIGTERM show that the outage was not chosen.
+        let has_delay = workload
+            .containers()
+            .any(|container| container.pre_stop_time() > Millis::ZERO);
+        findings.insert(match workload.replicas() > 1 || has_delay {
+            true => finding,
+            false => finding.with_severity(Severity::Warning),
+        });
     } else if is_rollout {
         let suggestion = if can_surge {
             "Set it to 0, with a maxSurge of at least 1."

@@ -69,6 +69,13 @@ impl<'a> Checker<'a> {
     fn check_budget(&mut self, budget: Budget) {
         let selected = self.selected_by(budget.namespace(), budget.spec.selector.as_ref());
         if selected.is_empty() {
+            // Charts also ship budgets for components that are disabled.
+            let has_candidate = self.manifests.workloads().any(|workload| {
+                workload.namespace() == budget.namespace()
+                    && (workload.replicas() > 1
+                        || meta::name(workload.object) == meta::name(budget.object))
+                    && self.manifests.budgets_of(&workload).is_empty()
+            });
             self.findings
                 .mistake(
                     Rule::BudgetSelector,
@@ -77,7 +84,7 @@ impl<'a> Checker<'a> {
                     "The selector matches no workload, so the budget protects no pod.",
                     "Use the workload's own selector.",
                 )
-                .unless(self.has_operator);
+                .unless(self.has_operator || !has_candidate);
         }
 
         for job in selected.iter().filter(|owner| owner.is_batch()) {

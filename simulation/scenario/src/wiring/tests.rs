@@ -212,6 +212,16 @@ fn a_budget_must_not_include_the_pods_of_a_job() {
 }
 
 #[test]
+fn a_budget_without_pods_is_a_mistake_only_if_a_workload_lacks_one() {
+    let budget = |name, app| {
+        let spec = format!("maxUnavailable: 1, selector: {{matchLabels: {{app: {app}}}}}");
+        object("policy/v1", "PodDisruptionBudget", name, &spec)
+    };
+    let manifests = web() + &budget("web", "VALUE") + &budget("webhook", "disabled");
+    assert_mistake(&manifests, "other", "web", "spec.selector");
+}
+
+#[test]
 fn the_proxy_of_a_job_must_exit() {
     let job = job(
         "",
