@@ -38,6 +38,9 @@ pub struct Finding {
     pub evidence: Option<String>,
     /// The command-line flags that repeat the run with that failure.
     pub replay: Option<String>,
+    /// True if only the manifests show the mistake, so that no timeline does.
+    #[serde(skip)]
+    pub(crate) is_static: bool,
 }
 
 /// The endings of the fields that refer to something else. The values of other fields can be confidential.
@@ -111,6 +114,7 @@ impl Finding {
             sizes: Vec::new(),
             evidence: None,
             replay: None,
+            is_static: false,
         }
     }
 
@@ -149,7 +153,12 @@ impl Finding {
     /// Returns a key that is larger for a finding that deserves more attention.
     pub(crate) fn importance(&self) -> impl Ord + use<> {
         let largest = self.largest_size().map(|size| (size.metric, size.value));
-        (self.suppressed.is_none(), self.severity, largest)
+        (
+            self.suppressed.is_none(),
+            self.severity,
+            largest,
+            !self.is_static,
+        )
     }
 
     pub(crate) fn largest_size(&self) -> Option<&Size> {
@@ -319,7 +328,10 @@ impl StaticFindings {
 
     pub(crate) fn mistakes(&self) -> impl Iterator<Item = Finding> {
         let mistakes = self.0.iter().filter(|entry| entry.is_mistake);
-        mistakes.map(|entry| entry.finding.clone())
+        mistakes.map(|entry| Finding {
+            is_static: true,
+            ..entry.finding.clone()
+        })
     }
 
     /// Returns the findings that would explain a failure of this Service or workload.

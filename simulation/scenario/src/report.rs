@@ -256,6 +256,7 @@ impl Report {
         let mut seen = BTreeSet::new();
         self.findings
             .iter()
+            .filter(|finding| !finding.is_static)
             .filter_map(|finding| finding.replay.as_deref())
             .filter(|replay| seen.insert(*replay))
             .take(MAX_TIMELINES)

@@ -246,7 +246,7 @@ fn a_baseline_without_rules_accepts_one_replica_but_not_zero() {
     workspace.simulate("--baseline known.yaml --update-baseline", 0);
     let updated = workspace.read("known.yaml");
     assert!(
-        updated.contains("a demo") && updated.contains("failingSeconds"),
+        updated.contains("a demo") && updated.contains("unreadySeconds"),
         "{updated}"
     );
 }
@@ -281,7 +281,7 @@ fn the_threshold_selects_the_severities_that_fail() {
 #[test]
 fn each_finding_replays_and_has_its_timeline() {
     let unused_budget =
-        "---\n{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: unused},
+        "---\n{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: web},
       spec: {maxUnavailable: 1, selector: {matchLabels: {app: unused}}}}";
     let workspace = Workspace::new(
         &(single_replica() + unused_budget),
@@ -294,7 +294,13 @@ fn each_finding_replays_and_has_its_timeline() {
     assert_eq!(findings.as_array().unwrap().len(), 2);
     for (index, finding) in findings.as_array().unwrap().iter().enumerate() {
         let flags = finding["replay"].as_str().unwrap();
-        assert!(page.contains(&format!("Run with {flags}<")), "{flags}");
+        // The run without faults shows nothing about the budget.
+        let has_timeline = page.contains(&format!("Run with {flags}<"));
+        assert_eq!(
+            has_timeline,
+            finding["rule"] != "budget-selector",
+            "{flags}"
+        );
         let replayed = workspace.simulate(flags.strip_prefix("--seed 0").unwrap(), 1);
         assert_eq!(replayed["findings"][index]["evidence"], finding["evidence"]);
     }

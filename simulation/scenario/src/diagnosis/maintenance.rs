@@ -47,7 +47,12 @@ pub(super) fn explain_stuck_rollout(
             "Make room for one more pod, or set maxUnavailable to 1.",
         );
     }
-    pods::explain_missing_pods(evidence, workload, findings);
+    let mut causes = Findings::default();
+    pods::explain_missing_pods(evidence, workload, &mut causes);
+    findings.extend(causes.map(|cause| Finding {
+        explanation: format!("The rollout never finishes. {}", cause.explanation),
+        ..cause
+    }));
 
     if findings.is_empty() && symptom.cause.is_webhook_rejection() {
         admission::explain_rejection(evidence, workload, symptom, findings);
