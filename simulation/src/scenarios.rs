@@ -40,7 +40,9 @@ pub fn simulate(flags: &Simulate) -> Result<bool> {
     }
 
     let scenario_file = flags.scenario.as_deref();
-    let files = ReportFiles::from_flags(common)?;
+    let inputs = flags.filename.iter().chain(&flags.values);
+    let inputs = Vec::from_iter(inputs.chain(&flags.scenario).chain(&flags.baseline));
+    let files = ReportFiles::from_flags(common, &inputs)?;
     let baseline = baseline::read(flags)?;
 
     let profile = flags.profile.map(|profile| match profile {
@@ -88,7 +90,7 @@ pub fn simulate(flags: &Simulate) -> Result<bool> {
 pub fn run_live(flags: &Run) -> Result<bool> {
     let common = &flags.common;
     let scenario_file = flags.scenario.as_path();
-    let files = ReportFiles::from_flags(common)?;
+    let files = ReportFiles::from_flags(common, &[&flags.scenario])?;
 
     let rest = RestClient::from_flags(common)?;
     let manifests = block_on(snapshot::read(&rest, Scope::OneNamespace))?;

@@ -1,7 +1,7 @@
 //! Prints progress and reports.
 
 use std::io::{ErrorKind, IsTerminal, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use trireme_scenario::{Detail, Report};
@@ -43,19 +43,36 @@ pub struct ReportFiles<'a> {
 }
 
 impl ReportFiles<'_> {
-    /// Returns the files that the flags name, after checking their paths.
-    pub fn from_flags(flags: &Common) -> Result<ReportFiles<'_>> {
+    /// Returns the files that the flags name, after checking that they overwrite neither the `inputs` nor each other.
+    pub fn from_flags<'a>(flags: &'a Common, inputs: &[&PathBuf]) -> Result<ReportFiles<'a>> {
         let files = ReportFiles {
             html: flags.report.as_deref(),
             junit: flags.junit.as_deref(),
             sarif: flags.sarif.as_deref(),
         };
+
+        let resolve = |file: &Path| file.canonicalize().or_else(|_| std::path::absolute(file));
+        let inputs = inputs.iter().copied().chain(&flags.kubeconfig);
+        let mut used: Vec<PathBuf> = inputs.flat_map(|file| resolve(file)).collect();
         for (flag, file) in [
             ("--report", files.html),
             ("--junit", files.junit),
             ("--sarif", files.sarif),
         ] {
-            file.map_or(Ok(()), |file| check_path(flag, file))?;
+            let Some(file) = file else { continue };
+            check_path(flag, file)?;
+
+            // A YAML file can also be an input as part of a directory.
+            let path = resolve(file)?;
+            let is_yaml = path
+                .extension()
+                .is_some_and(|extension| extension == "yaml" || extension == "yml");
+            ensure!(
+                !(used.contains(&path) || is_yaml && path.exists()),
+                "invalid {flag} {}: the report would overwrite an input or another report",
+                file.display()
+            );
+            used.push(path);
         }
         Ok(files)
     }

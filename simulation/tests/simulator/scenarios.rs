@@ -124,6 +124,14 @@ fn input_that_cannot_run_is_an_error_and_not_a_verdict() {
             "-f ../../../../simulation/tests/unknown-scheduler.yaml --seeds 1",
             r#"the scheduler "batch" is not running"#,
         ),
+        (
+            "-f manifests.yaml --junit a.out --sarif ./a.out",
+            "would overwrite",
+        ),
+        (
+            "-f manifests.yaml --baseline b.json --update-baseline --sarif b.json",
+            "would overwrite",
+        ),
         ("-f /dev/zero", "exceeds the limit of 64 MiB"),
         (
             "-f manifests.yaml --report missing/report.html",
