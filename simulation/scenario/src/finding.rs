@@ -1,10 +1,13 @@
 //! Findings: statements about one field of one object.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::Serialize;
 use serde_json::Value;
 use trireme_model::meta;
 
-use crate::{Rule, Severity, Size, Suppression};
+use crate::suppression::without_indices;
+use crate::{Metric, Rule, Severity, Size, Suppression};
 
 /// A field that contributed to a failure or that a verdict makes an assumption about, with a suggested change.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -156,8 +159,8 @@ impl Finding {
         (
             self.suppressed.is_none(),
             self.severity,
-            largest,
             !self.is_static,
+            largest,
         )
     }
 
@@ -328,9 +331,39 @@ impl StaticFindings {
 
     pub(crate) fn mistakes(&self) -> impl Iterator<Item = Finding> {
         let mistakes = self.0.iter().filter(|entry| entry.is_mistake);
-        mistakes.map(|entry| Finding {
-            is_static: true,
-            ..entry.finding.clone()
+        let mistakes = mistakes.map(|entry| &entry.finding);
+
+        // One entry of a baseline matches a reference at every position in a list, so it needs their number.
+        let key = |finding: &Finding| {
+            let reference = finding.reference.clone();
+            (
+                finding.object.clone(),
+                without_indices(&finding.field),
+                reference,
+            )
+        };
+        let mut fields: BTreeMap<_, BTreeSet<&String>> = BTreeMap::new();
+        for finding in mistakes.clone() {
+            fields
+                .entry(key(finding))
+                .or_default()
+                .insert(&finding.field);
+        }
+
+        mistakes.map(move |finding| {
+            let count = fields[&key(finding)].len() as u64;
+            let repeated = finding.reference.clone().filter(|_| count > 1);
+            let size = repeated.map(|subject| Size {
+                subject,
+                fault: None,
+                metric: Metric::Occurrences,
+                value: count,
+            });
+            Finding {
+                is_static: true,
+                sizes: Vec::from_iter(size),
+                ..finding.clone()
+            }
         })
     }
 

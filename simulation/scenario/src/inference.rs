@@ -252,10 +252,8 @@ fn add_health_ports(workload: &Workload, ports: &mut BTreeSet<u16>, findings: &m
 
 /// Returns the largest heap that the container's arguments and environment allow.
 fn heap_size(container: &Container, settings: &[Setting]) -> Option<u64> {
-    let parse = |word: &str| {
-        let (size, default_unit) = HEAP_FLAGS
-            .iter()
-            .find_map(|(flag, unit)| Some((word.strip_prefix(flag)?, *unit)))?;
+    let parse = |word: &str, (flag, default_unit): (&str, u64)| {
+        let size = word.strip_prefix(flag)?;
         let unit = match size.chars().last()?.to_ascii_lowercase() {
             'k' => 1 << 10,
             'm' => 1 << 20,
@@ -267,12 +265,22 @@ fn heap_size(container: &Container, settings: &[Setting]) -> Option<u64> {
             .ok()?
             .checked_mul(unit)
     };
-    let own = settings
+    let mut own: Vec<&Setting> = settings
         .iter()
-        .filter(|setting| setting.field.starts_with(&container.path));
-    own.flat_map(|setting| setting.value.split_whitespace())
-        .filter_map(parse)
-        .max()
+        .filter(|setting| setting.field.starts_with(&container.path))
+        .collect();
+
+    // The last occurrence of a flag counts, and the command line comes after the runtime's own variables.
+    own.sort_by_key(|setting| match setting.name {
+        "JAVA_TOOL_OPTIONS" | "JDK_JAVA_OPTIONS" | "NODE_OPTIONS" => 0,
+        "" => 2,
+        _ => 1,
+    });
+    let words = own
+        .iter()
+        .flat_map(|setting| setting.value.split_whitespace());
+    let last_size = |flag| words.clone().rev().find_map(|word| parse(word, flag));
+    HEAP_FLAGS.into_iter().filter_map(last_size).max()
 }
 
 pub(crate) fn has_image(container: &Container, names: &[&str]) -> bool {

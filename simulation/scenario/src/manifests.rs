@@ -345,6 +345,24 @@ impl Manifests {
         })
     }
 
+    fn skipped_kinds(&self) -> impl Iterator<Item = &str> {
+        self.skipped
+            .values()
+            .map(|source| meta::kind(&source.object))
+    }
+
+    /// Returns true if the input installs an operator.
+    pub(crate) fn has_crds(&self) -> bool {
+        self.skipped_kinds()
+            .any(|kind| kind == "CustomResourceDefinition")
+    }
+
+    /// Returns true if a policy that is not simulated, such as Cilium's or Calico's, may allow further connections.
+    pub(crate) fn has_plugin_policies(&self) -> bool {
+        self.skipped_kinds()
+            .any(|kind| kind.ends_with("NetworkPolicy"))
+    }
+
     /// Sets the location, file and line of each finding.
     pub(crate) fn locate<'a>(&self, findings: impl Iterator<Item = &'a mut Finding>) {
         let all = self.in_creation_order().chain(self.skipped.values());

@@ -69,6 +69,7 @@ rules! {
     SlowStart, "slow-start", Error, "are killed by a probe before they have started";
     OomKill, "oom-kill", Error, "exceed their memory limit";
     AccessMode, "access-mode", Error, "have an access mode that their pods cannot use";
+    VolumeBinding, "volume-binding", Error, "cannot bind the volume that they name";
     UnmountedVolume, "unmounted-volume", Error, "do not mount their data volume";
     NoReplicas, "no-replicas", Error, "have no replicas";
     ServiceSelector, "service-selector", Error, "select the wrong pods";

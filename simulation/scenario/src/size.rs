@@ -15,7 +15,7 @@ const TOLERANCE: u64 = 10;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Size {
-    /// The ID of the Service or workload, or the URL of the entry point.
+    /// The ID of the Service or workload, the URL of the entry point, or a reference.
     pub subject: String,
     /// The type of the fault, if each fault had its own copy of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -30,6 +30,8 @@ pub struct Size {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Metric {
+    /// The fields of one object that have the same wrong reference, if there are several.
+    Occurrences,
     /// The ready pods that a workload lacked at the worst time.
     MissingPods,
     /// The seconds in which a workload lacked ready pods.
@@ -52,7 +54,7 @@ impl Size {
     /// Returns true if this size, as an entry of a baseline, accepts the `measured` one.
     pub(crate) fn accepts(&self, measured: &Size) -> bool {
         let tolerance = match self.metric {
-            Metric::MissingPods | Metric::PermanentOutage => 0,
+            Metric::Occurrences | Metric::MissingPods | Metric::PermanentOutage => 0,
             _ => self.value.saturating_mul(TOLERANCE_PERCENT) / 100 + TOLERANCE,
         };
         self.measures_same(measured) && measured.value <= self.value.saturating_add(tolerance)
@@ -71,6 +73,7 @@ impl fmt::Display for Size {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Size { subject, value, .. } = self;
         match self.metric {
+            Metric::Occurrences => write!(f, "{value} fields refer to {subject}"),
             Metric::MissingPods => write!(f, "{subject} lacked {value} ready pod(s)"),
             Metric::UnreadySeconds => write!(f, "{subject} lacked ready pods for {value}s"),
             Metric::LatencyMs => write!(f, "{subject} had a p99 latency of {value}ms"),

@@ -84,6 +84,6 @@ impl Suppression {
     }
 }
 
-fn without_indices(field: &str) -> String {
+pub(crate) fn without_indices(field: &str) -> String {
     field.split(['[', ']']).step_by(2).collect()
 }

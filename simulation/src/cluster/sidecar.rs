@@ -45,9 +45,27 @@ pub fn disable_access_logs(object: &mut Value) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns Sidecar resources that exempt the default load, which stands for any client, from those of the manifests.
+fn open_scopes(load_groups: &[Vec<LoadGenerator<'_>>]) -> Vec<Value> {
+    let scope = |generator: &LoadGenerator<'_>| {
+        let index = generator.index.to_string();
+        json!({
+            "apiVersion": "networking.istio.io/v1",
+            "kind": "Sidecar",
+            "metadata": {"name": format!("scenario-load-{index}"), "namespace": generator.namespace},
+            "spec": {"workloadSelector": {"labels": {LOAD_LABEL: index}}, "egress": [{"hosts": ["*/*"]}]},
+        })
+    };
+    load_groups.iter().map(|group| scope(&group[0])).collect()
+}
+
 /// Returns Sidecar resources that spare each proxy the configuration of the Services that its pod never calls.
 pub fn scopes(job: &Job, load_groups: &[Vec<LoadGenerator<'_>>]) -> Vec<Value> {
     let manifests = &job.manifests;
+    if job.scenario.mode.has_default_load && manifests.of_kind("Sidecar").next().is_some() {
+        return open_scopes(load_groups);
+    }
+
     let has_routes = ["Sidecar", "VirtualService", "HTTPRoute", "ServiceEntry"]
         .iter()
         .any(|kind| manifests.of_kind(kind).next().is_some());

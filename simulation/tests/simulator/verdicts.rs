@@ -328,6 +328,20 @@ fn recreate_may_be_a_choice_for_one_replica() {
 }
 
 #[test]
+fn what_may_be_right_on_another_cluster_is_no_error() {
+    let sidecar = "{apiVersion: networking.istio.io/v1, kind: Sidecar, metadata: {name: default},
+      spec: {egress: [{hosts: [istio-system/*]}], outboundTrafficPolicy: {mode: REGISTRY_ONLY}}}";
+    let cilium = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}
+---
+{apiVersion: cilium.io/v2, kind: CiliumNetworkPolicy, metadata: {name: allow}}";
+    for objects in [sidecar, cilium] {
+        let manifests = format!("{APPLICATION}---\n{objects}");
+        Workspace::new(&manifests, "nodes: [{zone: a, count: 2}]")
+            .simulate("--fail-on error --only-faults", 0);
+    }
+}
+
+#[test]
 fn the_lasting_effects_of_a_hang_and_of_an_eviction_are_noticed() {
     let cron_job = "{apiVersion: batch/v1, kind: CronJob, metadata: {name: sync}, spec: {schedule: '* * * * *', concurrencyPolicy: Forbid,
       jobTemplate: {spec: {template: {spec: {restartPolicy: Never, containers: [{name: job, image: job}]}}}}}}";

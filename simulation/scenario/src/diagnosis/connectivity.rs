@@ -1,6 +1,6 @@
 //! Diagnosis rules for requests that fail without a fault: wiring, routes, NetworkPolicies, mTLS and authorization.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use trireme_model::istio::gateway_api::RouteSpec;
 use trireme_model::istio::{
     AuthorizationPolicySpec, ClientTlsMode, MutualTlsMode, PeerAuthenticationSpec,
@@ -11,8 +11,8 @@ use super::Suspects;
 use super::evidence::Evidence;
 use super::services::policy_setting;
 use crate::finding::{Findings, describe};
-use crate::manifests::{Direction, Route, VirtualService};
-use crate::{Rule, SymptomKind, Workload};
+use crate::manifests::{Direction, NetworkPolicy, Route, VirtualService};
+use crate::{Finding, Rule, Severity, SymptomKind, Workload};
 
 const STATUS_FORBIDDEN: u16 = 403;
 const STATUS_NOT_FOUND: u16 = 404;
@@ -114,17 +114,35 @@ pub(super) fn explain_network_policies(
         if policies.iter().any(|policy| policy.has_rules(direction)) {
             policies.retain(|policy| policy.has_rules(direction));
         }
+        let may_be_allowed = evidence.manifests.has_plugin_policies()
+            || symptom.kind == SymptomKind::DnsDenied && policies.iter().any(allows_other_dns);
         for policy in policies {
-            findings.add_for_peer(
+            let explanation = format!("No rule allows {}.", symptom.message);
+            let mut finding = Finding::new(
                 Rule::NetworkPolicy,
-                &symptom.message,
                 policy.object,
                 field,
-                &format!("No rule allows {}.", symptom.message),
+                &explanation,
                 suggestion,
             );
+            finding.reference = Some(symptom.message.clone());
+            if may_be_allowed {
+                finding.severity = Severity::Warning;
+            }
+            findings.insert(finding);
         }
     }
+}
+
+/// Returns true if a policy allows egress to NodeLocal DNSCache, or to a namespace such as `openshift-dns`.
+fn allows_other_dns(policy: &NetworkPolicy) -> bool {
+    let rules = policy.spec.egress.iter().flatten();
+    rules.flat_map(|rule| rule.to.iter().flatten()).any(|peer| {
+        let is_link_local = peer.ip_block.as_ref().is_some_and(|block| {
+            block.cidr.starts_with("169.254.") && !block.cidr.starts_with("169.254.169.")
+        });
+        is_link_local || json!(peer.namespace_selector).to_string().contains("-dns")
+    })
 }
 
 /// Returns the PeerAuthentication that decides a workload's mTLS mode, and that mode.
@@ -280,7 +298,7 @@ fn explain_route(evidence: &Evidence, service: &str, was_not_found: bool, findin
             route,
             "spec.hosts",
             &explanation,
-            "Use a host that a server of the Gateway lists for this namespace.",
+            "Use the full host name that clients send. A server of the Gateway must list it for this namespace.",
         );
     }
     for route in evidence.manifests.virtual_services_of(service) {

@@ -269,13 +269,16 @@ pub(super) fn explain_lost_requests(
 
     let needed = propagation + application.latency_p99.unwrap_or(application.latency);
     if workload.grace_period() < needed {
-        findings.add(
+        let finding = Finding::new(
             Rule::GracePeriod,
             workload.object,
             &workload.pod_field("terminationGracePeriodSeconds"),
-            &format!("During the {fault}, old pods were killed before their last requests had finished, which takes {needed}."),
+            &format!(
+                "During the {fault}, old pods were killed before their last requests had finished, which takes {needed}."
+            ),
             "Raise the grace period.",
         );
+        findings.insert(finding.with_severity(Severity::Warning));
     }
 }
 

@@ -142,12 +142,29 @@ fn resolve(
         }
         return None;
     };
-    if workload.is_behind(object)
-        || manifests
-            .workloads_behind(&service)
-            .iter()
-            .all(|backend| backend.replicas() == 0)
+    let backends = manifests.workloads_behind(&service);
+    let has_no_pods = backends.iter().all(|backend| backend.replicas() == 0);
+    if has_no_pods
+        && is_certain
+        && word == setting.value
+        && workload.replicas() > 0
+        && let Some(backend) = backends.first()
     {
+        findings
+            .mistake(
+                Rule::NoReplicas,
+                backend.object,
+                "spec.replicas",
+                &format!(
+                    "{} uses the Service {service}, which has no pods.",
+                    workload.id
+                ),
+                "Scale the workload up.",
+            )
+            .refers_to("0")
+            .unless(manifests.has_custom_resources());
+    }
+    if has_no_pods || workload.is_behind(object) {
         return None;
     }
 

@@ -89,12 +89,18 @@ fn check_object(file: &str, object: &mut Value) -> Result<(), Problem> {
         return Err(Problem::MissingTypeMeta);
     }
 
+    // The group of a CRD has a dot.
+    let has_wrong_version = SIMULATED_KINDS.contains(&kind_name)
+        && !api_version.contains('.')
+        && !has_removed_api_version(object);
     let kinds = Kinds::built_in();
     match kinds.find_kind(api_version, kind_name) {
-        None if CLOSED_API_VERSIONS.contains(&api_version) => Err(Problem::UnknownKind {
-            api_version: api_version.into(),
-            kind: kind_name.into(),
-        }),
+        None if CLOSED_API_VERSIONS.contains(&api_version) || has_wrong_version => {
+            Err(Problem::UnknownKind {
+                api_version: api_version.into(),
+                kind: kind_name.into(),
+            })
+        }
         Some(kind) if SIMULATED_KINDS.contains(&kind_name) => {
             schema::check(kind, object, FieldValidation::Strict)
                 .map_err(|error| Problem::Malformed(error.message))?;

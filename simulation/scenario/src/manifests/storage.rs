@@ -83,6 +83,10 @@ pub(crate) fn is_shared(claim: &PersistentVolumeClaimSpec) -> bool {
         .any(|mode| mode.ends_with("Many"))
 }
 
+fn is_default_class(class: &Value) -> bool {
+    meta::annotation(class, DEFAULT_CLASS_ANNOTATION) == Some("true")
+}
+
 /// Returns a claim without metadata that any number of pods can use.
 pub(crate) fn stand_in_claim() -> Value {
     let spec = json!({"storageClassName": ASSUMED_SHARED_CLASS, "accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1"}}});
@@ -187,21 +191,34 @@ impl Manifests {
             spec["accessModes"] = json!(["ReadWriteOnce"]);
         }
         if let Some(volume) = self.get::<PersistentVolumeSpec>(text(&spec["volumeName"])) {
-            spec["storageClassName"] = volume
-                .spec
-                .storage_class_name
-                .as_deref()
-                .unwrap_or_default()
-                .into();
+            let class = volume.spec.storage_class_name.clone().unwrap_or_default();
+            let requested = spec["storageClassName"].as_str();
+            if requested.unwrap_or_default() != class {
+                // A claim without a class gets the cluster's default. Tutorials use `manual` for no class at all.
+                let may_be_default = match self.object("StorageClass", &class) {
+                    Some(known) => is_default_class(known),
+                    None => class != "manual",
+                };
+                self.findings
+                    .mistake(
+                        Rule::VolumeBinding,
+                        owner,
+                        &format!("{path}.storageClassName"),
+                        &format!(
+                            "The claim binds its volume only if it has the same class, \"{class}\"."
+                        ),
+                        "Set it to that class.",
+                    )
+                    .unless(requested.is_none() && may_be_default);
+            }
+            spec["storageClassName"] = class.into();
             return;
         }
         remove(spec, "volumeName");
 
-        let is_default =
-            |class: &&Value| meta::annotation(class, DEFAULT_CLASS_ANNOTATION) == Some("true");
         let default_class = self
             .of_kind("StorageClass")
-            .find(is_default)
+            .find(|class| is_default_class(class))
             .map(meta::name);
         let class = spec["storageClassName"]
             .as_str()

@@ -163,7 +163,13 @@ impl Checker<'_> {
         };
         let lacks_service = |workload: &Workload| self.manifests.services_of(workload).is_empty();
         let selects = |pod: &Value| LabelSelector::from_map(selector).matches_object(pod);
+        let is_unused = |key: &String| {
+            neighbours
+                .iter()
+                .all(|workload| !workload.labels().contains_key(key))
+        };
         let may_match_later = neighbours.is_empty()
+            || self.manifests.has_crds() && selector.keys().any(is_unused)
             || neighbours.iter().any(may_gain_labels)
             || self.has_operator && !neighbours.iter().any(lacks_service)
             || self.manifests.in_namespace("Pod", namespace).any(selects)

@@ -1,6 +1,6 @@
 //! Each test has manifests with `VALUE` in one place, a value that is a mistake, and one that is not.
 
-use crate::{Finding, LoadOptions, Manifests, Scenario, Source};
+use crate::{Finding, LoadOptions, Manifests, Scenario, Source, Suppression};
 
 const CONTAINER: &str = "{name: app, image: app, ports: [{name: http, containerPort: 8080}, {name: grpc, containerPort: 9090}]}";
 const PORTS: &str = "ports: [{port: 80, targetPort: 8080}]";
@@ -219,6 +219,97 @@ fn a_budget_without_pods_is_a_mistake_only_if_a_workload_lacks_one() {
     };
     let manifests = web() + &budget("web", "VALUE") + &budget("webhook", "disabled");
     assert_mistake(&manifests, "other", "web", "spec.selector");
+}
+
+#[test]
+fn a_claim_needs_the_class_of_the_volume_that_it_names() {
+    let volume = object("v1", "PersistentVolume", "disk", "storageClassName: manual");
+    let claim = object(
+        "v1",
+        "PersistentVolumeClaim",
+        "data",
+        "volumeName: disk, VALUE",
+    );
+    for wrong in ["storageClassName: fast", ""] {
+        let manifests = web() + &volume + &claim;
+        assert_mistake(
+            &manifests,
+            wrong,
+            "storageClassName: manual",
+            "storageClassName",
+        );
+    }
+}
+
+#[test]
+fn a_dependency_needs_replicas() {
+    let client =
+        "containers: [{name: app, image: app, env: [{name: API_URL, value: 'http://api'}]}]";
+    let server = format!("containers: [{CONTAINER}]");
+    let manifests = workload("Deployment", "web", "", client)
+        + &workload("Deployment", "api", "replicas: VALUE", &server)
+        + &service("api", PORTS);
+    assert_mistake(&manifests, "0", "1", "spec.replicas");
+}
+
+#[test]
+fn an_operator_may_create_pods_with_other_labels() {
+    let crd = object(
+        "apiextensions.k8s.io/v1",
+        "CustomResourceDefinition",
+        "a.example.com",
+        "",
+    );
+    let engines = object(
+        "v1",
+        "Service",
+        "engines",
+        &format!("selector: {{VALUE: engine}}, {PORTS}"),
+    );
+    assert_mistake(
+        &(web() + &crd + &engines),
+        "app",
+        "component",
+        "spec.selector",
+    );
+}
+
+#[test]
+fn the_last_size_of_the_heap_counts() {
+    for settings in [
+        "args: [-Xmx4g, -Xmx8m]",
+        "args: [-Xmx8m], env: [{name: JAVA_TOOL_OPTIONS, value: -Xmx4g}]",
+    ] {
+        let manifests = workload(
+            "Deployment",
+            "web",
+            "",
+            "containers: [{name: app, image: app, VALUE}]",
+        );
+        let (_, scenario) = load_with_scenario(&manifests, settings);
+        assert_eq!(scenario.application("web").memory.to_string(), "12Mi");
+    }
+}
+
+#[test]
+fn a_misspelled_api_group_is_rejected() {
+    let text = web().replace("apps/v1", "app/v1");
+    let error = Source::parse("app.yaml", text.as_bytes(), drop).unwrap_err();
+    assert!(error.to_string().contains("app/v1 has no kind"), "{error}");
+}
+
+#[test]
+fn a_baseline_does_not_accept_a_second_use_of_a_wrong_reference() {
+    let pod_spec =
+        "containers: [{name: app, image: app, envFrom: [{configMapRef: {name: gone}}, VALUE]}]";
+    let manifests = workload("Deployment", "web", "", pod_spec);
+    let mistakes = |value| Vec::from_iter(load(&manifests, value).findings.mistakes());
+    let accepted = [Suppression::of(&mistakes("")[0], "known")];
+    for (second_use, is_accepted) in [("", true), ("{configMapRef: {name: gone}}", false)] {
+        let mut finding = mistakes(second_use).remove(0);
+        finding.apply(&accepted);
+        assert_eq!(finding.suppressed.is_some(), is_accepted);
+    }
 }
 
 #[test]
