@@ -306,12 +306,12 @@ def simulation_report_explains_a_retry_storm(page: Browser) -> None:
     page.open((FILES / "report.html").as_uri())
     page.wait_for("h1", "FAIL")
     page.wait_for("tr", "checkout recovers within 12s.*did not recover")
-    page.wait_for(".finding", r"VirtualService default/checkout spec.http\[0\].retries.attempts")
+    page.wait_for("section.error", r"VirtualService default/checkout spec.http\[0\].retries.attempts")
     page.wait_for(".Faults span", "status 500. in 3 pods of checkout")
     page.wait_for(".Leadership span", "server-")
     heights = page.value("[...document.querySelectorAll('svg path')].map((it) => it.getBoundingClientRect().height)")
-    # The success rate, the latency, the ready pods and the retries change. The overflows and ejections do not.
-    assert [it > 20 for it in heights] == [True, True, True, True, False, False], heights
+    # In the first timeline, the success rate, the latency, the ready pods and the retries change, and nothing else does.
+    assert [it > 20 for it in heights[:6]] == [True, True, True, True, False, False], heights
     assert page.value("performance.getEntriesByType('resource').length") == 0
     page.call("Emulation.setDeviceMetricsOverride", width=390, height=800, deviceScaleFactor=1, mobile=False)
     page.until("document.documentElement.scrollWidth <= innerWidth")
