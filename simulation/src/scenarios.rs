@@ -36,7 +36,7 @@ use snapshot::Scope;
 pub fn simulate(flags: &Simulate) -> Result<bool> {
     let common = &flags.common;
     if let Some(file) = &flags.measure {
-        return block_on(measure::run(common, file)).map(|()| true);
+        return block_on(measure::run(common, file));
     }
 
     let scenario_file = flags.scenario.as_deref();

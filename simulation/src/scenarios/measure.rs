@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use serde::Serialize;
 use serde_json::{Value, json};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 use trireme_model::quantity::Quantity;
 use trireme_scenario::{Bytes, Millis, Workload};
@@ -31,6 +32,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time after its start in which an application may open further ports.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// The time in which a default liveness probe kills a container.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Covers two scrapes of metrics-server.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(40);
 /// The time from the deletion of a pod until its containers get SIGTERM, on a cluster that is not busy.
@@ -51,8 +54,9 @@ struct Measurement {
     memory: Option<String>,
 }
 
-/// Measures the workloads of a live namespace one after the other, and writes a scenario with the results.
-pub async fn run(flags: &Common, file: &Path) -> Result<()> {
+/// Measures the workloads of a live namespace one after the other, and writes a scenario with the results. Returns false
+/// if one of them could not be measured.
+pub async fn run(flags: &Common, file: &Path) -> Result<bool> {
     check_path("--measure", file)?;
     ensure!(
         !file.exists(),
@@ -64,6 +68,7 @@ pub async fn run(flags: &Common, file: &Path) -> Result<()> {
     let manifests = snapshot::read(&rest, snapshot::Scope::OneNamespace).await?;
     let job = input::load_job(None, manifests, Default::default())?;
 
+    let mut terminate = signal(SignalKind::terminate())?;
     let mut applications = BTreeMap::new();
     let workloads: Vec<Workload> = job
         .manifests
@@ -79,6 +84,7 @@ pub async fn run(flags: &Common, file: &Path) -> Result<()> {
         let result = tokio::select! {
             result = pod.measure() => Some(result),
             _ = tokio::signal::ctrl_c() => None,
+            _ = terminate.recv() => None,
         };
         pod.delete(Some(1)).await;
         clear_progress();
@@ -98,7 +104,7 @@ pub async fn run(flags: &Common, file: &Path) -> Result<()> {
         workloads.len(),
         file.display()
     );
-    Ok(())
+    Ok(applications.len() == workloads.len())
 }
 
 /// The state of a port.
@@ -126,14 +132,19 @@ impl Pod<'_> {
             .await
             .map_err(|_| {
                 anyhow!(
-                    "its copy did not become ready within {}",
+                    "its copy did not both become ready and serve on one of its ports within {}",
                     Millis::from(MAX_RUN_TIME / 2)
                 )
             })??;
 
         sleep(SETTLE_TIME).await;
         let ports = self.open_ports(&self.copy.candidate_ports).await?;
-        let memory = self.measure_memory().await;
+        self.check_liveness().await?;
+        // An idle runtime has not filled the heap that its settings allow.
+        let memory = self
+            .measure_memory()
+            .await
+            .map(|bytes| bytes.max(self.copy.inferred_memory));
         let shutdown = match self.copy.main_port.filter(|port| ports.contains(port)) {
             Some(port) => Some(self.measure_shutdown(port).await?),
             None => None,
@@ -171,6 +182,22 @@ impl Pod<'_> {
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// The copy has no liveness probe, which would kill an application that is only slow to start.
+    async fn check_liveness(&self) -> Result<()> {
+        let Some((port, path)) = &self.copy.liveness_check else {
+            return Ok(());
+        };
+        let deadline = Instant::now() + LIVENESS_TIMEOUT;
+        while self.probe(*port, path).await? != Port::Healthy {
+            ensure!(
+                Instant::now() < deadline,
+                "its copy is ready, but fails its liveness probe: GET {path} on port {port}"
+            );
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     async fn is_serving(&self) -> Result<bool> {

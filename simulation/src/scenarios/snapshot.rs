@@ -12,6 +12,7 @@ use trireme_scenario::{Manifests, Profile, SIMULATED_KINDS, Source};
 
 use super::api::is_ready;
 use super::load::LOAD_LABEL;
+use super::output::warn;
 use super::rest::RestClient;
 
 const MESH_ROOT_NAMESPACE: &str = "istio-system";
@@ -60,6 +61,7 @@ pub async fn read(rest: &RestClient, scope: Scope) -> Result<Manifests> {
 
     snapshot.remove_unused_volumes();
 
+    let broken_workloads = snapshot.workloads_without_ready_pods();
     let mut manifests = Manifests::new(snapshot.sources, Some(&rest.namespace))
         .with_context(|| format!("failed to read namespace {}", rest.namespace))?;
     for path in snapshot.forbidden_paths {
@@ -68,6 +70,13 @@ pub async fn read(rest: &RestClient, scope: Scope) -> Result<Manifests> {
             &format!("You may not read {path}, so it is not simulated."),
             "Use an account that may list it.",
         );
+    }
+    for name in broken_workloads {
+        let explanation = format!(
+            "{name} has no ready pod on the cluster, but its simulated pods are assumed to work."
+        );
+        warn(explanation.clone());
+        manifests.assume(&name, &explanation, "Repair it first.");
     }
     let is_trireme = manifests
         .nodes()
@@ -111,6 +120,25 @@ struct Snapshot {
 }
 
 impl Snapshot {
+    fn workloads_without_ready_pods(&self) -> Vec<String> {
+        let is_broken = |object: &&Value| {
+            let status = &object["status"];
+            let (desired, ready) = match meta::kind(object) {
+                "Deployment" | "StatefulSet" => {
+                    (&object["spec"]["replicas"], &status["readyReplicas"])
+                }
+                "DaemonSet" => (&status["desiredNumberScheduled"], &status["numberReady"]),
+                _ => return false,
+            };
+            desired.as_u64() > Some(0) && ready.as_u64().unwrap_or(0) == 0
+        };
+        let objects = self.sources.iter().map(|source| &source.object);
+        objects
+            .filter(is_broken)
+            .map(|object| format!("{}/{}", meta::namespace(object), meta::name(object)))
+            .collect()
+    }
+
     /// Removes the volumes of the claims that the snapshot does not have.
     fn remove_unused_volumes(&mut self) {
         let bound: BTreeSet<String> = self

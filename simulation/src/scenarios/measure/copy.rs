@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 use trireme_model::ambient;
 use trireme_model::typed::Typed;
-use trireme_scenario::{INJECT_LABEL, Workload};
+use trireme_scenario::{Application, Bytes, INJECT_LABEL, Workload};
 
 use crate::scenarios::job::Job;
 
@@ -36,6 +36,10 @@ pub struct PodCopy {
     pub candidate_ports: BTreeSet<u16>,
     /// The port and the path of the readiness probe, if that is a plain HTTP request.
     pub health_check: Option<(u16, String)>,
+    /// The same for the liveness probe.
+    pub liveness_check: Option<(u16, String)>,
+    /// The memory that the simulation assumes without a measurement.
+    pub inferred_memory: Bytes,
     /// The longest time by which the probes delay the readiness of a pod that already serves.
     pub probe_delay: Duration,
     pub grace_period: Duration,
@@ -45,7 +49,9 @@ impl PodCopy {
     pub fn new(job: &Job, workload: &Workload) -> Result<PodCopy> {
         let template = PodTemplateSpec::read(workload.object["spec"]["template"].clone())?;
         let mut spec = template.spec.context("the pod template has no spec")?;
-        let container = job.scenario.application(&workload.id).container;
+        let Application {
+            container, memory, ..
+        } = job.scenario.application(&workload.id);
         let main = spec
             .containers
             .iter()
@@ -93,7 +99,9 @@ impl PodCopy {
             container,
             main_port,
             candidate_ports,
-            health_check: health_check(&main),
+            health_check: plain_request(&main, &main.readiness_probe),
+            liveness_check: plain_request(&main, &main.liveness_probe),
+            inferred_memory: memory,
             probe_delay,
             grace_period,
         })
@@ -164,8 +172,9 @@ fn longest_delay(probe: &Probe) -> Duration {
     Duration::from_secs(seconds(probe.initial_delay_seconds, 0) + periods)
 }
 
-fn health_check(container: &Container) -> Option<(u16, String)> {
-    let request = container.readiness_probe.as_ref()?.http_get.as_ref()?;
+/// Returns the port and the path of a probe, if the API server's proxy can send its request.
+fn plain_request(container: &Container, probe: &Option<Probe>) -> Option<(u16, String)> {
+    let request = probe.as_ref()?.http_get.as_ref()?;
     if request.scheme.as_deref() == Some("HTTPS")
         || request.http_headers.is_some()
         || request.host.is_some()
