@@ -286,6 +286,11 @@ impl StaticFinding {
         self
     }
 
+    pub(crate) fn with_severity(&mut self, severity: Severity) -> &mut Self {
+        self.finding.severity = severity;
+        self
+    }
+
     /// Makes the finding an assumption if `is_uncertain`.
     pub(crate) fn unless(&mut self, is_uncertain: bool) -> &mut Self {
         if is_uncertain {

@@ -7,13 +7,14 @@ use std::collections::BTreeSet;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 use trireme_model::ambient::PROXY_CONTAINER;
+use trireme_model::quantity::Quantity;
 
 use crate::config::{self, Setting};
 use crate::finding::StaticFindings;
 
 use crate::manifests::{Budget, Container, Service, sleep_time, target_port};
 use crate::scenario::KnownFields;
-use crate::{Application, Bytes, Manifests, Millis, Scenario, Workload};
+use crate::{Application, Bytes, Manifests, Millis, Rule, Scenario, Severity, Workload};
 pub(crate) use dependencies::shared_config_maps;
 
 /// Parts of the names of images whose pods keep their own data, so that a second replica would have other data.
@@ -102,7 +103,8 @@ pub(crate) fn fill(
         if is_omitted("memory")
             && let Some(heap) = heap_size(&main, &settings)
         {
-            application.memory = Bytes(application.memory.0.saturating_add(heap)).min(Bytes::MAX);
+            application.memory = Bytes(heap).clamp(application.memory, Bytes::MAX);
+            check_heap_margin(&workload, &main, heap, findings);
         }
         if workload.is_batch() {
             continue;
@@ -177,6 +179,13 @@ fn listening_ports(
     }
 
     let targeted = targeted_ports(manifests, workload);
+    // The proxy of an Istio gateway opens the ports of its Service.
+    if workload
+        .containers()
+        .all(|container| container.is_init || container.name() == PROXY_CONTAINER)
+    {
+        ports.extend(&targeted);
+    }
     let mentioned = mentioned_ports(settings);
     ports.extend(probed.intersection(&targeted));
     ports.extend(
@@ -227,7 +236,7 @@ impl Manifests {
     }
 }
 
-/// Adds the undeclared ports on which several probes of a container agree. Health ports often are not declared.
+/// Adds the undeclared ports on which several probes agree, or that serve management endpoints. Health ports often are not declared.
 fn add_health_ports(workload: &Workload, ports: &mut BTreeSet<u16>, findings: &mut StaticFindings) {
     if ports.is_empty() {
         return;
@@ -236,13 +245,15 @@ fn add_health_ports(workload: &Workload, ports: &mut BTreeSet<u16>, findings: &m
         let mut seen = BTreeSet::new();
         for probe in container.probe_ports() {
             if let Some(port) = container.resolve_port(&probe.port)
-                && !seen.insert(port)
+                && (!seen.insert(port) || container.has_management_probe())
                 && ports.insert(port)
             {
                 findings.assumption(
                     workload.object,
                     &probe.field,
-                    &format!("Port {port} is not declared, and is assumed to be open because several probes use it."),
+                    &format!(
+                        "Port {port} is not declared, and is assumed to be open for health checks."
+                    ),
                     "Correct it, or declare the port in the container's ports.",
                 );
             }
@@ -281,6 +292,28 @@ fn heap_size(container: &Container, settings: &[Setting]) -> Option<u64> {
         .flat_map(|setting| setting.value.split_whitespace());
     let last_size = |flag| words.clone().rev().find_map(|word| parse(word, flag));
     HEAP_FLAGS.into_iter().filter_map(last_size).max()
+}
+
+fn check_heap_margin(
+    workload: &Workload,
+    container: &Container,
+    heap: u64,
+    findings: &mut StaticFindings,
+) {
+    let limit = container
+        .limit("memory")
+        .and_then(|limit| Quantity::parse(limit).ok());
+    if limit.is_some_and(|limit| limit.value() == heap.into()) {
+        findings
+            .mistake(
+                Rule::OomKill,
+                workload.object,
+                &container.field("resources.limits.memory"),
+                "The heap may grow to the whole limit, so the container is killed before the heap is full.",
+                "Leave room for the runtime's own memory.",
+            )
+            .with_severity(Severity::Warning);
+    }
 }
 
 pub(crate) fn has_image(container: &Container, names: &[&str]) -> bool {

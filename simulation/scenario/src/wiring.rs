@@ -4,6 +4,7 @@
 //! it, and otherwise an assumption.
 
 mod listeners;
+mod mounts;
 mod pods;
 mod policies;
 mod routes;

@@ -334,8 +334,15 @@ fn what_may_be_right_on_another_cluster_is_no_error() {
     let cilium = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}
 ---
 {apiVersion: cilium.io/v2, kind: CiliumNetworkPolicy, metadata: {name: allow}}";
-    for objects in [sidecar, cilium] {
-        let manifests = format!("{APPLICATION}---\n{objects}");
+    let affinity =
+        "      affinity: {podAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [
+        {namespaces: [platform], labelSelector: {}, topologyKey: kubernetes.io/hostname}]}}
+      containers:";
+    for manifests in [
+        format!("{APPLICATION}---\n{sidecar}"),
+        format!("{APPLICATION}---\n{cilium}"),
+        APPLICATION.replace("      containers:", affinity),
+    ] {
         Workspace::new(&manifests, "nodes: [{zone: a, count: 2}]")
             .simulate("--fail-on error --only-faults", 0);
     }

@@ -240,13 +240,17 @@ pub(super) fn explain_lost_requests(
         if service.publishes_unready_pods() && !service.is_headless() {
             let explanation =
                 format!("During the {fault}, requests went to pods that were not ready.");
-            findings.add(
+            let finding = Finding::new(
                 Rule::UnreadyEndpoints,
                 service.object,
                 "spec.publishNotReadyAddresses",
                 &explanation,
                 "Set it only on a headless Service for peer discovery.",
             );
+            findings.insert(match workload.replicas() {
+                1 => finding.with_severity(Severity::Warning),
+                _ => finding,
+            });
         }
     }
 

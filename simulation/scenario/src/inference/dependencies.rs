@@ -11,6 +11,8 @@ use crate::{Manifests, Rule, Workload};
 const ADDRESS_VARIABLES: [&str; 7] = [
     "HOST", "ADDR", "URL", "URI", "SERVER", "ENDPOINT", "UPSTREAM",
 ];
+/// A variable whose name contains one of these holds addresses to which the pod does not connect.
+const PASSIVE_VARIABLES: [&str; 5] = ["CORS", "ORIGINS", "ALLOWED", "REDIRECT", "NO_PROXY"];
 const SERVICE_SUFFIXES: [&str; 3] = [".svc.cluster.local.", ".svc.cluster.local", ".svc"];
 
 /// A word of the form `[SCHEME://][USER@]HOST[:PORT][/PATH]`.
@@ -86,6 +88,11 @@ pub(super) fn find(
     for setting in settings
         .iter()
         .filter(|setting| !setting.config_map.is_some_and(is_shared))
+        .filter(|setting| {
+            !PASSIVE_VARIABLES
+                .iter()
+                .any(|part| setting.name.contains(part))
+        })
     {
         let lines = setting
             .value

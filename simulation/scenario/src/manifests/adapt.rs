@@ -93,6 +93,33 @@ fn adapt_pod_spec(object: &mut Value, findings: &mut StaticFindings) {
             );
         }
     }
+    remove_external_affinity(object, findings);
+}
+
+/// Removes the required affinities to the pods of other namespaces, which are rarely part of the input.
+fn remove_external_affinity(object: &mut Value, findings: &mut StaticFindings) {
+    let namespace = Value::from(meta::namespace(object));
+    let pointer = format!(
+        "{}/affinity/podAffinity/requiredDuringSchedulingIgnoredDuringExecution",
+        pod_spec_pointer(object)
+    );
+    let Some(Value::Array(terms)) = object.pointer_mut(&pointer) else {
+        return;
+    };
+
+    let count = terms.len();
+    terms.retain(|term| {
+        let namespaces = items(&term["namespaces"]);
+        namespaces.is_empty() || namespaces.contains(&namespace)
+    });
+    if terms.len() < count {
+        findings.assumption(
+            object,
+            &pod_field(object, "affinity.podAffinity"),
+            "The required pods of other namespaces are assumed to run on every node.",
+            "Check where they run.",
+        );
+    }
 }
 
 /// Makes an Ingress independent of its controller and of its certificates.

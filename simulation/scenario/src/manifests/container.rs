@@ -77,6 +77,13 @@ impl<'a> Container<'a> {
             .filter_map(|(field, probe)| Some((field, probe.as_ref()?)))
     }
 
+    /// Returns true if a probe uses a path that Spring Boot or Quarkus often serves on a port of its own.
+    pub(crate) fn has_management_probe(&self) -> bool {
+        self.probes()
+            .filter_map(|(_, probe)| probe.http_get.as_ref()?.path.as_ref())
+            .any(|path| path.starts_with("/actuator/") || path.starts_with("/q/health"))
+    }
+
     /// Returns the timeout of the probe in a field, such as `livenessProbe`.
     pub(crate) fn probe_timeout(&self, field: &str) -> Millis {
         let probe = self.probes().find(|(name, _)| *name == field);

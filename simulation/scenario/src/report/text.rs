@@ -54,9 +54,7 @@ impl Finding {
         match (&self.evidence, replay) {
             (Some(evidence), Some(replay)) => Some(format!("Observed: {evidence}. {replay}")),
             (Some(evidence), None) => Some(format!("Observed: {evidence}.")),
-            (None, Some(replay)) if self.is_static => {
-                Some(format!("The manifests alone show this. {replay}"))
-            }
+            (None, _) if self.is_static => Some("The manifests alone show this.".into()),
             (None, replay) => replay,
         }
     }

@@ -33,6 +33,7 @@ impl Checker<'_> {
             self.check_pre_stop(workload, &container);
             self.check_variable_order(workload, &container);
             self.check_runtime_settings(workload, &container);
+            self.check_mounts(workload, &container);
         }
         self.check_shared_ports(workload);
         self.check_dns_policy(workload, &application);
@@ -232,6 +233,24 @@ impl Checker<'_> {
                 &field,
                 "The container does not start, because its runAsUser is 0.",
                 "Use another user, or exempt this container.",
+            );
+        }
+
+        // An empty value in a chart leaves such a reference.
+        let image = container.spec.image.as_deref().unwrap_or_default();
+        if image.starts_with(['/', ':'])
+            || image.ends_with([':', '@'])
+            || image.contains("//")
+            || image.contains("<nil>")
+        {
+            self.findings.mistake(
+                Rule::ContainerSettings,
+                workload.object,
+                &container.field("image"),
+                &format!(
+                    "\"{image}\" is not a valid image reference, so the container does not start."
+                ),
+                "Complete its registry, name and tag.",
             );
         }
 

@@ -3,7 +3,7 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
-use trireme_model::istio::{AuthorizationPolicySpec, PeerAuthenticationSpec};
+use trireme_model::istio::{AuthorizationAction, AuthorizationPolicySpec, PeerAuthenticationSpec};
 use trireme_model::meta;
 
 use super::Checker;
@@ -34,6 +34,9 @@ impl<'a> Checker<'a> {
             let has_target =
                 policy.spec.target_ref.is_some() || !policy.spec.target_refs.is_empty();
             self.check_mesh_policy(policy, authorized_ports(policy.spec), has_target);
+            if !has_target {
+                self.check_unconditional_denial(policy);
+            }
         }
         for policy in self.manifests.all::<PeerAuthenticationSpec>() {
             let numbers = policy.spec.port_level_mtls.keys();
@@ -64,6 +67,33 @@ impl<'a> Checker<'a> {
             .pod_owners()
             .filter(|owner| owner.namespace() == namespace && owner.matches(selector))
             .collect()
+    }
+
+    /// No other policy can allow a request that a `DENY` policy matches.
+    fn check_unconditional_denial(&mut self, policy: Decoded<AuthorizationPolicySpec>) {
+        let manifests = self.manifests;
+        let is_affected = |workload: &Workload| {
+            workload.has_mesh_policy(policy)
+                && manifests.is_meshed(workload)
+                && !manifests.services_of(workload).is_empty()
+        };
+        let mut rules = policy.spec.rules.iter();
+        if policy.spec.action == AuthorizationAction::Deny
+            && meta::annotation(policy.object, "istio.io/dry-run") != Some("true")
+            && rules.any(|rule| rule.from.is_empty() && rule.to.is_empty() && rule.when.is_empty())
+            && let Some(workload) = manifests.workloads().find(is_affected)
+        {
+            self.findings.mistake(
+                Rule::MeshPolicy,
+                policy.object,
+                "spec.rules",
+                &format!(
+                    "An empty rule denies every request to {}, whatever other policies allow.",
+                    workload.id
+                ),
+                "To deny by default, use an ALLOW policy without rules.",
+            );
+        }
     }
 
     fn check_budget(&mut self, budget: Budget) {

@@ -287,7 +287,7 @@ fn the_last_size_of_the_heap_counts() {
             "containers: [{name: app, image: app, VALUE}]",
         );
         let (_, scenario) = load_with_scenario(&manifests, settings);
-        assert_eq!(scenario.application("web").memory.to_string(), "12Mi");
+        assert_eq!(scenario.application("web").memory.to_string(), "8Mi");
     }
 }
 
@@ -310,6 +310,69 @@ fn a_baseline_does_not_accept_a_second_use_of_a_wrong_reference() {
         finding.apply(&accepted);
         assert_eq!(finding.suppressed.is_some(), is_accepted);
     }
+}
+
+#[test]
+fn a_container_needs_its_image_its_files_and_room_beside_its_heap() {
+    let config =
+        "---\n{apiVersion: v1, kind: ConfigMap, metadata: {name: files}, data: {run.sh: ''}}\n";
+    for (settings, wrong, right, field) in [
+        ("image: 'app:VALUE'", "", "1", "image"),
+        (
+            "image: app, command: [/app/VALUE], volumeMounts: [{name: files, mountPath: /app}]",
+            "server",
+            "run.sh",
+            "mountPath",
+        ),
+        (
+            "image: app, volumeMounts: [{name: files, mountPath: /run.sh, subPath: VALUE}]",
+            "run",
+            "run.sh",
+            "subPath",
+        ),
+        (
+            "image: app, args: [-Xmx1g], resources: {limits: {memory: VALUE}}",
+            "1Gi",
+            "2Gi",
+            "memory",
+        ),
+    ] {
+        let pod_spec = format!(
+            "containers: [{{name: app, {settings}}}], volumes: [{{name: files, configMap: {{name: files}}}}]"
+        );
+        assert_mistake(
+            &(workload("Deployment", "web", "", &pod_spec) + config),
+            wrong,
+            right,
+            field,
+        );
+    }
+}
+
+#[test]
+fn gateways_and_management_endpoints_have_undeclared_ports() {
+    let gateway = "containers: [{name: VALUE, image: auto, ports: [{containerPort: 15090}]}]";
+    let manifests = workload("Deployment", "web", "", gateway) + &service("web", PORTS);
+    assert_mistake(&manifests, "app", "istio-proxy", "targetPort");
+
+    let probed = "containers: [{name: app, image: app, ports: [{containerPort: 8080}], readinessProbe: {httpGet: {port: 8081, path: VALUE}}}]";
+    assert_mistake(
+        &workload("Deployment", "web", "", probed),
+        "/",
+        "/actuator/health",
+        "httpGet.port",
+    );
+}
+
+#[test]
+fn an_empty_rule_must_not_deny() {
+    let policy = object(
+        "security.istio.io/v1",
+        "AuthorizationPolicy",
+        "all",
+        "action: VALUE, rules: [{}]",
+    );
+    assert_mistake(&(web() + &policy), "DENY", "ALLOW", "spec.rules");
 }
 
 #[test]
