@@ -236,16 +236,21 @@ impl Manifests {
     }
 }
 
-/// Adds the undeclared ports on which several probes agree, or that serve management endpoints. Health ports often are not declared.
+/// Adds the undeclared ports of a container that has several such probes, or a management endpoint. Health ports often
+/// are not declared.
 fn add_health_ports(workload: &Workload, ports: &mut BTreeSet<u16>, findings: &mut StaticFindings) {
     if ports.is_empty() {
         return;
     }
     for container in workload.containers() {
-        let mut seen = BTreeSet::new();
+        let undeclared = container
+            .probed_ports()
+            .filter(|port| !ports.contains(port));
+        if undeclared.count() < 2 && !container.has_management_probe() {
+            continue;
+        }
         for probe in container.probe_ports() {
             if let Some(port) = container.resolve_port(&probe.port)
-                && (!seen.insert(port) || container.has_management_probe())
                 && ports.insert(port)
             {
                 findings.assumption(

@@ -111,7 +111,7 @@ impl Checker<'_> {
                     workload.object,
                     &probe.field,
                     &explanation,
-                    "Correct it, or declare the port in the container's ports.",
+                    "Correct it, or declare the port in the container's ports or in the scenario.",
                 )
                 .explains(&workload.id);
         }

@@ -9,10 +9,12 @@ use super::Checker;
 use crate::finding::describe;
 
 use crate::manifests::Container;
-use crate::{Rule, Workload, config, inference};
+use crate::{Millis, Rule, Workload, config, inference, sleep_time};
 
 /// The programs with which an init container waits until a Service has a ready pod.
 const CLIENT_PROGRAMS: [&str; 3] = ["nc", "curl", "wget"];
+/// A container that sleeps for this long is meant to keep running.
+const ENDLESS_SLEEP: Millis = Millis::from_secs(3600);
 
 /// The step of a first installation in which Helm or Argo CD creates an object.
 #[derive(PartialEq, PartialOrd)]
@@ -54,8 +56,28 @@ impl Step {
 impl Checker<'_> {
     pub(super) fn check_start_order(&mut self, workload: &Workload) {
         self.check_init_containers(workload);
+        self.check_endless_init_containers(workload);
         if meta::kind(workload.object) == "Job" && self.manifests.snapshot_of.is_none() {
             self.check_hook(workload);
+        }
+    }
+
+    fn check_endless_init_containers(&mut self, workload: &Workload) {
+        for container in workload.containers() {
+            if container.is_init
+                && container.spec.restart_policy.is_none()
+                && sleep_time(container.arguments()) >= ENDLESS_SLEEP
+            {
+                self.findings
+                    .mistake(
+                        Rule::StartOrder,
+                        workload.object,
+                        &container.field("restartPolicy"),
+                        "The init container sleeps for an hour or more, and no other container starts before it exits.",
+                        "Set it to Always if the container is a sidecar.",
+                    )
+                    .explains(&workload.id);
+            }
         }
     }
 

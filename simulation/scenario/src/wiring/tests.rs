@@ -362,6 +362,33 @@ fn gateways_and_management_endpoints_have_undeclared_ports() {
         "/actuator/health",
         "httpGet.port",
     );
+
+    let probed = "containers: [{name: app, image: app, ports: [{containerPort: 53}],
+      livenessProbe: {tcpSocket: {port: 8080}}, readinessProbe: {tcpSocket: {port: VALUE}}}]";
+    assert_mistake(
+        &workload("Deployment", "web", "", probed),
+        "53",
+        "8181",
+        "tcpSocket.port",
+    );
+}
+
+#[test]
+fn a_webhook_that_fails_closed_needs_its_service() {
+    let webhook = "---\n{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: check},
+      webhooks: [{name: a.example.com, clientConfig: {service: {namespace: default, name: VALUE, port: 80}}}]}";
+    assert_mistake(&(web() + webhook), "wbe", "web", "service.name");
+}
+
+#[test]
+fn an_init_container_must_exit() {
+    let init = "initContainers: [{name: init, image: init, command: [sleep, infinity], VALUE}]";
+    assert_mistake(
+        &deployment("web", init),
+        "",
+        "restartPolicy: Always",
+        "restartPolicy",
+    );
 }
 
 #[test]

@@ -12,6 +12,7 @@ const DEFAULT_WEBHOOK_PORT: u64 = 443;
 
 impl Checker<'_> {
     pub(super) fn check_webhook(&mut self, webhook: &Webhook) {
+        self.check_webhook_service(webhook);
         self.check_webhook_port(webhook);
         self.check_deadlock(webhook);
 
@@ -27,6 +28,28 @@ impl Checker<'_> {
             explanation,
             "Test it on a cluster.",
         );
+    }
+
+    fn check_webhook_service(&mut self, webhook: &Webhook) {
+        let manifests = self.manifests;
+        let namespace = text(&webhook.spec["clientConfig"]["service"]["namespace"]);
+        let id = manifests.webhook_service(webhook.spec);
+        if webhook.spec["failurePolicy"] != "Ignore"
+            && manifests.object("Service", &id).is_none()
+            && manifests
+                .workloads()
+                .any(|workload| workload.namespace() == namespace)
+        {
+            self.findings
+                .mistake(
+                    Rule::MissingObject,
+                    webhook.configuration,
+                    &format!("{}.clientConfig.service.name", webhook.path),
+                    &format!("The Service {id} is not in the input. Without it, every request that the webhook intercepts is rejected."),
+                    "Correct the name, or add the Service to the input.",
+                )
+                .unless(self.has_operator);
+        }
     }
 
     fn check_webhook_port(&mut self, webhook: &Webhook) {
