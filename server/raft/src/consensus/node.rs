@@ -46,14 +46,12 @@ impl RaftNode {
         member.is_some_and(Member::is_witness)
     }
 
-    /// Returns true if this server is the leader, and the only voter of a membership that it has applied.
-    pub fn leads_alone(&self) -> bool {
+    /// Returns true if this server is the only voter of a membership that it has applied.
+    pub fn is_only_voter(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
-        metrics.current_leader == Some(self.id)
-            && membership.voter_ids().eq([self.id])
-            && metrics.last_applied >= *membership.log_id()
+        membership.voter_ids().eq([self.id]) && metrics.last_applied >= *membership.log_id()
     }
 
     /// Returns true if the voters that are not in `excluded` still form a quorum.

@@ -74,11 +74,12 @@ impl RequestGuard {
         }
     }
 
-    /// Rejects another server's votes, entries and snapshots while this server leads a cluster in which it is the only
-    /// voter. No other server can be a candidate or a leader of such a cluster. If one is, this server was reverted to a
-    /// copy from before the others joined, and its term must not disturb them.
+    /// Rejects another server's votes, entries and snapshots while this server is the only voter of its cluster. No
+    /// other server can be a candidate or a leader of such a cluster. If one is, this server was reverted to a copy from
+    /// before the others joined. Its term must not disturb them, and it must not follow them even before it has elected
+    /// itself: entries that it has written alone can have the same log IDs as theirs.
     pub fn check_can_follow(&self) -> Result<(), Status> {
-        if !self.node.leads_alone() {
+        if !self.node.is_only_voter() {
             return Ok(());
         }
         let message = format!("server {} is the only voter of its cluster", self.node.id);

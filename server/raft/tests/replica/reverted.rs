@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
+use trireme_proto::raft::Payload;
+use trireme_proto::raft::raft_client::RaftClient;
 use trireme_raft::{Failure, Timing};
 
 use crate::fleet::{Fleet, TIMEOUT, put, value, wait_until};
@@ -112,5 +114,25 @@ async fn a_first_server_from_before_the_others_joined_does_not_disturb_them() {
     assert_eq!(fleet.at(1).status().term, own_term);
     assert_eq!(fleet.at(1).status().voters, [1]);
     assert!(value(fleet.at(2), "/alone").is_none());
+    fleet.kill_all().await;
+}
+
+#[tokio::test]
+async fn the_only_voter_rejects_other_servers_before_it_has_elected_itself() {
+    let mut fleet = Fleet::new(Timing::default());
+    fleet.start(1).await;
+    let members = BTreeMap::from([(1, fleet.members[&1].clone())]);
+    fleet.at(1).initialize(members).await.unwrap();
+    fleet.at(1).propose(put("/first", "x")).await.unwrap();
+    fleet.kill(1).await;
+
+    fleet.start(1).await;
+    while fleet.at(1).status().voters.is_empty() {
+        tokio::task::yield_now().await;
+    }
+    let mut peer = RaftClient::new(fleet.at(1).service());
+    let rejection = peer.vote(Payload::default()).await.unwrap_err();
+    assert!(rejection.message().contains("only voter"), "{rejection}");
+    drop(peer);
     fleet.kill_all().await;
 }
