@@ -12,7 +12,8 @@ use e2e::cluster::trireme;
 use e2e::isolation::in_private_network;
 use e2e::process::ChildGuard;
 use e2e::{Cluster, Kubectl, eventually, release};
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -265,7 +266,18 @@ fn a_first_server_from_before_the_others_joined_is_repaired_and_keeps_its_store(
     let first = servers.kill("server-1")?;
     first.unmount(".", servers.cluster.scratch())?;
     copy(&snapshot, &first.data)?;
+
+    // Pause the others until the reverted server has a log entry of its own. Without one, it may just catch up.
+    let signal_others = |signal: Signal| {
+        others
+            .iter()
+            .try_for_each(|other| kill(Pid::from_raw(other.0.id().cast_signed()), signal))
+    };
+    signal_others(Signal::SIGSTOP)?;
     servers.start(&first)?;
+    servers.wait_for_log(&first, "leading")?;
+    signal_others(Signal::SIGCONT)?;
+
     servers.wait_for_log(&first, "repaired the store")?;
     let warning = servers.wait_until_healthy(3)?[0]["message"].to_string();
     ensure!(warning.contains("--set-aside 1"), "{warning}");
