@@ -62,6 +62,7 @@ mod record;
 mod replicas;
 mod runner;
 mod scenarios;
+mod seeds;
 mod server;
 mod shrink;
 mod sim;
@@ -74,10 +75,11 @@ mod world;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 use plan::{Planted, Reduction};
 use replicas::Suite;
 use runner::Kind;
+use seeds::{Seeds, parse_bug_or_all, parse_range};
 
 #[global_allocator]
 static ALLOCATOR: trireme_proxy::Allocator = trireme_proxy::Allocator;
@@ -87,30 +89,6 @@ static ALLOCATOR: trireme_proxy::Allocator = trireme_proxy::Allocator;
 struct Arguments {
     #[command(subcommand)]
     command: Action,
-}
-
-#[derive(Args)]
-struct Seeds {
-    #[arg(long, conflicts_with = "seeds")]
-    seed: Option<u64>,
-    /// Range of seeds to run, as A..B (B is excluded).
-    #[arg(long, value_parser = range)]
-    seeds: Option<Range<u64>>,
-    /// Run consecutive seeds until this many minutes have passed, and print the range that was covered.
-    #[arg(long, conflicts_with = "seed")]
-    minutes: Option<u64>,
-    /// Run each seed in two processes and compare their traces.
-    #[arg(long)]
-    twice: bool,
-    /// Print the trace.
-    #[arg(long)]
-    trace: bool,
-    /// Succeed only if the planted bug is found within this many seeds.
-    #[arg(long, requires = "planted")]
-    within: Option<u64>,
-    /// Write an HTML report of the seed to this file.
-    #[arg(long, requires = "seed")]
-    report: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
@@ -127,7 +105,7 @@ enum Action {
         #[arg(long, conflicts_with = "seeds")]
         seed: Option<u64>,
         /// Range of seeds to run, as A..B (B is excluded).
-        #[arg(long, value_parser = range, default_value = "0..1")]
+        #[arg(long, value_parser = parse_range, default_value = "0..1")]
         seeds: Range<u64>,
         /// Inject only the faults with these numbers.
         #[arg(long, requires = "seed", value_delimiter = ',', num_args = 0..=1)]
@@ -160,7 +138,7 @@ enum Action {
         #[command(flatten)]
         seeds: Seeds,
         /// Plant a known bug. With --within, `all` tests each bug in turn.
-        #[arg(long, value_parser = planted_in_replicas)]
+        #[arg(long, value_parser = parse_bug_or_all(Kind::Replicas(Suite::Replicas)))]
         planted: Option<String>,
     },
     /// Simulate the transactions, watches, leases and locks of the etcd API under faults.
@@ -168,7 +146,7 @@ enum Action {
         #[command(flatten)]
         seeds: Seeds,
         /// Plant a known bug.
-        #[arg(long, value_parser = Suite::Etcd.planted_names().collect::<Vec<_>>())]
+        #[arg(long, value_parser = Suite::Etcd.bugs())]
         planted: Option<String>,
     },
     /// Simulate Raft replicas on two sites with a distant witness, and the loss of each site and of the witness.
@@ -176,7 +154,7 @@ enum Action {
         #[command(flatten)]
         seeds: Seeds,
         /// Plant a known bug.
-        #[arg(long, value_parser = Suite::Witness.planted_names().collect::<Vec<_>>())]
+        #[arg(long, value_parser = Suite::Witness.bugs())]
         planted: Option<String>,
     },
     /// Simulate Raft replicas whose machines are reverted, reinstalled, cloned, moved, renamed or mounted late.
@@ -184,7 +162,7 @@ enum Action {
         #[command(flatten)]
         seeds: Seeds,
         /// Plant a known bug.
-        #[arg(long, value_parser = Suite::Machines.planted_names().collect::<Vec<_>>())]
+        #[arg(long, value_parser = Suite::Machines.bugs())]
         planted: Option<String>,
     },
     /// Try each claim of `trireme status`, from every server, under lasting faults.
@@ -192,7 +170,7 @@ enum Action {
         #[command(flatten)]
         seeds: Seeds,
         /// Plant a known bug.
-        #[arg(long, value_parser = Suite::Status.planted_names().collect::<Vec<_>>())]
+        #[arg(long, value_parser = Suite::Status.bugs())]
         planted: Option<String>,
     },
     /// Compare the state machine with a model, and run the scheduler and controllers to convergence, for one or more
@@ -201,7 +179,7 @@ enum Action {
         #[command(flatten)]
         seeds: Seeds,
         /// Plant a known bug. With --within, `all` tests each bug in turn.
-        #[arg(long, value_parser = planted_in_controllers)]
+        #[arg(long, value_parser = parse_bug_or_all(Kind::Logic { every_crash: false }))]
         planted: Option<String>,
         /// Inject a crash after every write of every workload, instead of after a sample chosen by the seed.
         #[arg(long)]
@@ -212,7 +190,7 @@ enum Action {
         #[command(flatten)]
         seeds: Seeds,
         /// Plant a known bug. With --within, `all` tests each bug in turn.
-        #[arg(long, value_parser = planted_in_proxies)]
+        #[arg(long, value_parser = parse_bug_or_all(Kind::Proxies))]
         planted: Option<String>,
     },
     /// Simulate every ejection reason of outlier detection and every circuit breaker, for one or more seeds.
@@ -220,152 +198,21 @@ enum Action {
         #[command(flatten)]
         seeds: Seeds,
         /// Plant a known bug. With --within, `all` tests each bug in turn.
-        #[arg(long, value_parser = planted_in_resilience)]
+        #[arg(long, value_parser = parse_bug_or_all(Kind::Resilience))]
         planted: Option<String>,
     },
     /// Run one simulation in this process. Used internally by the other commands.
     #[command(hide = true)]
     Child {
         seed: u64,
-        #[command(subcommand)]
-        kind: ChildKind,
+        /// A [`runner::Simulation`], as JSON.
+        simulation: String,
     },
 }
 
 #[derive(Subcommand)]
 enum ChaosCommand {
     Run(trireme_simulation_flags::Run),
-}
-
-#[derive(Subcommand)]
-enum ChildKind {
-    Servers {
-        #[arg(long)]
-        planted: Option<Planted>,
-        #[command(flatten)]
-        reduction: Reduction,
-    },
-    Replicas {
-        suite: Suite,
-        #[arg(long)]
-        bug: Option<String>,
-    },
-    Logic {
-        #[arg(long)]
-        bug: Option<String>,
-        #[arg(long)]
-        every_crash: bool,
-    },
-    Proxies {
-        #[arg(long)]
-        bug: Option<String>,
-    },
-    Resilience {
-        #[arg(long)]
-        bug: Option<String>,
-    },
-}
-
-/// An invalid value of a flag.
-#[derive(Debug, thiserror::Error)]
-enum FlagError {
-    #[error("invalid seed range {text:?}: expected A..B")]
-    SeedRange { text: String },
-    #[error("expected one of {}", .known.join(", "))]
-    UnknownBug { known: Vec<&'static str> },
-}
-
-fn range(text: &str) -> Result<Range<u64>, FlagError> {
-    let malformed = || FlagError::SeedRange { text: text.into() };
-    let (start, end) = text.split_once("..").ok_or_else(malformed)?;
-    let number = |text: &str| text.parse::<u64>().map_err(|_| malformed());
-    Ok(number(start)?..number(end)?)
-}
-
-/// The `--planted` value that selects every bug of a simulation.
-const ALL: &str = "all";
-
-fn planted_in_replicas(text: &str) -> Result<String, FlagError> {
-    planted_name(text, Suite::Replicas.planted_names())
-}
-
-fn planted_in_proxies(text: &str) -> Result<String, FlagError> {
-    planted_name(text, proxies::planted_names())
-}
-
-fn planted_in_resilience(text: &str) -> Result<String, FlagError> {
-    planted_name(text, proxies::resilience::planted_names())
-}
-
-fn planted_in_controllers(text: &str) -> Result<String, FlagError> {
-    planted_name(text, logic::planted_names())
-}
-
-fn planted_name(
-    text: &str,
-    names: impl Iterator<Item = &'static str>,
-) -> Result<String, FlagError> {
-    let known: Vec<&str> = names.chain([ALL]).collect();
-    if known.contains(&text) {
-        return Ok(text.to_owned());
-    }
-    Err(FlagError::UnknownBug { known })
-}
-
-impl Seeds {
-    fn range(&self) -> Range<u64> {
-        match (self.seed, &self.seeds) {
-            (Some(seed), _) => seed..seed + 1,
-            (None, Some(seeds)) => seeds.clone(),
-            (None, None) if self.minutes.is_some() => 0..u64::MAX,
-            (None, None) => 0..1,
-        }
-    }
-
-    fn run(&self, kind: Kind) -> anyhow::Result<()> {
-        let options = runner::Options {
-            twice: self.twice,
-            trace: self.trace,
-            minutes: self.minutes,
-            kind,
-        };
-        if let Some(seed) = self.seed
-            && let Some(file) = &self.report
-        {
-            let report =
-                trace_report::convert(options.kind.command(), seed, runner::seed(seed, &options)?);
-            std::fs::write(file, report.html())?;
-        }
-        runner::seeds(self.range(), &options)
-    }
-
-    fn run_replicas(&self, suite: Suite, planted: Option<String>) -> anyhow::Result<()> {
-        self.run_planted(planted, suite.planted_names(), |bug| Kind::Replicas {
-            suite,
-            bug,
-        })
-    }
-
-    /// Runs the seeds with a planted bug. With `--within`, requires that each selected bug is found.
-    fn run_planted(
-        &self,
-        planted: Option<String>,
-        names: impl Iterator<Item = &'static str>,
-        kind: impl Fn(Option<String>) -> Kind,
-    ) -> anyhow::Result<()> {
-        let Some(within) = self.within else {
-            return self.run(kind(planted));
-        };
-        let is_selected = |name: &&str| {
-            let planted = planted.as_deref();
-            planted == Some(ALL) || planted == Some(*name)
-        };
-        for name in names.filter(is_selected) {
-            let kind = kind(Some(name.to_owned()));
-            runner::find_planted(name, kind, self.range().start, within)?;
-        }
-        Ok(())
-    }
 }
 
 /// Exits with 0 if all expectations hold, with 1 if one fails, and with 2 if the run itself fails.
@@ -397,60 +244,30 @@ fn main() -> anyhow::Result<()> {
             ))
         }
         Action::ScenarioChild => scenarios::child::main(),
-        Action::Child { seed, kind } => {
-            let kind = match kind {
-                ChildKind::Servers { planted, reduction } => Kind::Servers {
-                    find_planted: planted,
-                    reduction,
-                },
-                ChildKind::Replicas { suite, bug } => Kind::Replicas { suite, bug },
-                ChildKind::Logic { bug, every_crash } => Kind::Logic { bug, every_crash },
-                ChildKind::Proxies { bug } => Kind::Proxies { bug },
-                ChildKind::Resilience { bug } => Kind::Resilience { bug },
-            };
-            runner::child(seed, kind)
-        }
+        Action::Child { seed, simulation } => runner::child(seed, &simulation),
         Action::World {
             seeds,
             planted,
             shrink,
             reduction,
         } => {
-            if shrink {
-                return shrink::shrink(seeds.range().start, planted, reduction);
-            }
-            let kind = Kind::Servers {
-                find_planted: planted,
-                reduction,
-            };
-            match (seeds.within, planted) {
-                (Some(within), Some(planted)) => {
-                    runner::find_planted(&planted.name(), kind, seeds.range().start, within)
-                }
-                _ => seeds.run(kind),
+            let planted = planted.as_ref().map(Planted::name);
+            match shrink {
+                true => shrink::shrink(seeds.range().start, planted, reduction),
+                false => seeds.run(Kind::Servers(reduction), planted),
             }
         }
-        Action::Etcd { seeds, planted } => seeds.run_replicas(Suite::Etcd, planted),
-        Action::Replicas { seeds, planted } => seeds.run_replicas(Suite::Replicas, planted),
-        Action::Status { seeds, planted } => seeds.run_replicas(Suite::Status, planted),
-        Action::Witness { seeds, planted } => seeds.run_replicas(Suite::Witness, planted),
-        Action::Machines { seeds, planted } => seeds.run_replicas(Suite::Machines, planted),
+        Action::Etcd { seeds, planted } => seeds.run(Kind::Replicas(Suite::Etcd), planted),
+        Action::Replicas { seeds, planted } => seeds.run(Kind::Replicas(Suite::Replicas), planted),
+        Action::Status { seeds, planted } => seeds.run(Kind::Replicas(Suite::Status), planted),
+        Action::Witness { seeds, planted } => seeds.run(Kind::Replicas(Suite::Witness), planted),
+        Action::Machines { seeds, planted } => seeds.run(Kind::Replicas(Suite::Machines), planted),
         Action::Logic {
             seeds,
             planted,
             every_crash,
-        } => seeds.run_planted(planted, logic::planted_names(), |bug| Kind::Logic {
-            bug,
-            every_crash,
-        }),
-        Action::Resilience { seeds, planted } => {
-            let names = proxies::resilience::planted_names();
-            seeds.run_planted(planted, names, |bug| Kind::Resilience { bug })
-        }
-        Action::Proxy { seeds, planted } => {
-            seeds.run_planted(planted, proxies::planted_names(), |bug| Kind::Proxies {
-                bug,
-            })
-        }
+        } => seeds.run(Kind::Logic { every_crash }, planted),
+        Action::Resilience { seeds, planted } => seeds.run(Kind::Resilience, planted),
+        Action::Proxy { seeds, planted } => seeds.run(Kind::Proxies, planted),
     }
 }

@@ -1,6 +1,7 @@
 //! The result that each kind of simulation returns to the runner.
 
 /// The result of a simulation.
+#[derive(serde::Serialize)]
 pub struct Outcome {
     pub trace: String,
     pub simulated_ms: u64,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
+use serde::{Deserialize, Serialize};
 use trireme_raft::Timing;
 
 use crate::disk::DiskProfile;
@@ -26,14 +27,14 @@ pub enum Planted {
 
 impl Planted {
     /// Returns the bug's name as written on the command line.
-    pub fn name(self) -> String {
+    pub fn name(&self) -> String {
         let value = self.to_possible_value();
         value.map_or_else(String::new, |value| value.get_name().to_owned())
     }
 }
 
 /// The sequence numbers of the faults to inject, written on the command line as `3,7` or `none`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultNumbers(pub BTreeSet<u64>);
 
 /// A command-line argument that is not a list of fault numbers.
@@ -74,7 +75,7 @@ impl fmt::Display for FaultNumbers {
 
 /// Options that omit parts of a simulation to minimize a failing run. The remaining parts are unchanged, unless they
 /// depend on an omitted part.
-#[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Args, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reduction {
     /// Inject only the faults with these numbers (for example 3,7, or none).
     #[arg(long)]
@@ -140,11 +141,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    pub fn choose(
-        random: &mut ChaCha8Rng,
-        planted: Option<Planted>,
-        reduction: &Reduction,
-    ) -> Plan {
+    pub fn choose(random: &mut ChaCha8Rng, bug: Option<&str>, reduction: &Reduction) -> Plan {
+        let planted = bug.and_then(|name| Planted::from_str(name, false).ok());
         let sync_min_us = random.random_range(200..=2_000);
         let mut plan = Plan {
             servers: if random.random_bool(0.7) { 3 } else { 5 },

@@ -39,6 +39,7 @@ mod world;
 use std::rc::Rc;
 use std::time::Duration;
 
+use clap::ValueEnum;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -50,8 +51,8 @@ use crate::outcome::Outcome;
 use crate::sim::{NetworkConfig, Sim};
 use crate::{determinism, verdict};
 use cluster::Cluster;
-use plan::Plan;
 pub use plan::Suite;
+use plan::{Bug, Plan};
 use transport::ClusterKeys;
 use world::{Checked, World};
 
@@ -71,9 +72,9 @@ const IGNORED_SYNCS_MS: u64 = 800;
 pub fn run(seed: u64, suite: Suite, bug: Option<&str>) -> anyhow::Result<Outcome> {
     determinism::begin(seed);
     let mut random = ChaCha8Rng::seed_from_u64(seed);
-    let planted = suite.bugs().iter().find(|(name, _)| Some(*name) == bug);
+    let planted = bug.and_then(|name| Bug::from_str(name, false).ok());
     anyhow::ensure!(planted.is_some() == bug.is_some(), "unknown planted bug");
-    let mut plan = Plan::choose(&mut random, suite, planted.map(|(_, bug)| *bug));
+    let mut plan = Plan::choose(&mut random, suite, planted);
     if suite == Suite::Etcd {
         plan.rtt = plan.rtt.min(etcd::MAX_RTT);
         plan.timing.finalize_ms = 1;

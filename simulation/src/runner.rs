@@ -1,20 +1,17 @@
-//! Runs the simulation for each random seed in a separate process, and reports the results.
+//! Runs the simulation of each seed in a separate process.
 
-use std::collections::VecDeque;
-use std::io::Write as _;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
 
-use anyhow::{Context, bail};
-use serde::Deserialize;
+use anyhow::{Context, anyhow};
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
-use crate::outcome::Outcome;
 use crate::plan::{Planted, Reduction};
+use crate::proxies::resilience;
+use crate::replicas::Suite;
 use crate::{determinism, logic, proxies, replicas, world};
-
-/// Prefix of the last output line of a simulation process. The rest of that line is the run's result as JSON.
-const SUMMARY: &str = "summary ";
 
 /// Unoptimized builds, such as the one for coverage, need more than the default.
 const STACK_BYTES: usize = 64 << 20;
@@ -24,104 +21,104 @@ const MAX_CPU_S: u64 = 120;
 /// takes about twenty times as many runs.
 const EVERY_CRASH_CPU_S: u64 = 20 * MAX_CPU_S;
 
-/// The kind of simulation to run, and the known bug to enable in it, if any.
-#[derive(Clone, Debug)]
+#[derive(Clone, Serialize, Deserialize)]
 pub enum Kind {
     /// Servers and their clients.
-    Servers {
-        find_planted: Option<Planted>,
-        reduction: Reduction,
-    },
+    Servers(Reduction),
     /// Raft replicas without the API server.
-    Replicas {
-        suite: replicas::Suite,
-        bug: Option<String>,
-    },
+    Replicas(Suite),
     /// The state machine, scheduler and controllers, without servers.
-    Logic {
-        bug: Option<String>,
-        every_crash: bool,
-    },
+    Logic { every_crash: bool },
     /// Proxies between clients and upstreams.
-    Proxies { bug: Option<String> },
+    Proxies,
     /// Outlier detection and circuit breaking in proxies.
-    Resilience { bug: Option<String> },
+    Resilience,
 }
 
 impl Kind {
-    fn run(&self, seed: u64) -> anyhow::Result<Outcome> {
-        match self {
-            Kind::Servers {
-                find_planted: planted,
-                reduction,
-            } => world::run(seed, *planted, reduction),
-            Kind::Replicas { suite, bug } => replicas::run(seed, *suite, bug.as_deref()),
-            Kind::Logic { bug, every_crash } => logic::run(seed, bug.as_deref(), *every_crash),
-            Kind::Proxies { bug } => proxies::run(seed, bug.as_deref()),
-            Kind::Resilience { bug } => proxies::resilience::run(seed, bug.as_deref()),
-        }
-    }
-
-    fn arguments(&self) -> Vec<String> {
-        let fixed = |arguments: &[&str]| {
-            arguments
-                .iter()
-                .map(|argument| (*argument).to_owned())
-                .collect()
-        };
-        match self {
-            Kind::Servers {
-                find_planted: planted,
-                reduction,
-            } => {
-                let mut arguments: Vec<String> = fixed(&["servers"]);
-                arguments.extend(planted.map(|planted| format!("--planted={}", planted.name())));
-                arguments.extend(reduction.arguments());
-                arguments
-            }
-            Kind::Replicas { suite, bug } => {
-                let mut arguments: Vec<String> = fixed(&["replicas", suite.command()]);
-                arguments.extend(bug.iter().map(|bug| format!("--bug={bug}")));
-                arguments
-            }
-            Kind::Logic { bug, every_crash } => {
-                let mut arguments: Vec<String> = fixed(&["logic"]);
-                arguments.extend(bug.iter().map(|bug| format!("--bug={bug}")));
-                arguments.extend(every_crash.then(|| "--every-crash".to_owned()));
-                arguments
-            }
-            Kind::Proxies { bug: None } => fixed(&["proxies"]),
-            Kind::Proxies { bug: Some(bug) } => fixed(&["proxies", "--bug", bug]),
-            Kind::Resilience { bug: None } => fixed(&["resilience"]),
-            Kind::Resilience { bug: Some(bug) } => fixed(&["resilience", "--bug", bug]),
-        }
-    }
-
-    /// Formats the speed of a run: simulated seconds per second or, for the logic simulation, decisions and commands
-    /// per second.
-    fn speed(&self, simulated_ms: u64, counts: &[(String, u64)], wall_s: f64, runs: f64) -> String {
-        let simulated_s = simulated_ms as f64 / 1e3;
-        if let Kind::Logic { .. } = self {
-            let decided = counts.iter().take(2).map(|(_, count)| count).sum::<u64>() as f64;
-            return format!(
-                "in {wall_s:.1} s ({:.0} decisions/s)",
-                decided / wall_s * runs
-            );
-        }
-        format!(
-            "{simulated_s:.1} simulated s in {wall_s:.1} s ({:.0}x)",
-            simulated_s / wall_s * runs
-        )
-    }
-
     pub fn command(&self) -> &'static str {
         match self {
-            Kind::Servers { .. } => "world",
-            Kind::Replicas { suite, .. } => suite.command(),
+            Kind::Servers(_) => "world",
+            Kind::Replicas(Suite::Replicas) => "replicas",
+            Kind::Replicas(Suite::Etcd) => "etcd",
+            Kind::Replicas(Suite::Witness) => "witness",
+            Kind::Replicas(Suite::Machines) => "machines",
+            Kind::Replicas(Suite::Status) => "status",
             Kind::Logic { .. } => "logic",
-            Kind::Proxies { .. } => "proxy",
-            Kind::Resilience { .. } => "resilience",
+            Kind::Proxies => "proxy",
+            Kind::Resilience => "resilience",
         }
+    }
+
+    /// Returns the names of the bugs that can be planted.
+    pub fn planted_names(&self) -> Vec<String> {
+        match self {
+            Kind::Servers(_) => Planted::value_variants()
+                .iter()
+                .map(Planted::name)
+                .collect(),
+            Kind::Replicas(suite) => suite
+                .bugs()
+                .iter()
+                .map(|bug| bug.get_name().into())
+                .collect(),
+            Kind::Logic { .. } => logic::planted_names().map(String::from).collect(),
+            Kind::Proxies => proxies::planted_names().map(String::from).collect(),
+            Kind::Resilience => resilience::planted_names().map(String::from).collect(),
+        }
+    }
+}
+
+/// The kind of simulation to run, and the name of the bug to plant in it, if any.
+#[derive(Serialize, Deserialize)]
+pub struct Simulation {
+    pub kind: Kind,
+    pub bug: Option<String>,
+}
+
+impl Simulation {
+    /// Runs one seed in a child process. A crash of that process is reported as a violation.
+    pub fn run(&self, seed: u64) -> anyhow::Result<Report> {
+        let cpu_s = match self.kind {
+            Kind::Logic { every_crash: true } => EVERY_CRASH_CPU_S,
+            _ => MAX_CPU_S,
+        };
+        let output = child_command(cpu_s)
+            .args(["child", &seed.to_string(), &serde_json::to_string(self)?])
+            .output()
+            .context("failed to start the simulation process")?;
+        if output.status.success() {
+            return serde_json::from_slice(&output.stdout)
+                .context("the simulation printed no result");
+        }
+
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let crash = format!(
+            "the simulation crashed: {}, {}",
+            output.status,
+            stderr.trim()
+        );
+        Ok(Report {
+            violations: vec![crash],
+            ..Report::default()
+        })
+    }
+
+    /// Runs one seed in two processes at once. A difference between their traces is reported as a violation.
+    pub fn run_twice(&self, seed: u64) -> anyhow::Result<Report> {
+        std::thread::scope(|scope| {
+            let second = scope.spawn(|| self.run(seed));
+            let mut report = self.run(seed)?;
+            let second = second
+                .join()
+                .map_err(|_| anyhow!("the thread that reads the second trace panicked"))??;
+            if second.trace != report.trace {
+                let difference = first_difference(&report.trace, &second.trace);
+                let violation = format!("determinism: the traces of two runs differ, {difference}");
+                report.violations.push(violation);
+            }
+            Ok(report)
+        })
     }
 }
 
@@ -138,39 +135,53 @@ pub fn on_simulation_thread<T: Send + 'static>(
         .stack_size(STACK_BYTES)
         .spawn(run)?
         .join()
-        .map_err(|_| anyhow::anyhow!("the simulation thread panicked"))?
+        .map_err(|_| anyhow!("the simulation thread panicked"))?
 }
 
-/// Entry point of a simulation's child process. Prints its trace and a summary.
-pub fn child(seed: u64, kind: Kind) -> anyhow::Result<()> {
-    let outcome = on_simulation_thread(move || kind.run(seed))?;
-    let summary = serde_json::json!({
-        "simulated_ms": outcome.simulated_ms, "counts": outcome.counts, "violations": outcome.violations,
-    });
-    let mut out = std::io::stdout().lock();
-    out.write_all(outcome.trace.as_bytes())?;
-    writeln!(out, "{SUMMARY}{summary}")?;
-    out.flush()?;
+/// Entry point of a simulation's child process. Prints the [outcome](crate::outcome::Outcome) as JSON.
+pub fn child(seed: u64, simulation: &str) -> anyhow::Result<()> {
+    let Simulation { kind, bug } = serde_json::from_str(simulation)?;
+    let outcome = on_simulation_thread(move || {
+        let bug = bug.as_deref();
+        match kind {
+            Kind::Servers(reduction) => world::run(seed, bug, &reduction),
+            Kind::Replicas(suite) => replicas::run(seed, suite, bug),
+            Kind::Logic { every_crash } => logic::run(seed, bug, every_crash),
+            Kind::Proxies => proxies::run(seed, bug),
+            Kind::Resilience => resilience::run(seed, bug),
+        }
+    })?;
+    println!("{}", serde_json::to_string(&outcome)?);
     // The remaining simulation state needs no orderly shutdown.
     std::process::exit(0)
 }
 
-pub struct Options {
-    pub twice: bool,
-    pub trace: bool,
-    /// If set, new seeds are started only for this many minutes.
-    pub minutes: Option<u64>,
-    pub kind: Kind,
-}
-
-/// The result of one seed.
-#[derive(Default)]
+/// The [outcome](crate::outcome::Outcome) of one seed, as the parent process receives it.
+#[derive(Default, Deserialize)]
 pub struct Report {
+    pub trace: String,
     pub simulated_ms: u64,
     pub counts: Vec<(String, u64)>,
-    pub trace: String,
-    pub trace_hash: String,
     pub violations: Vec<String>,
+}
+
+impl Report {
+    /// Returns the first 16 hexadecimal digits of the trace's SHA-256 hash.
+    pub fn trace_hash(&self) -> String {
+        let hash = Sha256::digest(&self.trace);
+        hash[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    /// Adds the simulated time and the counters of another seed.
+    pub fn add_totals(&mut self, other: Report) {
+        self.simulated_ms += other.simulated_ms;
+        for (name, count) in other.counts {
+            match self.counts.iter_mut().find(|(known, _)| *known == name) {
+                Some((_, sum)) => *sum += count,
+                None => self.counts.push((name, count)),
+            }
+        }
+    }
 }
 
 /// Returns a command that runs this program in a reproducible environment. Its allocator keeps freed memory, because
@@ -197,21 +208,6 @@ pub fn child_command(cpu_s: u64) -> Command {
     command
 }
 
-fn start(seed: u64, options: &Options) -> anyhow::Result<Child> {
-    let cpu_s = match options.kind {
-        Kind::Logic {
-            every_crash: true, ..
-        } => EVERY_CRASH_CPU_S,
-        _ => MAX_CPU_S,
-    };
-    child_command(cpu_s)
-        .arg("child")
-        .arg(seed.to_string())
-        .args(options.kind.arguments())
-        .spawn()
-        .context("failed to start the simulation process")
-}
-
 /// Limits the CPU time of the process, because a task that never yields would stop simulated time and hang the run.
 fn limit_cpu(seconds: u64) -> std::io::Result<()> {
     let limit = libc::rlimit {
@@ -225,53 +221,6 @@ fn limit_cpu(seconds: u64) -> std::io::Result<()> {
     }
 }
 
-/// The output of a simulation process.
-struct ChildOutput {
-    trace: String,
-    summary: Result<Summary, Crash>,
-}
-
-/// The last line of a simulation process that has run to its end.
-#[derive(Deserialize)]
-struct Summary {
-    simulated_ms: u64,
-    counts: Vec<(String, u64)>,
-    violations: Vec<String>,
-}
-
-#[derive(Debug, thiserror::Error)]
-#[error("the simulation crashed: {status}, {stderr}")]
-struct Crash {
-    status: ExitStatus,
-    stderr: String,
-}
-
-/// Waits for a child process, and returns its trace and its summary.
-fn finish(child: Child) -> anyhow::Result<ChildOutput> {
-    let output = child.wait_with_output()?;
-    let mut trace = String::from_utf8(output.stdout).context("the trace is not valid UTF-8")?;
-    if !output.status.success() {
-        let crash = Crash {
-            status: output.status,
-            stderr: String::from_utf8_lossy(&output.stderr).trim().into(),
-        };
-        return Ok(ChildOutput {
-            trace,
-            summary: Err(crash),
-        });
-    }
-
-    let summary_start = trace
-        .rfind(SUMMARY)
-        .context("the simulation printed no summary")?;
-    let summary = serde_json::from_str(&trace[summary_start + SUMMARY.len()..])?;
-    trace.truncate(summary_start);
-    Ok(ChildOutput {
-        trace,
-        summary: Ok(summary),
-    })
-}
-
 fn first_difference(one: &str, other: &str) -> String {
     let mut lines = one.lines().zip(other.lines()).enumerate();
     match lines.find(|(_, (one, other))| one != other) {
@@ -280,170 +229,4 @@ fn first_difference(one: &str, other: &str) -> String {
         }
         None => "one trace is a prefix of the other".into(),
     }
-}
-
-pub fn seed(seed: u64, options: &Options) -> anyhow::Result<Report> {
-    use sha2::{Digest, Sha256};
-    let first = start(seed, options)?;
-    let second = options.twice.then(|| start(seed, options)).transpose()?;
-    // Both child processes write their output to pipes. Read the output of the second child on another thread, so that
-    // neither child blocks on a full pipe.
-    let second = second.map(|child| std::thread::spawn(move || finish(child)));
-    let ChildOutput { trace, summary } = finish(first)?;
-    if options.trace {
-        std::io::stdout().lock().write_all(trace.as_bytes())?;
-    }
-
-    let mut report = Report::default();
-    let hash = Sha256::digest(trace.as_bytes());
-    report.trace_hash = hash
-        .iter()
-        .take(8)
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
-    match summary {
-        Ok(summary) => {
-            report.simulated_ms = summary.simulated_ms;
-            report.counts = summary.counts;
-            report.violations = summary.violations;
-        }
-        Err(crash) => report.violations.push(crash.to_string()),
-    }
-
-    if let Some(second) = second {
-        let ChildOutput { trace: other, .. } = second
-            .join()
-            .map_err(|_| anyhow::anyhow!("the thread that reads the second trace panicked"))??;
-        if other != trace {
-            report.violations.push(format!(
-                "determinism: the traces of two runs differ, {}",
-                first_difference(&trace, &other)
-            ));
-        }
-    }
-    report.trace = trace;
-    Ok(report)
-}
-
-fn format_counts(counts: &[(String, u64)]) -> String {
-    let parts: Vec<String> = counts
-        .iter()
-        .map(|(name, count)| format!("{count} {name}"))
-        .collect();
-    parts.join(", ")
-}
-
-/// Runs the seeds in parallel, one per CPU, and prints a line for each in order. The error lists the seeds that violate
-/// a property.
-pub fn seeds(range: std::ops::Range<u64>, options: &Options) -> anyhow::Result<()> {
-    std::thread::scope(|scope| seeds_in(scope, range, options))
-}
-
-fn seeds_in<'scope>(
-    scope: &'scope std::thread::Scope<'scope, '_>,
-    range: std::ops::Range<u64>,
-    options: &'scope Options,
-) -> anyhow::Result<()> {
-    let started = Instant::now();
-    let limit = options
-        .minutes
-        .map(|minutes| Duration::from_secs(60 * minutes));
-    let mut failed = Vec::new();
-    let mut total = Report::default();
-    let runs = if options.twice { 2.0 } else { 1.0 };
-    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let parallelism = match options.trace {
-        true => 1,
-        false => (cpus / runs as usize).max(1),
-    };
-    let mut end = range.start;
-    let mut running = VecDeque::new();
-    loop {
-        let expired = limit.is_some_and(|limit| started.elapsed() >= limit);
-        while running.len() < parallelism && end < range.end && !expired {
-            let number = end;
-            let run = move || {
-                let seed_started = Instant::now();
-                seed(number, options).map(|report| (report, seed_started.elapsed().as_secs_f64()))
-            };
-            running.push_back((number, scope.spawn(run)));
-            end += 1;
-        }
-
-        let Some((number, run)) = running.pop_front() else {
-            break;
-        };
-        let (report, wall_s) = run
-            .join()
-            .map_err(|_| anyhow::anyhow!("the thread that runs a seed panicked"))??;
-        let speed = options
-            .kind
-            .speed(report.simulated_ms, &report.counts, wall_s, runs);
-        println!(
-            "seed {number}: {speed}, {}, trace {}{}",
-            format_counts(&report.counts),
-            report.trace_hash,
-            if options.twice { " twice" } else { "" },
-        );
-        for violation in &report.violations {
-            println!("seed {number} VIOLATES {violation}");
-        }
-        if !report.violations.is_empty() {
-            failed.push(number);
-        }
-
-        total.simulated_ms += report.simulated_ms;
-        for (name, count) in report.counts {
-            match total.counts.iter_mut().find(|(known, _)| *known == name) {
-                Some((_, sum)) => *sum += count,
-                None => total.counts.push((name, count)),
-            }
-        }
-    }
-
-    let wall_s = started.elapsed().as_secs_f64();
-    let speed = options
-        .kind
-        .speed(total.simulated_ms, &total.counts, wall_s, runs);
-    println!(
-        "{} seeds, --seeds {}..{end}{}: {speed}, {}",
-        end - range.start,
-        range.start,
-        if options.twice { ", each twice" } else { "" },
-        format_counts(&total.counts),
-    );
-    if !failed.is_empty() {
-        let command = options.kind.command();
-        bail!("seeds {failed:?} violate properties; run `{command} --seed N --trace` for details");
-    }
-    Ok(())
-}
-
-/// Runs up to `within` seeds with a deliberately injected (planted) bug enabled, and prints the first seed that detects
-/// the bug. Returns an error if no seed detects it.
-pub fn find_planted(name: &str, kind: Kind, first: u64, within: u64) -> anyhow::Result<()> {
-    let options = Options {
-        twice: false,
-        trace: false,
-        minutes: None,
-        kind,
-    };
-    let started = Instant::now();
-    for number in first..first + within {
-        let report = seed(number, &options)?;
-        if report.violations.is_empty() {
-            println!("seed {number}: not found");
-            continue;
-        }
-        for violation in &report.violations {
-            println!("seed {number} VIOLATES {violation}");
-        }
-        println!(
-            "{name}: found by seed {number}, after {} seeds and {:.1} s",
-            number - first + 1,
-            started.elapsed().as_secs_f64()
-        );
-        return Ok(());
-    }
-    bail!("{name} was not found within {within} seeds")
 }

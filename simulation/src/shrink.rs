@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::bail;
+use anyhow::{Result, bail};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
-use crate::plan::{FaultNumbers, Plan, Planted, Reduction};
-use crate::runner::{self, Kind, Options};
+use crate::plan::{FaultNumbers, Plan, Reduction};
+use crate::runner::{Kind, Simulation};
 
 /// Maximum number of simulation runs. Each takes a few seconds.
 const MAX_RUNS: u64 = 200;
@@ -23,9 +23,10 @@ fn property(violation: &str) -> String {
         .collect()
 }
 
+#[derive(Default)]
 struct Shrinker {
     seed: u64,
-    planted: Option<Planted>,
+    bug: Option<String>,
     /// The properties that the original simulation run violated. A reduced run counts as the same failure only if it
     /// violates at least one of them.
     properties: BTreeSet<String>,
@@ -38,24 +39,21 @@ struct Shrinker {
 }
 
 impl Shrinker {
-    /// Runs the simulation with `reduction` applied. If the simulation still fails, keeps the reduction as the best so
-    /// far and returns true.
-    fn attempt(&mut self, description: &str, reduction: Reduction) -> anyhow::Result<bool> {
-        if self.runs >= MAX_RUNS || reduction == self.best {
+    /// Runs the simulation with `change` applied to the best reduction so far. If the simulation still fails, keeps the
+    /// change and returns true.
+    fn attempt(&mut self, description: &str, change: impl FnOnce(&mut Reduction)) -> Result<bool> {
+        let mut reduction = self.best.clone();
+        change(&mut reduction);
+        if self.runs >= MAX_RUNS || (self.runs > 0 && reduction == self.best) {
             return Ok(false);
         }
         self.runs += 1;
-        let options = Options {
-            twice: false,
-            trace: false,
-            minutes: None,
-            kind: Kind::Servers {
-                find_planted: self.planted,
-                reduction: reduction.clone(),
-            },
+        let simulation = Simulation {
+            kind: Kind::Servers(reduction.clone()),
+            bug: self.bug.clone(),
         };
 
-        let report = runner::seed(self.seed, &options)?;
+        let report = simulation.run(self.seed)?;
         let violated: BTreeSet<String> = report
             .violations
             .iter()
@@ -83,14 +81,8 @@ impl Shrinker {
         Ok(fails)
     }
 
-    fn with(&self, change: impl FnOnce(&mut Reduction)) -> Reduction {
-        let mut reduction = self.best.clone();
-        change(&mut reduction);
-        reduction
-    }
-
     /// Removes faults in chunks of decreasing size, down to one at a time (delta debugging).
-    fn fewer_faults(&mut self) -> anyhow::Result<()> {
+    fn fewer_faults(&mut self) -> Result<()> {
         let mut chunk = self.faults.len();
         while chunk > 0 {
             let mut at = 0;
@@ -100,8 +92,7 @@ impl Shrinker {
                 let omitted: Vec<u64> = remaining.drain(at..end).collect();
                 let description = format!("without faults {omitted:?}, {} left", remaining.len());
                 let remaining = FaultNumbers(remaining.into_iter().collect());
-                let reduction = self.with(|reduction| reduction.only_faults = Some(remaining));
-                if !self.attempt(&description, reduction)? {
+                if !self.attempt(&description, |next| next.only_faults = Some(remaining))? {
                     at = end;
                 }
             }
@@ -112,54 +103,42 @@ impl Shrinker {
 }
 
 /// Shrinks a failing seed, and prints the command that reproduces the minimal failure.
-pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyhow::Result<()> {
+pub fn shrink(seed: u64, bug: Option<String>, reduction: Reduction) -> Result<()> {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
-    let plan = Plan::choose(&mut random, planted, &reduction);
+    let plan = Plan::choose(&mut random, bug.as_deref(), &reduction);
     let mut shrinker = Shrinker {
         seed,
-        planted,
-        properties: BTreeSet::new(),
-        // Start with a placeholder that no real attempt uses. An attempt is skipped if its options equal `best`, so a
-        // realistic initial value could skip the first run.
-        best: Reduction {
-            fault_ms: Some(u64::MAX),
-            ..Reduction::default()
-        },
-        faults: Vec::new(),
-        fault_lines: Vec::new(),
-        runs: 0,
+        bug,
+        ..Shrinker::default()
     };
-    if !shrinker.attempt(&format!("seed {seed}"), reduction)? || shrinker.properties.is_empty() {
+    if !shrinker.attempt(&format!("seed {seed}"), |next| *next = reduction)? {
         bail!("seed {seed} passes, so there is nothing to shrink");
     }
 
     for step in 1..TIME_STEPS {
         let fault_ms = plan.fault_ms * step / TIME_STEPS;
-        let shorter = shrinker.with(|reduction| reduction.fault_ms = Some(fault_ms));
-        if shrinker.attempt(&format!("faults for {fault_ms} ms"), shorter)? {
+        let description = format!("faults for {fault_ms} ms");
+        if shrinker.attempt(&description, |next| next.fault_ms = Some(fault_ms))? {
             break;
         }
     }
 
     if plan.change_ms > 0 {
-        let steady = shrinker.with(|reduction| reduction.steady = true);
-        shrinker.attempt("no membership changes", steady)?;
+        shrinker.attempt("no membership changes", |next| next.steady = true)?;
     }
     if plan.upgrade_ms > 0 {
-        let one_release = shrinker.with(|reduction| reduction.one_release = true);
-        shrinker.attempt("one release", one_release)?;
+        shrinker.attempt("one release", |next| next.one_release = true)?;
     }
 
     shrinker.fewer_faults()?;
     for clients in 1..plan.clients {
-        let fewer = shrinker.with(|reduction| reduction.clients = Some(clients));
-        if shrinker.attempt(&format!("{clients} clients"), fewer)? {
+        let description = format!("{clients} clients");
+        if shrinker.attempt(&description, |next| next.clients = Some(clients))? {
             break;
         }
     }
 
-    let no_watchers = shrinker.with(|reduction| reduction.watchers = Some(0));
-    shrinker.attempt("no watchers", no_watchers)?;
+    shrinker.attempt("no watchers", |next| next.watchers = Some(0))?;
     // With fewer clients, fewer faults may be enough to reproduce the failure, so try to remove faults again.
     shrinker.fewer_faults()?;
     println!("after {} runs, these faults remain:", shrinker.runs);
@@ -167,7 +146,7 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
         println!("{line}");
     }
 
-    let planted = planted.map(|planted| format!(" --planted {}", planted.name()));
+    let planted = shrinker.bug.map(|bug| format!(" --planted {bug}"));
     let planted = planted.unwrap_or_default();
     let arguments = shrinker.best.arguments().join(" ");
     println!("simulation world --seed {seed}{planted} {arguments}");

@@ -7,8 +7,8 @@ use crate::runner;
 pub fn convert(command: &str, seed: u64, result: runner::Report) -> Report {
     let mut timeline = Timeline {
         seconds: vec![Second::default(); result.simulated_ms.div_ceil(1000) as usize],
+        trace_hash: result.trace_hash(),
         violations: result.violations,
-        trace_hash: result.trace_hash,
         ..Timeline::default()
     };
     for (time, text) in result

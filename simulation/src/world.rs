@@ -17,7 +17,7 @@ use crate::fault::Faults;
 use crate::machine::{Machines, name};
 use crate::operator::{self, Operator};
 use crate::outcome::Outcome;
-use crate::plan::{Plan, Planted, Reduction};
+use crate::plan::{Plan, Reduction};
 use crate::pod_writer::{self, PodWriter};
 use crate::record::Record;
 use crate::server::{self, Server};
@@ -277,10 +277,10 @@ pub async fn run_clients(
 }
 
 /// Runs the simulation for one seed. Call it on a new thread of a process that runs nothing else.
-pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow::Result<Outcome> {
+pub fn run(seed: u64, bug: Option<&str>, reduction: &Reduction) -> anyhow::Result<Outcome> {
     determinism::begin(seed);
     let mut random = ChaCha8Rng::seed_from_u64(seed);
-    let plan = Plan::choose(&mut random, planted, reduction);
+    let plan = Plan::choose(&mut random, bug, reduction);
     let record = Record::default();
     record.note("world", format_args!("seed {seed}: {plan:?}"));
 

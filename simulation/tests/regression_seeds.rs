@@ -1,7 +1,7 @@
 //! Regression tests for the simulator. The seeds that once found bugs must pass, and the simulator must find each planted
 //! bug, which is a known bug that can be enabled at runtime.
 
-use std::process::{Command, Output};
+use std::process::Command;
 
 /// The simulator must detect each planted server bug within this many seeds. The tests search for a seed, because any
 /// change to the servers' timing changes what a given seed does.
@@ -53,21 +53,22 @@ const REPLICA_BUGS: [(&str, &str); 20] = [
     ("space-not-freed", "did not free space"),
 ];
 
-fn world(arguments: &[&str]) -> Output {
-    simulation("world", arguments)
+/// Runs the simulator, asserts whether it succeeds, and returns its standard output followed by its standard error.
+fn simulate(kind: &str, arguments: &[&str], should_succeed: bool) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_simulation"));
+    let output = command.arg(kind).args(arguments).output().unwrap();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let succeeded = output.status.success();
+    assert_eq!(succeeded, should_succeed, "{kind} {arguments:?}: {text}");
+    text
 }
 
-fn simulation(kind: &str, arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_simulation"))
-        .arg(kind)
-        .args(arguments)
-        .output()
-        .unwrap()
+fn passes(kind: &str, arguments: &[&str]) -> String {
+    simulate(kind, arguments, true)
 }
 
-fn output_text(output: &Output) -> String {
-    let errors = String::from_utf8_lossy(&output.stderr);
-    format!("{}{errors}", String::from_utf8_lossy(&output.stdout))
+fn fails(kind: &str, arguments: &[&str]) -> String {
+    simulate(kind, arguments, false)
 }
 
 fn seeds(name: &str) -> Vec<String> {
@@ -85,14 +86,19 @@ fn seeds(name: &str) -> Vec<String> {
 
 /// Returns the first seed that finds a planted bug, and the simulator's output. That seed must pass without the bug.
 fn find_planted(kind: &str, bug: &str, within: &str) -> (String, String) {
-    let output = simulation(kind, &["--planted", bug, "--within", within]);
-    let text = output_text(&output);
-    assert!(output.status.success(), "{bug}: {text}");
+    let text = passes(kind, &["--planted", bug, "--within", within]);
     let found = text.split("found by seed ").nth(1).unwrap();
     let seed = found.split(',').next().unwrap().to_owned();
-    let output = simulation(kind, &["--seed", &seed]);
-    assert!(output.status.success(), "{bug}: {}", output_text(&output));
+    passes(kind, &["--seed", &seed]);
     (seed, text)
+}
+
+/// Asserts that `bugs` lists every planted bug of a simulation. The error message for an unknown bug names them all.
+fn assert_complete(kind: &str, bugs: &[(&str, &str)]) {
+    let message = fails(kind, &["--planted", "?"]);
+    let names: Vec<&str> = bugs.iter().map(|(bug, _)| *bug).collect();
+    let expected = format!("one of {}, all", names.join(", "));
+    assert!(message.contains(&expected), "{message}");
 }
 
 #[test]
@@ -110,15 +116,9 @@ fn every_planted_bug_of_servers_is_found_in_a_few_seeds() {
 fn every_planted_bug_of_replicas_is_found_in_a_few_seeds() {
     for (bug, violation) in REPLICA_BUGS {
         let (_, text) = find_planted("replicas", bug, REPLICA_BUGS_WITHIN);
-        assert!(
-            text.contains(violation),
-            "{bug} was found through a different violation: {text}"
-        );
+        assert!(text.contains(violation), "{bug}: no {violation:?}: {text}");
     }
-    // The error message for an unknown bug lists all bugs.
-    let all = output_text(&simulation("replicas", &["--planted", "?"]));
-    let names = REPLICA_BUGS.map(|(bug, _)| bug).join(", ");
-    assert!(all.contains(&format!("one of {names}, all")), "{all}");
+    assert_complete("replicas", &REPLICA_BUGS);
 }
 
 #[test]
@@ -146,10 +146,8 @@ fn every_planted_bug_of_the_status_is_found_in_a_few_seeds() {
 #[test]
 fn a_failing_simulation_is_shrunk() {
     let (seed, _) = find_planted("world", "leader_restore", WORLD_BUGS_WITHIN);
-    let planted = ["--seed", &seed, "--planted", "leader_restore"];
-    let output = world(&[&planted[..], &["--shrink"]].concat());
-    let text = output_text(&output);
-    assert!(output.status.success(), "{text}");
+    let planted = ["--seed", &seed, "--planted", "leader_restore", "--shrink"];
+    let text = passes("world", &planted);
     let command = text.lines().last().unwrap();
     let arguments: Vec<&str> = command.split_whitespace().skip(2).collect();
     let only_faults = arguments
@@ -159,42 +157,29 @@ fn a_failing_simulation_is_shrunk() {
         only_faults.is_some_and(|numbers| numbers.split(',').count() < 10),
         "{text}"
     );
-    let again = world(&arguments);
-    assert!(
-        !again.status.success(),
-        "{command}: {}",
-        self::output_text(&again)
-    );
+    fails("world", &arguments);
 }
 
 #[test]
 fn regression_seeds_pass() {
     for kind in ["world", "replicas", "machines", "status", "logic", "proxy"] {
         for seed in seeds(kind) {
-            let output = simulation(kind, &["--seed", &seed]);
-            assert!(output.status.success(), "{}", output_text(&output));
+            passes(kind, &["--seed", &seed]);
         }
     }
 }
 
 #[test]
 fn every_planted_bug_of_proxies_is_found_in_a_few_seeds() {
-    let output = simulation(
-        "proxy",
-        &["--planted", "all", "--within", PROXY_BUGS_WITHIN],
-    );
-    assert!(output.status.success(), "{}", output_text(&output));
-    assert_eq!(output_text(&output).matches(": found by seed").count(), 12);
+    let planted = ["--planted", "all", "--within", PROXY_BUGS_WITHIN];
+    let text = passes("proxy", &planted);
+    assert_eq!(text.matches(": found by seed").count(), 12);
     for violation in [
         "a request for spiffe",
         "was not renewed in time",
         "a client without an identity has reached",
     ] {
-        assert!(
-            output_text(&output).contains(violation),
-            "{}",
-            output_text(&output)
-        );
+        assert!(text.contains(violation), "{text}");
     }
 }
 
@@ -202,38 +187,25 @@ fn every_planted_bug_of_proxies_is_found_in_a_few_seeds() {
 fn every_planted_bug_of_controllers_is_found_in_a_few_seeds() {
     for (bug, violation) in CONTROLLER_BUGS {
         let planted = ["--planted", bug, "--within", CONTROLLER_BUGS_WITHIN];
-        let output = simulation("logic", &planted);
-        let text = output_text(&output);
-        assert!(output.status.success(), "{bug}: {text}");
-        assert!(
-            text.contains(violation),
-            "{bug} was found through a different violation: {text}"
-        );
+        let text = passes("logic", &planted);
+        assert!(text.contains(violation), "{bug}: no {violation:?}: {text}");
     }
-    // Check that `CONTROLLER_BUGS` lists every bug that can be injected. The error message for an unknown bug name
-    // lists all valid names.
-    let all = output_text(&simulation("logic", &["--planted", "?"]));
-    let names = CONTROLLER_BUGS.map(|(bug, _)| bug).join(", ");
-    assert!(all.contains(&format!("one of {names}, all")), "{all}");
+    assert_complete("logic", &CONTROLLER_BUGS);
 }
 
 #[test]
 fn a_seed_is_deterministic() {
     for kind in ["proxy", "logic", "replicas"] {
-        let output = simulation(kind, &["--seeds", "0..2", "--twice"]);
-        assert!(output.status.success(), "{}", output_text(&output));
+        passes(kind, &["--seeds", "0..2", "--twice"]);
     }
-    let output = world(&["--seeds", "0..2", "--twice"]);
-    assert!(output.status.success(), "{}", output_text(&output));
-    let other = world(&["--seed", "1", "--trace"]);
-    let trace_of = |output: &Output| {
-        let text = output_text(output);
+    let in_range = passes("world", &["--seeds", "0..2", "--twice"]);
+    let alone = passes("world", &["--seed", "1", "--trace"]);
+    let trace_hash = |text: &str| {
         let line = text.lines().find(|line| line.starts_with("seed 1:"));
-        line.and_then(|line| line.split("trace ").nth(1))
-            .map(|rest| rest.split(' ').next().unwrap_or_default().to_owned())
+        let (_, rest) = line.unwrap().split_once("trace ").unwrap();
+        rest.trim_end_matches(" twice").to_owned()
     };
-    assert!(trace_of(&output).is_some());
-    assert_eq!(trace_of(&output), trace_of(&other));
+    assert_eq!(trace_hash(&in_range), trace_hash(&alone));
 }
 
 #[test]
@@ -244,7 +216,6 @@ fn a_stale_etcd_read_is_found_in_a_few_seeds() {
 #[test]
 fn cluster_regression_seeds_pass() {
     for seed in seeds("cluster") {
-        let output = simulation("cluster", &["--seed", &seed]);
-        assert!(output.status.success(), "{}", output_text(&output));
+        passes("cluster", &["--seed", &seed]);
     }
 }

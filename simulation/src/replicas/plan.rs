@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
+use clap::builder::PossibleValue;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
+use serde::{Deserialize, Serialize};
 use trireme_raft::Timing;
 use trireme_raft::fault_point::{self, FaultPoint};
 
@@ -31,7 +33,7 @@ const NEVER_MS: u64 = 86_400_000;
 const QUOTA_BYTES: u64 = 1 << 20;
 
 /// The variants of the replica simulation. Each has its own phases and its own subcommand.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Suite {
     Replicas,
     Etcd,
@@ -41,36 +43,12 @@ pub enum Suite {
 }
 
 impl Suite {
-    pub fn command(self) -> &'static str {
-        match self {
-            Suite::Replicas => "replicas",
-            Suite::Etcd => "etcd",
-            Suite::Witness => "witness",
-            Suite::Machines => "machines",
-            Suite::Status => "status",
-        }
-    }
-
-    /// Returns the bugs that can be planted in this suite, with their names.
-    pub fn bugs(self) -> &'static [(&'static str, Bug)] {
-        match self {
-            Suite::Replicas => &BUGS,
-            Suite::Etcd => &[("stale-read", Bug::StaleEtcdRead)],
-            Suite::Witness => &[("witness-leads", Bug::WitnessLeads)],
-            Suite::Machines => &[
-                ("mount-ignored", Bug::MountIgnored),
-                ("views-ignored", Bug::ViewsIgnored),
-                ("clock-correction-ignored", Bug::ClockCorrectionIgnored),
-            ],
-            Suite::Status => &[
-                ("links-unprobed", Bug::LinksUnprobed),
-                ("stuck-server-healthy", Bug::StuckServerHealthy),
-            ],
-        }
-    }
-
-    pub fn planted_names(self) -> impl Iterator<Item = &'static str> {
-        self.bugs().iter().map(|(name, _)| *name)
+    /// Returns the `--planted` values of the bugs that can be planted in this suite.
+    pub fn bugs(self) -> Vec<PossibleValue> {
+        let bugs = Bug::value_variants().iter();
+        bugs.filter(|bug| bug.suites().contains(&self))
+            .filter_map(|bug| Some(bug.to_possible_value()?.help(None)))
+            .collect()
     }
 
     fn server_counts(self) -> &'static [u64] {
@@ -84,7 +62,7 @@ impl Suite {
 }
 
 /// Known storage, repair, Raft and membership bugs that the simulator must find.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Bug {
     /// A damaged server deletes its store, and rejoins under its old ID.
     OldIdReused,
@@ -118,6 +96,8 @@ pub enum Bug {
     MinorityLeaderBlocksElection,
     /// A new leader does not report its dead predecessor as unresponsive.
     DeadLeaderUnnoticed,
+    /// The status does not probe the links between the servers.
+    LinksUnprobed,
     /// A server that is isolated, or whose disk hangs, reports that it is healthy.
     StuckServerHealthy,
     /// An interrupted snapshot transfer starts again from the beginning.
@@ -127,6 +107,7 @@ pub enum Bug {
     /// Deletes free no space.
     SpaceNotFreed,
     /// A deposed leader serves etcd reads.
+    #[value(name = "stale-read")]
     StaleEtcdRead,
     /// The membership does not mark the witness, which therefore remains the leader.
     WitnessLeads,
@@ -136,37 +117,23 @@ pub enum Bug {
     ViewsIgnored,
     /// A server keeps the certificate that it has issued under a wrong clock.
     ClockCorrectionIgnored,
-    /// The status does not probe the links between the servers.
-    LinksUnprobed,
 }
 
-const BUGS: [(&str, Bug); 20] = [
-    ("old-id-reused", Bug::OldIdReused),
-    ("damage-ignored", Bug::DamageIgnored),
-    ("wiped-unconfirmed", Bug::WipedUnconfirmed),
-    ("sync-skipped", Bug::SyncSkipped),
-    ("scrub-skipped", Bug::ScrubSkipped),
-    ("comparison-skipped", Bug::ComparisonSkipped),
-    ("promoted-early", Bug::PromotedEarly),
-    ("removal-unchecked", Bug::RemovalUnchecked),
-    ("short-heartbeat-timeout", Bug::ShortHeartbeatTimeout),
-    ("fixed-timeouts", Bug::FixedTimeouts),
-    ("fixed-lease", Bug::FixedLease),
-    ("only-voter-loses-quorum", Bug::OnlyVoterLosesQuorum),
-    ("removed-voter-retained", Bug::RemovedVoterRetained),
-    ("hung-leader-stays", Bug::HungLeaderStays),
-    (
-        "minority-leader-blocks-election",
-        Bug::MinorityLeaderBlocksElection,
-    ),
-    ("dead-leader-unnoticed", Bug::DeadLeaderUnnoticed),
-    ("stuck-server-healthy", Bug::StuckServerHealthy),
-    ("snapshot-restarted", Bug::SnapshotRestarted),
-    ("deletes-rejected", Bug::DeletesRejected),
-    ("space-not-freed", Bug::SpaceNotFreed),
-];
-
 impl Bug {
+    /// Returns the suites that must find this bug.
+    fn suites(self) -> &'static [Suite] {
+        match self {
+            Bug::StaleEtcdRead => &[Suite::Etcd],
+            Bug::WitnessLeads => &[Suite::Witness],
+            Bug::MountIgnored | Bug::ViewsIgnored | Bug::ClockCorrectionIgnored => {
+                &[Suite::Machines]
+            }
+            Bug::LinksUnprobed => &[Suite::Status],
+            Bug::StuckServerHealthy => &[Suite::Replicas, Suite::Status],
+            _ => &[Suite::Replicas],
+        }
+    }
+
     /// Returns the fault point that plants this bug, unless the simulator plants it in its own code or settings.
     fn fault_point(self) -> Option<FaultPoint> {
         Some(match self {
@@ -185,17 +152,7 @@ impl Bug {
             Bug::DeletesRejected => FaultPoint::RejectDeletes,
             Bug::SpaceNotFreed => FaultPoint::KeepHistory,
             Bug::StaleEtcdRead => FaultPoint::IgnoreTermCheck,
-            Bug::OldIdReused
-            | Bug::DamageIgnored
-            | Bug::WipedUnconfirmed
-            | Bug::SyncSkipped
-            | Bug::ScrubSkipped
-            | Bug::ComparisonSkipped
-            | Bug::WitnessLeads
-            | Bug::MountIgnored
-            | Bug::ViewsIgnored
-            | Bug::LinksUnprobed
-            | Bug::ClockCorrectionIgnored => return None,
+            _ => return None,
         })
     }
 }
