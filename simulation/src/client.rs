@@ -10,20 +10,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
+use http::Request;
+use http_body_util::Full;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_check::history::{Action, Outcome};
 
-use crate::connection::{Connection, Failure, request};
+use crate::collection;
+use crate::connection::{Connection, Failure, REQUEST_TIMEOUT, request};
 use crate::determinism;
 use crate::keys::{CONFIG_MAP_PREFIX, RAW_PREFIX};
 use crate::record::Record;
 use crate::sim::Exit;
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
-/// Request timeout, after which the outcome is unknown.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// Maximum backoff between a failure and the next attempt on another server.
 const RETRY_BACKOFF_MS: u64 = 50;
 /// How long one set of keys is used before the client switches to a new set.
@@ -70,13 +72,6 @@ impl OperationResponse {
             ..OperationResponse::only(Outcome::Read(found.map(|(value, _)| value)))
         }
     }
-
-    fn failed(failure: Failure) -> OperationResponse {
-        OperationResponse::only(match failure {
-            Failure::NotSent => Outcome::Failed,
-            Failure::Lost => Outcome::Unknown,
-        })
-    }
 }
 
 pub async fn run(client: Client) -> Exit {
@@ -86,11 +81,9 @@ pub async fn run(client: Client) -> Exit {
     let mut observed = ObservedValues::new();
     let mut next_value = client.id << 32;
     while !client.stop.load(Ordering::Relaxed) {
-        tokio::time::sleep(Duration::from_millis(
-            random.random_range(1..=client.think_ms),
-        ))
-        .await;
-        let epoch = determinism::elapsed_ns() / 1_000_000 / KEY_ROTATION_MS;
+        let think_ms = random.random_range(1..=client.think_ms);
+        tokio::time::sleep(Duration::from_millis(think_ms)).await;
+        let epoch = determinism::elapsed_ms() / KEY_ROTATION_MS;
         let raw = random.random_bool(0.5);
         let number = random.random_range(0..KEYS);
         let (key, name) = if raw {
@@ -116,10 +109,15 @@ pub async fn run(client: Client) -> Exit {
 
         let revision = known.flatten().map_or(0, |(_, revision)| revision);
         client.record.invoke(client.id, &key, action);
-        let response = if raw {
-            raw_operation(&mut connection, server, &name, action, revision).await
-        } else {
-            config_map_operation(&mut connection, server, &name, action, revision).await
+        let request = match raw {
+            true => raw_request(&key, action, revision),
+            false => config_map_request(&name, action, revision),
+        };
+        let response = match connection.send(server, request, REQUEST_TIMEOUT).await {
+            Ok((code, body)) if raw => raw_response(action, code, &body),
+            Ok((code, body)) => config_map_response(action, code, &body),
+            Err(Failure::NotSent) => OperationResponse::only(Outcome::Failed),
+            Err(Failure::Lost) => OperationResponse::only(Outcome::Unknown),
         };
         client
             .record
@@ -144,28 +142,16 @@ pub async fn run(client: Client) -> Exit {
     Ok(())
 }
 
-async fn raw_operation(
-    connection: &mut Connection,
-    server: u64,
-    name: &str,
-    action: Action,
-    revision: u64,
-) -> OperationResponse {
-    let (method, path) = match action {
-        Action::CompareAndSwap { new, .. } => {
-            let new = new.map_or("none".to_owned(), |new| new.to_string());
-            ("POST", format!("{RAW_PREFIX}{name}/{revision}/{new}"))
-        }
-        _ => ("GET", format!("{RAW_PREFIX}{name}")),
+fn raw_request(key: &str, action: Action, revision: u64) -> Request<Full<Bytes>> {
+    let Action::CompareAndSwap { new, .. } = action else {
+        return request("GET", key, None);
     };
-    let response = connection
-        .send(server, request(method, &path, None), REQUEST_TIMEOUT)
-        .await;
-    let (code, body) = match response {
-        Ok(response) => response,
-        Err(failure) => return OperationResponse::failed(failure),
-    };
-    let body = String::from_utf8_lossy(&body).into_owned();
+    let new = new.map_or("none".to_owned(), |new| new.to_string());
+    request("POST", &format!("{key}/{revision}/{new}"), None)
+}
+
+fn raw_response(action: Action, code: u16, body: &[u8]) -> OperationResponse {
+    let body = String::from_utf8_lossy(body);
     match (code, action) {
         (200, Action::CompareAndSwap { new, .. }) => {
             let revision = body.parse().ok();
@@ -197,27 +183,10 @@ async fn raw_operation(
 
 /// Returns the value and revision of a ConfigMap.
 fn config_map(object: &Value) -> Option<(u64, u64)> {
-    let value = object["data"]["value"].as_str()?.parse().ok()?;
-    let revision = object["metadata"]["resourceVersion"]
-        .as_str()?
-        .parse()
-        .ok()?;
-    Some((value, revision))
+    Some((collection::value(object)?, collection::revision(object)?))
 }
 
-/// Returns true if the message of a Status contains the given text.
-fn message_contains(status: &Value, text: &str) -> bool {
-    let message = status["message"].as_str();
-    message.is_some_and(|message| message.contains(text))
-}
-
-async fn config_map_operation(
-    connection: &mut Connection,
-    server: u64,
-    name: &str,
-    action: Action,
-    revision: u64,
-) -> OperationResponse {
+fn config_map_request(name: &str, action: Action, revision: u64) -> Request<Full<Bytes>> {
     let path = format!("{CONFIG_MAPS}/{name}");
     let object = |value: u64| {
         let mut object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"value": value.to_string()}});
@@ -226,7 +195,7 @@ async fn config_map_operation(
         }
         object
     };
-    let request = match action {
+    match action {
         Action::CompareAndSwap {
             expected: None,
             new: Some(value),
@@ -239,13 +208,12 @@ async fn config_map_operation(
             request("DELETE", &path, Some(&options))
         }
         _ => request("GET", &path, None),
-    };
+    }
+}
 
-    let (code, body) = match connection.send(server, request, REQUEST_TIMEOUT).await {
-        Ok(response) => response,
-        Err(failure) => return OperationResponse::failed(failure),
-    };
-    let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+fn config_map_response(action: Action, code: u16, body: &[u8]) -> OperationResponse {
+    let body: Value = serde_json::from_slice(body).unwrap_or_default();
+    let message = body["message"].as_str().unwrap_or_default();
     match (code, action) {
         (200 | 201, Action::CompareAndSwap { new, .. }) => {
             let found = config_map(&body);
@@ -269,9 +237,9 @@ async fn config_map_operation(
             OperationResponse::only(Outcome::Failed)
         }
         (404 | 409, Action::CompareAndSwap { .. }) => OperationResponse::only(Outcome::Mismatch),
-        (503, Action::CompareAndSwap { .. }) if message_contains(&body, "nothing was written") => {
+        (503, Action::CompareAndSwap { .. }) if message.contains("nothing was written") => {
             OperationResponse {
-                disk_full: message_contains(&body, "the disk of a server is full"),
+                disk_full: message.contains("the disk of a server is full"),
                 ..OperationResponse::only(Outcome::Failed)
             }
         }

@@ -51,3 +51,8 @@ pub fn value(object: &Value) -> Option<u64> {
     let text = data.or(object["metadata"]["labels"]["value"].as_str())?;
     text.parse().ok()
 }
+
+/// Returns the `resourceVersion` of an object or a list.
+pub fn revision(object: &Value) -> Option<u64> {
+    object["metadata"]["resourceVersion"].as_str()?.parse().ok()
+}

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
@@ -15,6 +15,8 @@ use crate::sim::TcpStream;
 
 /// Timeout for establishing a connection.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(300);
+/// Request timeout of the clients and watchers, after which the outcome is unknown.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
 
 /// The reason why a request got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,12 +109,10 @@ pub fn request(method: &str, path: &str, body: Option<&serde_json::Value>) -> Re
     // path would show up as an error response.
     *request.method_mut() = method.parse().unwrap_or_default();
     *request.uri_mut() = path.parse().unwrap_or_default();
+    let json = HeaderValue::from_static("application/json");
     let headers = request.headers_mut();
-    headers.insert("host", http::HeaderValue::from_static("trireme"));
-    headers.insert(
-        "content-type",
-        http::HeaderValue::from_static("application/json"),
-    );
-    headers.insert("accept", http::HeaderValue::from_static("application/json"));
+    headers.insert("host", HeaderValue::from_static("trireme"));
+    headers.insert("content-type", json.clone());
+    headers.insert("accept", json);
     request
 }

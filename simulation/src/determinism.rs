@@ -14,7 +14,7 @@ use crate::sim;
 const EPOCH_SECONDS: u64 = 1_767_225_600;
 
 /// The speed of a clock without skew. Clock speeds are in millionths of the speed of simulated time.
-pub const TRUE_RATE_PPM: u64 = 1_000_000;
+const TRUE_RATE_PPM: u64 = 1_000_000;
 
 static SIMULATED: AtomicBool = AtomicBool::new(false);
 static ENTROPY: AtomicU64 = AtomicU64::new(0);
@@ -40,19 +40,26 @@ pub fn elapsed_ns() -> u64 {
     ELAPSED_NS.load(Ordering::Relaxed)
 }
 
-/// Calls `act` while the C library's clocks show the time of a host whose clock runs at the given speed.
-pub fn with_clock_rate<R>(rate_ppm: u64, act: impl FnOnce() -> R) -> R {
-    let previous = CLOCK_RATE_PPM.swap(rate_ppm, Ordering::Relaxed);
-    let result = act();
-    CLOCK_RATE_PPM.store(previous, Ordering::Relaxed);
-    result
+pub fn elapsed_ms() -> u64 {
+    elapsed_ns() / 1_000_000
 }
 
-/// Calls `act` while the C library's wall clock is ahead by `error_s` seconds. The monotonic clocks are not affected.
-pub fn with_wall_clock_error<R>(error_s: i64, act: impl FnOnce() -> R) -> R {
-    let previous = WALL_CLOCK_ERROR_S.swap(error_s, Ordering::Relaxed);
+/// The deviation of a host's clocks from simulated time.
+#[derive(Clone, Copy, Default)]
+pub struct Clock {
+    /// The speed of all clocks, if they are skewed.
+    pub rate_ppm: Option<u64>,
+    /// The number of seconds by which the wall clock is ahead. The monotonic clocks are not affected.
+    pub wall_error_s: i64,
+}
+
+/// Calls `act` while the C library's clocks show the time of a host. Calls cannot be nested.
+pub fn with_clock<R>(clock: Clock, act: impl FnOnce() -> R) -> R {
+    CLOCK_RATE_PPM.store(clock.rate_ppm.unwrap_or(TRUE_RATE_PPM), Ordering::Relaxed);
+    WALL_CLOCK_ERROR_S.store(clock.wall_error_s, Ordering::Relaxed);
     let result = act();
-    WALL_CLOCK_ERROR_S.store(previous, Ordering::Relaxed);
+    CLOCK_RATE_PPM.store(TRUE_RATE_PPM, Ordering::Relaxed);
+    WALL_CLOCK_ERROR_S.store(0, Ordering::Relaxed);
     result
 }
 
@@ -128,21 +135,10 @@ unsafe fn raw_syscall(number: c_long, a: [c_long; 6]) -> c_long {
 /// The requirements of the C library's function apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_uint) -> isize {
-    if simulated() {
-        // SAFETY: the caller guarantees that the buffer is writable.
-        unsafe { fill(buffer, length) };
-        return length as isize;
-    }
-    let arguments = [
-        buffer as c_long,
-        length as c_long,
-        c_long::from(flags),
-        0,
-        0,
-        0,
-    ];
+    let buffer = buffer as c_long;
+    let length = length as c_long;
     // SAFETY: the caller's arguments are forwarded unchanged.
-    unsafe { raw_syscall(libc::SYS_getrandom, arguments) as isize }
+    unsafe { syscall(libc::SYS_getrandom, buffer, length, flags.into(), 0, 0, 0) as isize }
 }
 
 /// Replaces the C library's `clock_gettime`.

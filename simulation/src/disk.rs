@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::io;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +20,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::Notify;
 use trireme_raft::engine::{Checkpoint, Column, Done, Engine, IncomingCheckpoint, Write};
-use trireme_state::{ClusterVersion, FIRST_CLUSTER_VERSION, Pairs, StateError, View};
+use trireme_state::{ClusterVersion, Pairs, StateError, View};
 use twox_hash::XxHash64;
 
 use crate::determinism;
@@ -135,9 +135,12 @@ pub struct DiskProfile {
 
 /// A simulated disk, which outlives the server's processes.
 pub struct Disk {
+    profile: DiskProfile,
+    random: Mutex<ChaCha8Rng>,
     inner: Mutex<Inner>,
 }
 
+#[derive(Default)]
 struct Inner {
     current: Contents,
     durable: Contents,
@@ -147,8 +150,6 @@ struct Inner {
     /// Total number of batches that have been synced.
     synced: u64,
     checkpoint: Option<Arc<SimulatedCheckpoint>>,
-    profile: DiskProfile,
-    random: ChaCha8Rng,
     /// No sync completes before this simulated time.
     stalled_until_ns: u64,
     /// Until this simulated time, syncs take `slow_factor` times as long.
@@ -160,7 +161,7 @@ struct Inner {
     /// Number of writes that failed for lack of space.
     failed_writes: u64,
     installed: u64,
-    /// The cluster version that a release must support to open the store on this disk.
+    /// The cluster version that a release must support to open the store on this disk, or 0 if any can.
     cluster_version: ClusterVersion,
     /// Number of snapshots that are being received from other servers.
     receiving: u64,
@@ -170,6 +171,14 @@ struct Inner {
 }
 
 impl Inner {
+    /// Makes the oldest `count` unsynced batches durable.
+    fn sync(&mut self, count: usize) {
+        for batch in self.unsynced.drain(..count) {
+            self.durable.apply(&batch);
+        }
+        self.synced += count as u64;
+    }
+
     fn free_bytes(&self) -> u64 {
         if determinism::elapsed_ns() < self.filled_until_ns {
             self.available_bytes
@@ -220,55 +229,37 @@ pub struct CrashOutcome {
 impl Disk {
     pub fn new(seed: u64, profile: DiskProfile) -> Arc<Disk> {
         Arc::new(Disk {
-            inner: Mutex::new(Inner {
-                current: Contents::default(),
-                durable: Contents::default(),
-                unsynced: Vec::new(),
-                synced: 0,
-                checkpoint: None,
-                profile,
-                random: ChaCha8Rng::seed_from_u64(seed),
-                stalled_until_ns: 0,
-                slow_until_ns: 0,
-                slow_factor: 1,
-                filled_until_ns: 0,
-                available_bytes: 0,
-                failed_writes: 0,
-                installed: 0,
-                cluster_version: FIRST_CLUSTER_VERSION,
-                receiving: 0,
-                installing: 0,
-                condition: Condition::default(),
-            }),
+            profile,
+            random: Mutex::new(ChaCha8Rng::seed_from_u64(seed)),
+            inner: Mutex::default(),
         })
     }
 
+    fn random(&self) -> MutexGuard<'_, ChaCha8Rng> {
+        self.random.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Simulates a crash of the server, which keeps a random prefix of the unsynced batches.
     pub fn crash(&self) -> CrashOutcome {
         let mut inner = self.inner();
-        let unsynced = std::mem::take(&mut inner.unsynced);
-        let surviving = match inner.random.random_range(0..3) {
+        let mut random = self.random();
+        let unsynced = inner.unsynced.len();
+        let surviving = match random.random_range(0..3) {
             0 => 0,
-            1 => unsynced.len(),
-            _ => inner.random.random_range(0..=unsynced.len()),
+            1 => unsynced,
+            _ => random.random_range(0..=unsynced),
         };
-        for batch in &unsynced[..surviving] {
-            inner.durable.apply(batch);
-        }
-        inner.synced += unsynced.len() as u64;
+        let lost = inner.unsynced.split_off(surviving).len();
+        inner.sync(surviving);
+        inner.synced += lost as u64;
         inner.current = inner.durable.clone();
         inner.receiving = 0;
         inner.installing = 0;
-        CrashOutcome {
-            surviving,
-            lost: unsynced.len() - surviving,
-        }
+        CrashOutcome { surviving, lost }
     }
 
     pub fn stall(&self, until_ns: u64) {
@@ -331,18 +322,14 @@ impl Disk {
 
     /// Calls `read` with the state machine's data on this disk. The check at the end of a simulation uses this to read
     /// the data without going through a server.
-    pub fn with_state(&self, read: &mut dyn FnMut(&dyn View)) {
-        read(&StateView(&self.inner().current.state));
+    pub fn with_state<R>(&self, read: impl FnOnce(&dyn View) -> R) -> R {
+        read(&StateView(&self.inner().current.state))
     }
 
     fn latency(&self) -> Duration {
-        let inner = &mut *self.inner();
-        let DiskProfile {
-            sync_min_us,
-            sync_max_us,
-            ..
-        } = inner.profile;
-        let latency = Duration::from_micros(inner.random.random_range(sync_min_us..=sync_max_us));
+        let bounds_us = self.profile.sync_min_us..=self.profile.sync_max_us;
+        let latency = Duration::from_micros(self.random().random_range(bounds_us));
+        let inner = self.inner();
         if determinism::elapsed_ns() < inner.slow_until_ns {
             latency * inner.slow_factor
         } else {
@@ -354,10 +341,8 @@ impl Disk {
     async fn wait_for_sync(&self) {
         tokio::time::sleep(self.latency()).await;
         loop {
-            let left = self
-                .inner()
-                .stalled_until_ns
-                .saturating_sub(determinism::elapsed_ns());
+            let stalled_until_ns = self.inner().stalled_until_ns;
+            let left = stalled_until_ns.saturating_sub(determinism::elapsed_ns());
             if left == 0 {
                 return;
             }
@@ -368,7 +353,7 @@ impl Disk {
 
     fn write(&self, batch: Vec<Write>) -> io::Result<()> {
         let inner = &mut *self.inner();
-        inner.check_writable()?;
+        inner.check_writable(&mut *self.random())?;
         inner.allocate(bytes_of(&batch))?;
         inner.current.apply(&batch);
         inner.unsynced.push(batch);
@@ -387,14 +372,9 @@ impl Disk {
         if inner.condition.sync_fails() {
             return false;
         }
-        if inner.condition.skips_syncs {
-            return true;
+        if !inner.condition.skips_syncs {
+            inner.sync(batches.saturating_sub(inner.synced) as usize);
         }
-        let newly_synced = batches.saturating_sub(inner.synced) as usize;
-        for batch in inner.unsynced.drain(..newly_synced) {
-            inner.durable.apply(&batch);
-        }
-        inner.synced += newly_synced as u64;
         true
     }
 }
@@ -435,9 +415,7 @@ struct Pending {
 
 impl Queue {
     fn waiting(&self) -> MutexGuard<'_, Pending> {
-        self.waiting
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -450,17 +428,13 @@ impl SimulatedEngine {
         version: ClusterVersion,
     ) -> Result<SimulatedEngine, EngineOpenError> {
         {
-            let required_version = disk.inner().cluster_version;
-            if required_version > version {
-                return Err(EngineOpenError::Newer(required_version));
-            }
             let inner = &mut *disk.inner();
+            if inner.cluster_version > version {
+                return Err(EngineOpenError::Newer(inner.cluster_version));
+            }
             inner.recover()?;
             inner.allocate(OPEN_BYTES)?;
-            for batch in inner.unsynced.drain(..) {
-                inner.durable.apply(&batch);
-                inner.synced += 1;
-            }
+            inner.sync(inner.unsynced.len());
         }
         let queue = Arc::new(Queue::default());
         tokio::spawn(run_writer(disk.clone(), queue.clone()));
@@ -584,19 +558,14 @@ impl Engine for SimulatedEngine {
     }
 
     fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>> {
-        self.disk.inner().receiving += 1;
         Ok(Box::new(CheckpointReceiver::new(self.disk.clone())))
     }
 
     fn install(&self, checkpoint: Arc<dyn Checkpoint>, with: Vec<Write>, done: Done) {
-        let Some(copy) = checkpoint
-            .as_any()
-            .downcast_ref::<SimulatedCheckpoint>()
-            .cloned()
-        else {
-            return done(Err(io::Error::other(
-                "cannot install a checkpoint of another storage engine",
-            )));
+        let own = checkpoint.as_any().downcast_ref::<SimulatedCheckpoint>();
+        let Some(copy) = own.cloned() else {
+            let message = "cannot install a checkpoint of another storage engine";
+            return done(Err(io::Error::other(message)));
         };
 
         let disk = self.disk.clone();
@@ -655,8 +624,10 @@ impl Engine for SimulatedEngine {
     }
 
     fn state_bytes(&self) -> Option<u64> {
-        let reports_size = self.disk.inner().profile.reports_size;
-        reports_size.then(|| self.disk.state_bytes())
+        self.disk
+            .profile
+            .reports_size
+            .then(|| self.disk.state_bytes())
     }
 }
 

@@ -4,14 +4,17 @@
 //! Faults are numbered, and each fault has its own random number generator, so omitting one fault does not change the
 //! others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::disk::{Disk, DiskProfile};
+use crate::determinism::elapsed_ms;
+use crate::disk::Disk;
 use crate::machine::{Machines, name};
+use crate::plan::{FaultNumbers, Plan};
 use crate::record::Record;
 use crate::sim::Sim;
 
@@ -89,192 +92,154 @@ enum Scheduled {
         server: u64,
         down_ms: u64,
     },
-    Restart {
-        server: u64,
-    },
+    Restart(u64),
     /// From this time on, crash the server as soon as it receives or installs a Raft snapshot.
-    ArmSnapshotCrash {
-        server: u64,
-        snapshot_crash: SnapshotCrash,
-    },
-    Repair {
-        links: Vec<(String, String)>,
-    },
-    RestoreLatency {
-        links: Vec<(String, String)>,
-    },
+    ArmSnapshotCrash(SnapshotCrash),
+    Repair(Links),
+    RestoreLatency(Links),
 }
+
+/// Directed links, as pairs of source and destination host.
+type Links = Vec<(String, String)>;
 
 /// A pending crash that is triggered when a server receives or installs a snapshot.
 #[derive(Clone, Copy)]
 struct SnapshotCrash {
+    server: u64,
     until_ms: u64,
     /// If true, crash during the snapshot install; otherwise during the transfer.
     installing: bool,
     down_ms: u64,
 }
 
-pub struct Faults {
+pub struct Faults<'a> {
     /// Base seed. Each fault's random number generator is seeded from this seed and the fault's number.
-    pub seed: u64,
+    seed: u64,
     /// The random number generator that chooses when each fault starts.
-    pub timing_random: ChaCha8Rng,
+    timing_random: ChaCha8Rng,
     /// The random number generator that chooses the parameters of the fault that is being injected. It is seeded anew
     /// for each fault.
     random: ChaCha8Rng,
-    pub weights: Weights,
-    /// Mean interval between faults.
-    pub pause_ms: u64,
-    /// Latency of a healthy link.
-    pub latency: Duration,
-    /// The sync latency of the empty disk that a server gets when its disk is wiped.
-    pub disk_profile: DiskProfile,
+    plan: &'a Plan,
     /// Names of all hosts.
     pub hosts: Vec<String>,
-    pub machines: Machines,
-    pub record: Record,
+    machines: Machines,
+    record: Record,
     /// If set, only the faults with these sequence numbers are injected, and the others are skipped. Faults are
     /// numbered from 1 in the order in which they start.
-    pub only: Option<BTreeSet<u64>>,
+    pub only: Option<FaultNumbers>,
     started: u64,
     next_ms: u64,
-    scheduled: BTreeMap<(u64, u64), Scheduled>,
-    number: u64,
+    /// The follow-up actions by due time, each time's in the order in which they were scheduled.
+    scheduled: BTreeMap<u64, Vec<Scheduled>>,
     snapshot_crashes: BTreeMap<u64, SnapshotCrash>,
 }
 
-impl Faults {
-    pub fn new(
-        seed: u64,
-        weights: Weights,
-        pause_ms: u64,
-        latency: Duration,
-        disk_profile: DiskProfile,
-        machines: Machines,
-        record: Record,
-        only: Option<BTreeSet<u64>>,
-    ) -> Faults {
+impl<'a> Faults<'a> {
+    pub fn new(seed: u64, plan: &'a Plan, machines: Machines, record: Record) -> Faults<'a> {
         Faults {
             seed,
             timing_random: ChaCha8Rng::seed_from_u64(seed),
             random: ChaCha8Rng::seed_from_u64(seed),
-            weights,
-            pause_ms,
-            latency,
-            disk_profile,
-            hosts: Vec::new(),
+            plan,
+            hosts: (1..=plan.servers).map(name).collect(),
             machines,
             record,
-            only,
+            only: None,
             started: 0,
             next_ms: 0,
             scheduled: BTreeMap::new(),
-            number: 0,
             snapshot_crashes: BTreeMap::new(),
         }
     }
 
-    fn schedule(&mut self, at_ms: u64, action: Scheduled) {
-        self.number += 1;
-        self.scheduled.insert((at_ms, self.number), action);
+    fn schedule(&mut self, after_ms: u64, action: Scheduled) {
+        let due_ms = elapsed_ms() + after_ms;
+        self.scheduled.entry(due_ms).or_default().push(action);
     }
 
     /// Starts the next fault if its time has come. Call this once per simulation step, for as long as faults should be
     /// injected.
-    pub fn step(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
-        self.fire_snapshot_crashes(now_ms, sim);
-        if now_ms >= self.next_ms {
-            if self.next_ms > 0 {
-                self.started += 1;
-                let selected = self.only.as_ref();
-                if selected.is_none_or(|only| only.contains(&self.started)) {
-                    self.random = ChaCha8Rng::seed_from_u64(
-                        self.seed ^ self.started.wrapping_mul(0x9E37_79B9_7F4A_7C15),
-                    );
-                    self.inject(now_ms, sim);
-                }
-            }
-            self.next_ms = now_ms + self.timing_random.random_range(1..=2 * self.pause_ms);
+    pub fn step(&mut self, sim: &mut Sim) {
+        self.fire_snapshot_crashes(sim);
+        if elapsed_ms() < self.next_ms {
+            return;
         }
+        if self.next_ms > 0 {
+            self.started += 1;
+            let selected = self.only.as_ref();
+            if selected.is_none_or(|only| only.0.contains(&self.started)) {
+                let seed = self.seed ^ self.started.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+                self.random = ChaCha8Rng::seed_from_u64(seed);
+                self.inject(sim);
+            }
+        }
+        self.next_ms = elapsed_ms() + self.timing_random.random_range(1..=2 * self.plan.pause_ms);
     }
 
     /// Performs the simulation's housekeeping; call it once per step. It ends faults whose duration has passed, and
     /// restarts servers that have exited. It also wipes disks and switches servers to another release where that has
     /// been requested.
-    pub fn supervise(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
+    pub fn supervise(&mut self, sim: &mut Sim) {
         while let Some(entry) = self.scheduled.first_entry()
-            && entry.key().0 <= now_ms
+            && *entry.key() <= elapsed_ms()
         {
-            let action = entry.remove();
-            self.run_scheduled(now_ms, action, sim);
+            for action in entry.remove() {
+                self.run_scheduled(action, sim);
+            }
         }
 
         for (machine, id) in self.machines.take_wipes() {
             let host = name(machine);
-            self.record.note(
-                "operator",
-                format_args!("wipes {host}, which rejoins as server {id}"),
-            );
+            let message = format_args!("wipes {host}, which rejoins as server {id}");
+            self.record.note("operator", message);
             self.record.lock().replaced += 1;
-            sim.crash(host.as_str());
+            sim.crash(&host);
             self.machines.stopped(machine);
-            let disk = Disk::new(self.seed ^ id, self.disk_profile);
+            let disk = Disk::new(self.seed ^ id, self.plan.disk);
             self.machines.install(machine, id, disk);
-            sim.bounce(host.as_str());
+            sim.bounce(&host);
         }
 
         for (machine, release) in self.machines.take_release_changes() {
+            let host = name(machine);
             let before = self.machines.release(machine);
-            self.record.note(
-                "operator",
-                format_args!(
-                    "replaces release {before:?} on {} with {release:?}",
-                    name(machine)
-                ),
-            );
+            let message = format_args!("replaces release {before:?} on {host} with {release:?}");
+            self.record.note("operator", message);
             self.record.lock().release_changes += 1;
             self.machines.set_release(machine, release);
-            self.crash(now_ms, "exchange", machine, UPGRADE_DOWNTIME_MS, sim);
+            self.crash("exchange", machine, UPGRADE_DOWNTIME_MS, sim);
         }
 
         for server in self.machines.exited() {
             sim.crash(name(server));
             self.machines.stopped(server);
-            self.schedule(now_ms + RESTART_MS, Scheduled::Restart { server });
+            self.schedule(RESTART_MS, Scheduled::Restart(server));
         }
     }
 
     /// Crashes each server that has a pending snapshot crash and has started to receive or install a snapshot.
-    fn fire_snapshot_crashes(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
-        for (server, snapshot_crash) in self.snapshot_crashes.clone() {
-            let triggered = self.machines.disk(server).is_some_and(|disk| {
-                if snapshot_crash.installing {
-                    disk.is_installing()
-                } else {
-                    disk.is_receiving()
-                }
-            });
-            if triggered {
-                self.snapshot_crashes.remove(&server);
-                let kind = if snapshot_crash.installing {
-                    "crash while installing"
-                } else {
-                    "crash while receiving"
-                };
-                self.crash(now_ms, kind, server, snapshot_crash.down_ms, sim);
-            } else if now_ms >= snapshot_crash.until_ms {
-                self.snapshot_crashes.remove(&server);
+    fn fire_snapshot_crashes(&mut self, sim: &mut Sim) {
+        for (server, pending) in std::mem::take(&mut self.snapshot_crashes) {
+            let Some(disk) = self.machines.disk(server) else {
+                continue;
+            };
+            if pending.installing && disk.is_installing() {
+                self.crash("crash while installing", server, pending.down_ms, sim);
+            } else if !pending.installing && disk.is_receiving() {
+                self.crash("crash while receiving", server, pending.down_ms, sim);
+            } else if elapsed_ms() < pending.until_ms {
+                self.snapshot_crashes.insert(server, pending);
             }
         }
     }
 
     /// Heals all faults.
-    pub fn heal(&mut self, sim: &mut Sim<'_>) {
+    pub fn heal(&mut self, sim: &mut Sim) {
         self.record.note("fault", "heal all faults");
-        for (_, action) in std::mem::take(&mut self.scheduled) {
-            match action {
-                Scheduled::Crash { .. } | Scheduled::ArmSnapshotCrash { .. } => {}
-                action => self.run_scheduled(u64::MAX, action, sim),
+        for action in std::mem::take(&mut self.scheduled).into_values().flatten() {
+            if !matches!(action, Scheduled::Crash { .. }) {
+                self.run_scheduled(action, sim);
             }
         }
         self.snapshot_crashes.clear();
@@ -283,71 +248,55 @@ impl Faults {
         }
     }
 
-    fn run_scheduled(&mut self, now_ms: u64, action: Scheduled, sim: &mut Sim<'_>) {
+    fn run_scheduled(&mut self, action: Scheduled, sim: &mut Sim) {
         match action {
-            Scheduled::Crash { server, down_ms } => {
-                self.crash(now_ms, "crash", server, down_ms, sim)
+            Scheduled::Crash { server, down_ms } => self.crash("crash", server, down_ms, sim),
+            Scheduled::ArmSnapshotCrash(pending) => {
+                self.snapshot_crashes.insert(pending.server, pending);
             }
-            Scheduled::ArmSnapshotCrash {
-                server,
-                snapshot_crash,
-            } => {
-                self.snapshot_crashes.insert(server, snapshot_crash);
+            Scheduled::Restart(server) => {
+                let host = name(server);
+                self.record.note("fault", format_args!("restart {host}"));
+                sim.bounce(host);
             }
-            Scheduled::Restart { server } => {
-                self.record
-                    .note("fault", format_args!("restart {}", name(server)));
-                sim.bounce(name(server));
-            }
-            Scheduled::Repair { links } => {
+            Scheduled::Repair(links) => {
                 self.record.note("fault", format_args!("repair {links:?}"));
                 for (from, to) in links {
                     sim.repair_oneway(from, to);
                 }
             }
-            Scheduled::RestoreLatency { links } => {
-                self.record
-                    .note("fault", format_args!("restore the latency of {links:?}"));
+            Scheduled::RestoreLatency(links) => {
+                let message = format_args!("restore the latency of {links:?}");
+                self.record.note("fault", message);
+                let latency = Duration::from_millis(self.plan.latency_ms);
                 for (one, other) in links {
-                    sim.set_link_max_message_latency(one, other, self.latency);
+                    sim.set_link_max_message_latency(one, other, latency);
                 }
             }
         }
     }
 
-    pub fn crash(
-        &mut self,
-        now_ms: u64,
-        kind: &'static str,
-        server: u64,
-        down_ms: u64,
-        sim: &mut Sim<'_>,
-    ) {
+    pub fn crash(&mut self, kind: &str, server: u64, down_ms: u64, sim: &mut Sim) {
         let host = name(server);
-        let Some(disk) = self.machines.disk(server) else {
+        let disk = self.machines.disk(server);
+        let Some(disk) = disk.filter(|_| sim.is_host_running(&host)) else {
             return;
         };
-        if !sim.is_host_running(host.as_str()) {
-            return;
-        }
         match kind == POWER_CUT {
-            true => sim.cut_power(host.as_str()),
-            false => sim.crash(host.as_str()),
+            true => sim.cut_power(&host),
+            false => sim.crash(&host),
         }
         self.machines.stopped(server);
         let loss = disk.crash();
-        self.record.fault(
-            kind,
-            format_args!(
-                "{kind} {host}: {} unsynced batches kept, {} lost, restart in {down_ms} ms",
-                loss.surviving, loss.lost
-            ),
-        );
-        self.schedule(now_ms + down_ms, Scheduled::Restart { server });
+        self.record.fault(format_args!(
+            "{kind} {host}: {} unsynced batches kept, {} lost, restart in {down_ms} ms",
+            loss.surviving, loss.lost
+        ));
+        self.schedule(down_ms, Scheduled::Restart(server));
     }
 
     fn kind(&mut self) -> Kind {
-        let weights = self.weights;
+        let weights = self.plan.weights;
         let all = [
             (Kind::Crash, weights.crash),
             (Kind::StallAndCrashLeader, weights.stall_and_crash_leader),
@@ -360,38 +309,21 @@ impl Faults {
             (Kind::Full, weights.full),
             (Kind::CrashInSnapshot, weights.crash_in_snapshot),
         ];
-        let total: u32 = all.iter().map(|(_, weight)| weight).sum();
-        let mut at = self.random.random_range(0..total);
-        for (kind, weight) in all {
-            if at < weight {
-                return kind;
-            }
-            at -= weight;
-        }
-        Kind::Crash
+        let chosen = all.choose_weighted(&mut self.random, |(_, weight)| *weight);
+        chosen.map_or(Kind::Crash, |(kind, _)| *kind)
     }
 
     /// Picks a target server: the leader with probability 0.5, and otherwise any server.
     fn victim(&mut self) -> u64 {
         let target_leader = self.random.random_bool(0.5);
-        let any = self.random.random_range(1..=self.machines.count());
-        match self.machines.leader() {
-            Some(leader) if target_leader => leader,
-            _ => any,
-        }
+        let any = self.random.random_range(1..=self.plan.servers);
+        let leader = self.machines.leader().filter(|_| target_leader);
+        leader.unwrap_or(any)
     }
 
-    fn down_ms(&mut self) -> u64 {
-        if self.random.random_bool(0.5) {
-            self.random.random_range(15..=80)
-        } else {
-            self.random.random_range(100..=4_000)
-        }
-    }
-
-    /// Returns the network links between `server` and the other hosts, as (from, to) pairs. `out` includes the links
-    /// from the server, and `back` includes the links to it.
-    fn links_of(&mut self, server: u64, out: bool, back: bool) -> Vec<(String, String)> {
+    /// Returns the network links between `server` and the other hosts. `out` includes the links from the server, and
+    /// `back` includes the links to it.
+    fn links_of(&mut self, server: u64, out: bool, back: bool) -> Links {
         // In half of the cases only the links to other servers are affected, so clients can still reach the server.
         let servers_only = self.random.random_bool(0.5);
         let server_host = name(server);
@@ -410,154 +342,132 @@ impl Faults {
         links
     }
 
-    fn cut(
-        &mut self,
-        now_ms: u64,
-        kind: &'static str,
-        links: Vec<(String, String)>,
-        sim: &mut Sim<'_>,
-    ) {
+    fn cut(&mut self, kind: &str, links: Links, sim: &mut Sim) {
         let for_ms = self.random.random_range(100..=5_000);
         self.record
-            .fault(kind, format_args!("{kind} for {for_ms} ms: {links:?}"));
+            .fault(format_args!("{kind} for {for_ms} ms: {links:?}"));
         for (from, to) in &links {
-            sim.partition_oneway(from.as_str(), to.as_str());
+            sim.partition_oneway(from, to);
         }
-        self.schedule(now_ms + for_ms, Scheduled::Repair { links });
+        self.schedule(for_ms, Scheduled::Repair(links));
     }
 
-    fn inject(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
-        let server = self.victim();
+    fn inject(&mut self, sim: &mut Sim) {
+        let victim = self.victim();
         let kind = self.kind();
+        let leader = self.machines.leader();
+        let server = match kind {
+            Kind::StallAndCrashLeader => leader.unwrap_or(victim),
+            Kind::CrashInSnapshot if leader == Some(victim) => 1 + victim % self.plan.servers,
+            _ => victim,
+        };
+        let host = name(server);
         self.record
             .note("fault", format_args!("number {}", self.started));
         let Some(disk) = self.machines.disk(server) else {
             return;
         };
+
         match kind {
             Kind::Crash => {
-                let down_ms = self.down_ms();
+                let down_ms = match self.random.random_bool(0.5) {
+                    true => self.random.random_range(15..=80),
+                    false => self.random.random_range(100..=4_000),
+                };
                 let kind = match self.random.random_bool(0.3) {
                     true => POWER_CUT,
                     false => "crash",
                 };
-                self.crash(now_ms, kind, server, down_ms, sim);
+                self.crash(kind, server, down_ms, sim);
             }
             Kind::StallAndCrashLeader => {
-                let server = self.machines.leader().unwrap_or(server);
                 let after_ms = self.random.random_range(5..=150);
                 let down_ms = self.random.random_range(5..=60);
-                self.record.fault(
-                    "stall",
-                    format_args!("stall the disk of {} and crash it", name(server)),
-                );
-                if let Some(disk) = self.machines.disk(server) {
-                    disk.stall((now_ms + after_ms + 100) * 1_000_000);
-                }
-                self.schedule(now_ms + after_ms, Scheduled::Crash { server, down_ms });
+                self.record
+                    .fault(format_args!("stall the disk of {host} and crash it"));
+                disk.stall(deadline_ns(after_ms + 100));
+                self.schedule(after_ms, Scheduled::Crash { server, down_ms });
             }
             Kind::Isolate => {
                 let links = self.links_of(server, true, true);
-                self.cut(now_ms, "isolate", links, sim);
+                self.cut("isolate", links, sim);
             }
             Kind::IsolateOneWay => {
                 let out = self.random.random_bool(0.5);
                 let links = self.links_of(server, out, !out);
-                self.cut(now_ms, "isolate one way", links, sim);
+                self.cut("isolate one way", links, sim);
             }
             Kind::CutLink => {
-                let other = 1 + server % self.machines.count();
-                let mut links = vec![(name(server), name(other))];
+                let other = name(1 + server % self.plan.servers);
+                let mut links = vec![(host.clone(), other.clone())];
                 if self.random.random_bool(0.5) {
-                    links.push((name(other), name(server)));
+                    links.push((other, host));
                 }
-                self.cut(now_ms, "cut link", links, sim);
+                self.cut("cut link", links, sim);
             }
             Kind::Delay => {
                 let links = self.links_of(server, true, false);
                 let latency_ms = self.random.random_range(20..=300);
                 let for_ms = self.random.random_range(200..=4_000);
-                self.record.fault(
-                    "delay",
-                    format_args!(
-                        "delay {} by up to {latency_ms} ms for {for_ms} ms",
-                        name(server)
-                    ),
-                );
+                let message = format_args!("delay {host} by up to {latency_ms} ms for {for_ms} ms");
+                self.record.fault(message);
                 for (one, other) in &links {
-                    let latency = Duration::from_millis(latency_ms);
-                    sim.set_link_max_message_latency(one.as_str(), other.as_str(), latency);
+                    sim.set_link_max_message_latency(one, other, Duration::from_millis(latency_ms));
                 }
-                self.schedule(now_ms + for_ms, Scheduled::RestoreLatency { links });
+                self.schedule(for_ms, Scheduled::RestoreLatency(links));
             }
             Kind::Stall => {
                 let for_ms = self.random.random_range(50..=1_500);
-                self.record.fault(
-                    "stall",
-                    format_args!("stall the disk of {} for {for_ms} ms", name(server)),
-                );
-                disk.stall((now_ms + for_ms) * 1_000_000);
+                self.record
+                    .fault(format_args!("stall the disk of {host} for {for_ms} ms"));
+                disk.stall(deadline_ns(for_ms));
             }
             Kind::Slow => {
                 let for_ms = self.random.random_range(500..=4_000);
                 let factor = self.random.random_range(5..=40);
-                self.record.fault(
-                    "slow",
-                    format_args!(
-                        "slow the syncs of {} by a factor of {factor} for {for_ms} ms",
-                        name(server)
-                    ),
-                );
-                disk.slow((now_ms + for_ms) * 1_000_000, factor);
+                self.record.fault(format_args!(
+                    "slow the syncs of {host} by a factor of {factor} for {for_ms} ms"
+                ));
+                disk.slow(deadline_ns(for_ms), factor);
             }
-            Kind::Full => self.fill(now_ms, server),
+            Kind::Full => self.fill(server),
             Kind::CrashInSnapshot => {
-                let leader = self.machines.leader();
-                let server = if leader == Some(server) {
-                    1 + server % self.machines.count()
-                } else {
-                    server
-                };
                 let downtime_ms = self.random.random_range(1_000..=4_000);
-                let snapshot_crash = SnapshotCrash {
-                    until_ms: now_ms + downtime_ms + SNAPSHOT_CRASH_WINDOW_MS,
+                let pending = SnapshotCrash {
+                    server,
+                    until_ms: elapsed_ms() + downtime_ms + SNAPSHOT_CRASH_WINDOW_MS,
                     installing: self.random.random_bool(0.5),
                     down_ms: self.random.random_range(15..=500),
                 };
-                self.crash(now_ms, "crash", server, downtime_ms, sim);
-                self.schedule(
-                    now_ms + downtime_ms,
-                    Scheduled::ArmSnapshotCrash {
-                        server,
-                        snapshot_crash,
-                    },
-                );
+                self.crash("crash", server, downtime_ms, sim);
+                self.schedule(downtime_ms, Scheduled::ArmSnapshotCrash(pending));
             }
         }
     }
 
     /// Fills either one disk, or so many disks that the servers with free space no longer form a quorum. The same
     /// amount of free space is left on each filled disk.
-    fn fill(&mut self, now_ms: u64, server: u64) {
-        let machines = self.machines.count();
+    fn fill(&mut self, server: u64) {
         let count = match self.random.random_range(0..3) {
-            0 => machines / 2 + 1,
+            0 => self.plan.servers / 2 + 1,
             _ => 1,
         };
         let free_bytes = FREE_SPACE_CHOICES[self.random.random_range(0..FREE_SPACE_CHOICES.len())];
         let for_ms = self.random.random_range(500..=4_000);
         for offset in 0..count {
-            let server = 1 + (server - 1 + offset) % machines;
-            self.record.fault(
-                "full",
-                format_args!(
-                    "fill the disk of {} for {for_ms} ms, leaving {free_bytes} bytes",
-                    name(server)
-                ),
-            );
+            let server = 1 + (server - 1 + offset) % self.plan.servers;
+            self.record.fault(format_args!(
+                "fill the disk of {} for {for_ms} ms, leaving {free_bytes} bytes",
+                name(server)
+            ));
             if let Some(disk) = self.machines.disk(server) {
-                disk.fill((now_ms + for_ms) * 1_000_000, free_bytes);
+                disk.fill(deadline_ns(for_ms), free_bytes);
             }
         }
     }
+}
+
+/// Returns the simulated time, in nanoseconds, at which a disk fault of this duration ends.
+fn deadline_ns(duration_ms: u64) -> u64 {
+    (elapsed_ms() + duration_ms) * 1_000_000
 }

@@ -1,4 +1,8 @@
-//! The prefixes of the store keys that the simulated clients write and the checkers read.
+//! The store keys that the simulated clients write and the checkers read, and direct access to keys.
+
+use bytes::Bytes;
+use trireme_raft::Replica;
+use trireme_state::{Command, Compare, KeyValue, Operation, RangeError, RangeRequest, Txn};
 
 /// Prefix of the store keys that simulated clients read and write directly, without the Kubernetes API. The same string
 /// is the HTTP path prefix for these requests.
@@ -7,3 +11,29 @@ pub const RAW_PREFIX: &str = "/simulation/";
 pub const CONFIG_MAP_PREFIX: &str = "/registry/configmaps/default/";
 /// Storage key prefix of the pods.
 pub const POD_PREFIX: &str = "/registry/pods/default/";
+
+/// Reads a key from a replica's own copy of the store.
+pub fn read(replica: &Replica, key: &str) -> Result<Option<KeyValue>, RangeError> {
+    let request = RangeRequest {
+        start: key.to_owned().into(),
+        ..RangeRequest::default()
+    };
+    Ok(replica.range(&request)?.kvs.pop())
+}
+
+/// Returns a command that writes or deletes a key if the key was last modified at revision `equals`.
+pub fn compare_and_swap(key: &str, equals: u64, value: Option<u64>) -> Command {
+    let key = Bytes::from(key.to_owned());
+    let operation = match value {
+        None => Operation::Delete { key: key.clone() },
+        Some(value) => Operation::Put {
+            key: key.clone(),
+            value: value.to_string().into(),
+        },
+    };
+    Command::Txn(Txn {
+        compare: vec![Compare::ModRevision { key, equals }],
+        success: vec![operation],
+        failure: Vec::new(),
+    })
+}

@@ -1,40 +1,24 @@
-//! A client that lists a collection with pagination. It may send a continue token to any server, sometimes after the
-//! token has expired.
+//! The paginated lists of a simulated informer. It may send a continue token to any server, sometimes after the token
+//! has expired.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
 use trireme_check::listing::{Listing, Page};
+use trireme_check::watch::View;
 
 use crate::collection::{self, Collection};
-use crate::connection::{Connection, request};
-use crate::record::Record;
+use crate::connection::{Connection, REQUEST_TIMEOUT, request};
+use crate::watcher::WatchClient;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// Page sizes to choose from. 0 means no limit.
 const LIMITS: [usize; 5] = [0, 0, 2, 5, 20];
 /// Interval at which the client, while it pauses between pages, checks whether the simulation is ending.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive failures after which a list is abandoned.
 const MAX_FAILURES: u32 = 5;
-
-/// A simulated client that lists a collection page by page, together with the simulation settings and state that it
-/// needs.
-pub struct Lister<'a> {
-    pub name: &'a str,
-    pub collection: Collection,
-    pub servers: u64,
-    /// How long the servers retain history. A continue token that is older than this has expired.
-    pub history: Duration,
-    pub record: &'a Record,
-    /// The store's final revision, which is set when the simulation is ending. It is `u64::MAX` until then. Once it is
-    /// set, the client no longer pauses between the pages of a list.
-    pub last_revision: &'a AtomicU64,
-}
 
 /// The API server's response to one request of a paginated list. `Page` holds the items and the continue token for the
 /// next page. `Expired` stands for 410 Gone, and holds the token that the server offers in place of the expired one.
@@ -44,11 +28,8 @@ enum ListResponse {
 }
 
 fn page(collection: &Collection, body: &Value) -> Option<ListResponse> {
-    let metadata = &body["metadata"];
-    let token = metadata["continue"]
-        .as_str()
-        .filter(|token| !token.is_empty());
-    let token = token.map(str::to_owned);
+    let token = body["metadata"]["continue"].as_str();
+    let token = token.filter(|token| !token.is_empty()).map(str::to_owned);
     if body["code"] == 410 {
         return Some(ListResponse::Expired(token));
     }
@@ -57,7 +38,7 @@ fn page(collection: &Collection, body: &Value) -> Option<ListResponse> {
         items.push((collection.key(item)?, collection::value(item)?));
     }
     let page = Page {
-        revision: metadata["resourceVersion"].as_str()?.parse().ok()?,
+        revision: collection::revision(body)?,
         items,
         more: token.is_some(),
         after_expiry: false,
@@ -65,7 +46,7 @@ fn page(collection: &Collection, body: &Value) -> Option<ListResponse> {
     Some(ListResponse::Page(page, token))
 }
 
-impl Lister<'_> {
+impl WatchClient {
     /// Lists all objects and returns them with their revision, or `None` if no complete, consistent list was
     /// obtained. `server` is the first server to query, and is updated to the last one used.
     pub async fn list(
@@ -73,27 +54,24 @@ impl Lister<'_> {
         connection: &mut Connection,
         server: &mut u64,
         random: &mut ChaCha8Rng,
-    ) -> Option<(u64, BTreeMap<String, u64>)> {
+    ) -> Option<View> {
+        let name = self.name();
         let mut listing = Listing {
-            name: self.name.to_owned(),
+            name: name.clone(),
             prefix: self.collection.selected_prefix.to_owned(),
             limit: LIMITS[random.random_range(0..LIMITS.len())],
             pages: Vec::new(),
         };
-        self.record.note(
-            self.name,
-            format_args!("lists with limit {}", listing.limit),
-        );
+        let limit = listing.limit;
+        self.record
+            .note(&name, format_args!("lists with limit {limit}"));
 
         let mut token: Option<String> = None;
         let mut expired = false;
         let mut failures = 0;
         let complete = loop {
             let from = token.as_deref().unwrap_or_default();
-            let path = format!(
-                "{}limit={}&continue={from}",
-                self.collection.path, listing.limit
-            );
+            let path = format!("{}limit={limit}&continue={from}", self.collection.path);
             let response = connection
                 .send(*server, request("GET", &path, None), REQUEST_TIMEOUT)
                 .await;
@@ -113,12 +91,11 @@ impl Lister<'_> {
                 }
                 Some(ListResponse::Expired(next)) => {
                     self.record.lock().expired += 1;
-                    self.record.note(self.name, "continue token expired");
+                    self.record.note(&name, "continue token expired");
                     if token.is_none() || next.is_none() {
                         self.record.violation(format_args!(
-                            "{}: invalid 410 Gone response: the request had token {token:?} and the response has {next:?}",
-                            self.name
-                        ));
+                            "{name}: invalid 410 Gone response: the request had token {token:?} and the response has {next:?}"
+));
                         break false;
                     }
                     if random.random_bool(0.5) {
@@ -140,12 +117,13 @@ impl Lister<'_> {
         };
 
         let of_one_revision = complete && listing.pages.iter().all(|page| !page.after_expiry);
-        let found = of_one_revision.then(|| {
-            let items = listing.pages.iter().flat_map(|page| page.items.clone());
-            (listing.pages[0].revision, items.collect())
+        let items = listing.pages.iter().flat_map(|page| page.items.clone());
+        let found = of_one_revision.then(|| View {
+            revision: listing.pages[0].revision,
+            state: items.collect(),
         });
         self.record.lock().listings.push(listing);
-        found.filter(|(revision, _)| *revision > 0)
+        found.filter(|view| view.revision > 0)
     }
 
     /// Pauses between two pages, occasionally long enough for the continue token to expire.
@@ -156,7 +134,7 @@ impl Lister<'_> {
             Duration::from_millis(random.random_range(0..20))
         };
         let end = async {
-            while self.last_revision.load(Ordering::Relaxed) == u64::MAX {
+            while !self.is_ending() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };

@@ -1,11 +1,12 @@
 //! Simulated machines. A machine keeps its name and address, but its server ID and disk can be replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use trireme_raft::{Member, Release, Replica};
+use trireme_raft::{Member, Release, Replica, ReplicaStatus};
 
 use crate::disk::Disk;
+use crate::record::Record;
 
 /// The port on which a server accepts Raft traffic.
 pub const PEER_PORT: u16 = 7000;
@@ -60,17 +61,13 @@ struct Inner {
 
 impl Machines {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn install(&self, machine: u64, id: u64, disk: Arc<Disk>) {
         let mut inner = self.lock();
-        if let Some(old) = inner
-            .installed
-            .insert(machine, InstalledServer { id, disk })
-        {
+        let server = InstalledServer { id, disk };
+        if let Some(old) = inner.installed.insert(machine, server) {
             inner.snapshots_on_wiped_disks += old.disk.installed();
         }
     }
@@ -134,10 +131,8 @@ impl Machines {
 
     /// Returns the highest finalized cluster version that any running server knows.
     pub fn cluster_version(&self) -> u32 {
-        let running = self.running();
-        let versions = running
-            .iter()
-            .map(|(_, replica)| replica.status().cluster_version);
+        let statuses = self.statuses();
+        let versions = statuses.iter().map(|status| status.cluster_version);
         versions.max().unwrap_or(0)
     }
 
@@ -169,12 +164,22 @@ impl Machines {
         self.lock().exited.clone()
     }
 
-    pub fn running(&self) -> Vec<(u64, Arc<Replica>)> {
-        let inner = self.lock();
-        let running = inner.running.iter();
-        running
-            .map(|(machine, replica)| (*machine, replica.clone()))
-            .collect()
+    /// Returns the replica of each running server, by machine.
+    pub fn running(&self) -> BTreeMap<u64, Arc<Replica>> {
+        self.lock().running.clone()
+    }
+
+    /// Returns the status of each running server.
+    pub fn statuses(&self) -> Vec<ReplicaStatus> {
+        let running = self.running().into_values();
+        running.map(|replica| replica.status()).collect()
+    }
+
+    /// Writes the status of each running server to the trace.
+    pub fn note_statuses(&self, record: &Record) {
+        for (machine, replica) in self.running() {
+            record.note(&name(machine), format_args!("{:?}", replica.status()));
+        }
     }
 
     /// Returns the machine and replica of the current leader. If several servers consider themselves leader, returns

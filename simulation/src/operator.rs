@@ -10,7 +10,8 @@ use std::time::Duration;
 use http::{Method, StatusCode};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 use trireme_raft::{MembershipError, Replica};
 
 use crate::connection::{Connection, request};
@@ -33,27 +34,24 @@ const FIRST_NEW_ID: u64 = 100;
 /// earlier log entry is committed too.
 const BARRIER_KEY: &str = "operator";
 
-pub struct Operator {
-    pub seed: u64,
-    pub machines: Machines,
-    /// Maximum interval between two membership changes.
-    pub pause_ms: u64,
-    pub record: Record,
-    /// When this flag is set, the simulated operator starts no new Raft membership changes.
-    pub stop: Arc<AtomicBool>,
-    /// Set by the operator once it has stopped with no change in progress.
-    pub settled: Arc<AtomicBool>,
-}
-
 /// The membership as reported by a server after a linearizable read.
+#[derive(Deserialize)]
 struct Members {
     voters: BTreeSet<u64>,
     learners: BTreeSet<u64>,
 }
 
-/// The state of a running operator.
-struct OperatorState {
-    operator: Operator,
+impl Members {
+    fn contains(&self, id: u64) -> bool {
+        self.voters.contains(&id) || self.learners.contains(&id)
+    }
+}
+
+pub struct Operator {
+    machines: Machines,
+    /// Maximum interval between two membership changes.
+    pause_ms: u64,
+    record: Record,
     random: ChaCha8Rng,
     connection: Connection,
     /// The machine that requests are currently sent to.
@@ -64,36 +62,40 @@ struct OperatorState {
     next_ms: u64,
 }
 
-pub async fn run(operator: Operator) -> Exit {
-    let mut state = OperatorState {
-        random: ChaCha8Rng::seed_from_u64(operator.seed),
-        connection: Connection::default(),
-        machine: 1,
-        leaving: None,
-        next_id: FIRST_NEW_ID,
-        next_ms: 0,
-        operator,
-    };
-    loop {
-        let stopped = state.operator.stop.load(Ordering::Relaxed);
-        if state.step(stopped).await && stopped {
-            break;
+impl Operator {
+    pub fn new(seed: u64, pause_ms: u64, machines: Machines, record: Record) -> Operator {
+        Operator {
+            machines,
+            pause_ms,
+            record,
+            random: ChaCha8Rng::seed_from_u64(seed),
+            connection: Connection::default(),
+            machine: 1,
+            leaving: None,
+            next_id: FIRST_NEW_ID,
+            next_ms: 0,
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    state.operator.settled.store(true, Ordering::Relaxed);
-    state.note("ends");
-    Ok(())
-}
 
-impl OperatorState {
+    /// Changes the membership until `stop` is set, and returns once no change is in progress.
+    pub async fn run(mut self, stop: Arc<AtomicBool>) -> Exit {
+        loop {
+            let stopped = stop.load(Ordering::Relaxed);
+            if self.step(stopped).await && stopped {
+                self.note("ends");
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     fn note(&self, message: &str) {
-        self.operator.record.note("operator", message);
+        self.record.note("operator", message);
     }
 
     /// Directs subsequent requests to the next server, in round-robin order.
     fn next_server(&mut self) {
-        self.machine = 1 + self.machine % self.operator.machines.count();
+        self.machine = 1 + self.machine % self.machines.count();
     }
 
     async fn send(&mut self, method: &str, path: &str) -> Option<(u16, String)> {
@@ -125,15 +127,7 @@ impl OperatorState {
         let (200, text) = self.send("GET", &format!("{PREFIX}members")).await? else {
             return None;
         };
-        let body: Value = serde_json::from_str(&text).ok()?;
-        let ids = |field: &str| -> Option<BTreeSet<u64>> {
-            let ids = body[field].as_array()?.iter().filter_map(Value::as_u64);
-            Some(ids.collect())
-        };
-        Some(Members {
-            voters: ids("voters")?,
-            learners: ids("learners")?,
-        })
+        serde_json::from_str(&text).ok()
     }
 
     /// Writes the barrier key. Returns true if the write was committed, which proves that all earlier log entries are
@@ -154,7 +148,7 @@ impl OperatorState {
         let Some(members) = self.members().await else {
             return false;
         };
-        let installed = self.operator.machines.installed_ids();
+        let installed = self.machines.installed_ids();
         if let Some(machine) = self.leaving {
             let Some(id) = installed.get(&machine).copied() else {
                 return false;
@@ -162,20 +156,17 @@ impl OperatorState {
             if self.machine == machine {
                 self.next_server();
             }
-            let listed = members.voters.contains(&id) || members.learners.contains(&id);
-            let removed = if listed {
+            let removed = if members.contains(id) {
                 self.change(&format!("remove/{id}")).await
             } else {
                 // The removal may not be committed yet, and could still be lost. Commit a later write, which also
                 // commits all earlier log entries, and then check the membership again.
                 self.write_barrier().await
-                    && self.members().await.is_some_and(|members| {
-                        !members.voters.contains(&id) && !members.learners.contains(&id)
-                    })
+                    && self.members().await.is_some_and(|now| !now.contains(id))
             };
             if removed {
                 self.leaving = None;
-                self.operator.machines.wipe(machine, self.next_id);
+                self.machines.wipe(machine, self.next_id);
                 self.next_id += 1;
             }
             return false;
@@ -201,21 +192,21 @@ impl OperatorState {
             }
         }
 
-        let now_ms = determinism::elapsed_ns() / 1_000_000;
+        let now_ms = determinism::elapsed_ms();
         if stopped || now_ms < self.next_ms {
             return true;
         }
         let first = self.next_ms == 0;
-        self.next_ms = now_ms + self.random.random_range(1..=self.operator.pause_ms);
+        self.next_ms = now_ms + self.random.random_range(1..=self.pause_ms);
         if first {
             return true;
         }
 
-        let machine = self.random.random_range(1..=self.operator.machines.count());
+        let machine = self.random.random_range(1..=self.machines.count());
         let transfer = self.random.random_bool(0.4);
         if transfer {
             if let Some(id) = installed.get(&machine) {
-                self.operator.record.lock().transfers += 1;
+                self.record.lock().transfers += 1;
                 self.change(&format!("transfer/{id}")).await;
             }
         } else {

@@ -10,11 +10,10 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 
-use crate::connection::{Connection, request};
+use crate::connection::{Connection, REQUEST_TIMEOUT, request};
 use crate::sim::Exit;
 
 const NAMESPACE: &str = "/api/v1/namespaces/default";
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
 const MAX_THINK_MS: u64 = 400;
 const PODS_PER_NODE: u64 = 4;
 

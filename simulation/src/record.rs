@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use trireme_check::consensus::{Applied, Leadership, VersionObservation};
 use trireme_check::history::{Action, History, Outcome};
@@ -37,8 +37,9 @@ pub struct Recorded {
     pub written_through: u64,
     /// True if the store has a user's objects under the clients' keys, so that `written` stays empty.
     pub ignores_writes: bool,
-    /// Number of injected faults, by kind.
-    pub faults: BTreeMap<&'static str, u64>,
+    /// Number of injected faults, and of those among them that damaged a store.
+    pub faults: u64,
+    pub damaged: u64,
     pub writes: u64,
     pub reads: u64,
     pub unknown: u64,
@@ -61,18 +62,16 @@ pub struct Recorded {
 
 impl Record {
     pub fn lock(&self) -> MutexGuard<'_, Recorded> {
-        self.inner
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn note(&self, host: &str, message: impl Display) {
         self.lock().note(host, message);
     }
 
-    pub fn fault(&self, kind: &'static str, message: impl Display) {
+    pub fn fault(&self, message: impl Display) {
         let mut recorded = self.lock();
-        *recorded.faults.entry(kind).or_default() += 1;
+        recorded.faults += 1;
         recorded.note("fault", message);
     }
 
@@ -84,10 +83,8 @@ impl Record {
 
     pub fn became_leader(&self, server: u64, term: u64) {
         let mut recorded = self.lock();
-        recorded.note(
-            &format!("id-{server}"),
-            format!("is the leader in term {term}"),
-        );
+        let message = format_args!("is the leader in term {term}");
+        recorded.note(&format!("id-{server}"), message);
         recorded.leaders.push(Leadership {
             term,
             leader: server,
@@ -125,10 +122,8 @@ impl Record {
         revision: Option<u64>,
     ) {
         let mut recorded = self.lock();
-        recorded.note(
-            &format!("client-{client}"),
-            format!("{key} {outcome:?} {revision:?}"),
-        );
+        let message = format_args!("{key} {outcome:?} {revision:?}");
+        recorded.note(&format!("client-{client}"), message);
         recorded.history.finish(client, key, outcome);
         match (action, outcome) {
             (_, Outcome::Read(_)) => recorded.reads += 1,
@@ -151,7 +146,7 @@ impl Record {
 impl Recorded {
     pub fn note(&mut self, host: &str, message: impl Display) {
         use std::fmt::Write;
-        let now_ms = determinism::elapsed_ns() / 1_000_000;
+        let now_ms = determinism::elapsed_ms();
         // Writing to a string cannot fail.
         writeln!(self.trace, "{now_ms:>7} {host} {message}").ok();
     }

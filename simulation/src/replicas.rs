@@ -39,11 +39,10 @@ mod world;
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::{Result, bail, ensure};
 use clap::ValueEnum;
-use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use trireme_check::history;
 
 use crate::disk::Damage;
 use crate::machine::name;
@@ -54,7 +53,7 @@ use cluster::Cluster;
 pub use plan::Suite;
 use plan::{Bug, Plan};
 use transport::ClusterKeys;
-use world::{Checked, World};
+use world::{Violated, World};
 
 /// The key whose value the simulator changes on one server. No client reads it, because a server returns a changed
 /// value until the consistency check finds the change.
@@ -69,11 +68,11 @@ const STABLE_MS: u64 = 2_000;
 const IGNORED_SYNCS_MS: u64 = 800;
 
 /// Runs the simulation for one seed. Call it on a new thread of a process that runs nothing else.
-pub fn run(seed: u64, suite: Suite, bug: Option<&str>) -> anyhow::Result<Outcome> {
+pub fn run(seed: u64, suite: Suite, bug: Option<&str>) -> Result<Outcome> {
     determinism::begin(seed);
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let planted = bug.and_then(|name| Bug::from_str(name, false).ok());
-    anyhow::ensure!(planted.is_some() == bug.is_some(), "unknown planted bug");
+    ensure!(planted.is_some() == bug.is_some(), "unknown planted bug");
     let mut plan = Plan::choose(&mut random, suite, planted);
     if suite == Suite::Etcd {
         plan.rtt = plan.rtt.min(etcd::MAX_RTT);
@@ -102,24 +101,27 @@ pub fn run(seed: u64, suite: Suite, bug: Option<&str>) -> anyhow::Result<Outcome
         Suite::Status => world.run_status_phases(),
         Suite::Machines => world.run_machine_phases(),
     };
+    if let Err(error) = &result
+        && !error.is::<Violated>()
+    {
+        cluster.machines.note_statuses(record);
+        record.violation(error);
+    }
     if result.is_err() && record.lock().violations.len() == 1 && !cluster.may_lose_writes.get() {
         // The run ended early. A broken Raft invariant may be the cause of the violation that ended it.
         verdict::check_consensus(record);
     }
     let recorded = std::mem::take(&mut *record.lock());
-    let damaged = recorded.faults.get("damage").copied().unwrap_or(0);
+    let snapshots = cluster.machines.snapshots_installed();
     Ok(Outcome {
         trace: recorded.trace,
-        simulated_ms: world.now_ms(),
+        simulated_ms: determinism::elapsed_ms(),
         counts: vec![
             ("servers", plan.servers),
-            ("faults", recorded.faults.values().sum()),
-            ("stores damaged", damaged),
+            ("faults", recorded.faults),
+            ("stores damaged", recorded.damaged),
             ("stores replaced", recorded.replaced),
-            (
-                "snapshots installed",
-                cluster.machines.snapshots_installed(),
-            ),
+            ("snapshots installed", snapshots),
             ("writes acknowledged", recorded.writes),
             ("unknown", recorded.unknown),
             ("reads", recorded.reads),
@@ -129,10 +131,10 @@ pub fn run(seed: u64, suite: Suite, bug: Option<&str>) -> anyhow::Result<Outcome
 }
 
 impl World {
-    fn run_phases(&mut self) -> Checked {
+    fn run_phases(&mut self) -> Result<()> {
         self.start()?;
         self.double_round_trip()?;
-        self.inject_random_faults()?;
+        self.inject_random_faults(fault::PHASE_MS)?;
         self.heal();
         self.wait_until_healthy()?;
         self.wait_for_progress("after all faults had ended")?;
@@ -150,32 +152,31 @@ impl World {
         self.damage_all()
     }
 
-    fn start(&mut self) -> Checked {
+    fn start(&mut self) -> Result<()> {
+        if let Some(witness) = self.cluster.plan.witness {
+            self.sim.set_distance(name(witness.machine), witness.rtt);
+        }
         for machine in self.servers() {
             self.add_machine(machine);
         }
         self.wait_until_healthy()?;
-        self.cluster.on_leader(|leader| async move {
-            // A mismatch means that the key exists.
-            while client::swap(&leader, CANARY_KEY, 0, 0).await.0 != history::Outcome::Mismatch {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        });
+        self.cluster
+            .on_leader(|leader| client::create(leader, CANARY_KEY));
         self.cluster.clients_enabled.set(true);
         self.wait_for_progress("in a new cluster")?;
         let term = |world: &World| world.leader_status().map(|status| status.term);
         let first_term = term(self);
         self.run_for(STABLE_MS)?;
-        match term(self) == first_term {
-            true => Ok(()),
-            false => Err(self.violation("the leader changed although there was no fault")),
+        if term(self) != first_term {
+            bail!("the leader changed although there was no fault");
         }
+        Ok(())
     }
 
     /// Doubles the RTT until the cluster has made progress. The highest RTT then exceeds the followers' lease.
-    fn double_round_trip(&mut self) -> Checked {
+    fn double_round_trip(&mut self) -> Result<()> {
         let rtt = self.cluster.plan.rtt;
-        self.cluster.record.fault("latency", "the RTT doubles");
+        self.record_fault("the RTT doubles");
         self.sim.set_round_trip_time(2 * rtt);
         // Operations that started at the old RTT must not count as progress.
         self.run_for(4 * rtt.as_millis() as u64)?;
@@ -188,31 +189,26 @@ impl World {
     ///
     /// The design does not promise safety if such damage coincides with other faults. Until the leader finds the
     /// damage, the server can vote without its lost entries, or send its changed value to a peer in a snapshot.
-    fn damage_silently(&mut self) -> Checked {
+    fn damage_silently(&mut self) -> Result<()> {
         let leader = self.cluster.machines.leader().unwrap_or(1);
-        let followers = self.others(leader);
-        let follower = *followers.choose(&mut self.random).unwrap_or(&leader);
+        let follower = self.choose(&self.others(leader));
         if self.random.random() {
             self.damage(follower, Damage::IgnoredSyncs)?;
             self.run_for(IGNORED_SYNCS_MS)?;
             self.power_cycle(follower, 0);
             return Ok(());
         }
-        let machine = if self.random.random() {
-            leader
-        } else {
-            follower
-        };
-        let message = format_args!("a value changes on {}", name(machine));
-        self.cluster.record.fault("damage", message);
-        match self.disk(machine)?.diverge(CANARY_KEY.as_bytes()) {
-            true => Ok(()),
-            false => Err(self.violation(format_args!("{CANARY_KEY} is not stored"))),
-        }
+        let hits_leader = self.random.random();
+        let machine = if hits_leader { leader } else { follower };
+        self.record_fault(format_args!("a value changes on {}", name(machine)));
+        self.cluster.record.lock().damaged += 1;
+        let is_changed = self.cluster.disk(machine)?.diverge(CANARY_KEY.as_bytes());
+        ensure!(is_changed, "{CANARY_KEY} is not stored");
+        Ok(())
     }
 
     /// Stops the clients, and waits until all replicas are equal.
-    fn converge(&mut self) -> Checked {
+    fn converge(&mut self) -> Result<()> {
         self.wait_for_progress("after the last repair")?;
         self.cluster.clients_enabled.set(false);
         self.wait(SETTLE_MS, "the replicas did not converge", |world| {
@@ -232,34 +228,32 @@ impl World {
     }
 
     /// Lets the replicas converge, and runs the checkers.
-    fn check_history(&mut self) -> Checked {
+    fn check_history(&mut self) -> Result<()> {
         self.converge()?;
-        let stored = verdict::stored(&*self.disk(1)?).map_err(|error| self.violation(error))?;
+        let stored = verdict::stored(&*self.cluster.disk(1)?)?;
         verdict::check(&self.cluster.record, &stored);
         self.run_for(1)
     }
 
     /// Damages every store. The servers must report that no intact copy exists, and must not delete their stores.
-    fn damage_all(&mut self) -> Checked {
+    fn damage_all(&mut self) -> Result<()> {
         let cluster = self.cluster.clone();
-        let replaced = || cluster.record.lock().replaced;
-        let replaced_before = replaced();
-        let exits_before = cluster.unrepairable_exits.get();
-        if exits_before > 0 {
-            return Err(self.violation("a server gave up its repair although a quorum was intact"));
+        let replaced_before = self.replaced();
+        if cluster.has_unrepairable_exit.get() {
+            bail!("a server gave up its repair although a quorum was intact");
         }
         cluster.record.note("fault", "damage all stores");
         for machine in self.servers() {
             self.power_cycle(machine, 0);
-            self.disk(machine)?.damage(Damage::TableBitRot);
+            self.cluster.disk(machine)?.damage(Damage::TableBitRot);
         }
         let failure = "no server reported that all stores are damaged";
-        self.wait(SETTLE_MS, failure, |_| {
-            cluster.unrepairable_exits.get() > 0 || replaced() > replaced_before
+        self.wait(SETTLE_MS, failure, |world| {
+            cluster.has_unrepairable_exit.get() || world.replaced() > replaced_before
         })?;
-        match replaced() > replaced_before {
-            true => Err(self.violation("a store was deleted although no intact copy exists")),
-            false => Ok(()),
+        if self.replaced() > replaced_before {
+            bail!("a store was deleted although no intact copy exists");
         }
+        Ok(())
     }
 }

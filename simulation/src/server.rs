@@ -14,10 +14,10 @@ use trireme_raft::{
     Dial, Member, PeerStream, ProposeError, Release, Replica, ReplicaConfig, Storage, Timing,
     serve_connection,
 };
-use trireme_state::{Command, Compare, Operation, RangeRequest, Reply, Txn};
+use trireme_state::{Command, Reply};
 
 use crate::disk::{Disk, EngineOpenError, SimulatedEngine};
-use crate::keys::RAW_PREFIX;
+use crate::keys::{self, RAW_PREFIX};
 use crate::machine::{API_PORT, InstalledServer, Machines, PEER_PORT, member, name};
 use crate::operator;
 use crate::record::Record;
@@ -77,53 +77,60 @@ pub async fn run(server: Server) -> Exit {
 }
 
 /// Runs a server process: awaits `startup`, which returns the replica, and then waits for that replica to fail. The
-/// only legitimate reason for the process to exit is a failed disk write.
+/// only legitimate reasons for the process to exit are a failed disk write and a late rollback.
 pub async fn supervise(
     server: &Server,
     startup: impl Future<Output = anyhow::Result<Arc<Replica>>>,
 ) -> Exit {
-    let host_name = name(server.machine);
-    let disk = server.machines.disk(server.machine);
-    let disk = disk.ok_or("the machine has no disk")?;
+    let Server {
+        machine,
+        machines,
+        record,
+        ..
+    } = server;
+    let host = name(*machine);
+    let disk = machines.disk(*machine).ok_or("the machine has no disk")?;
     let failed_writes = disk.failed_writes();
-    let reason = match startup.await {
-        Ok(replica) => replica.failed().await.to_string(),
-        Err(error) => {
-            if let Some(EngineOpenError::Newer(version)) = error.downcast_ref() {
-                return handle_late_rollback(server, *version).await;
-            }
-            error.to_string()
-        }
+    let error = match startup.await {
+        Ok(replica) => replica.failed().await.into(),
+        Err(error) => error,
     };
-    if disk.failed_writes() == failed_writes {
-        server
-            .record
-            .violation(format_args!("{host_name} failed: {reason}"));
+
+    if let Some(EngineOpenError::Newer(version)) = error.downcast_ref() {
+        // A rollback came too late, so the server restarts with a release that supports the store's cluster version.
+        let mut releases = RELEASES.into_iter();
+        let supported = releases.find(|release| release.max_cluster_version() >= *version);
+        let supported = supported.ok_or("no release supports the store's cluster version")?;
+        let message = format_args!("cannot open a store of cluster version {version}");
+        record.note(&host, message);
+        machines.set_release(*machine, supported);
+    } else if disk.failed_writes() > failed_writes {
+        record.note(&host, format_args!("exits: {error}"));
+    } else {
+        record.violation(format_args!("{host} failed: {error}"));
         return Ok(());
     }
-    server
-        .record
-        .note(&host_name, format_args!("exits: {reason}"));
-    server.machines.mark_exited(server.machine);
+    machines.mark_exited(*machine);
     // Wait forever. The simulation driver notices that the server has exited, stops its tasks and then restarts it.
     std::future::pending().await
 }
 
-/// Handles a rollback that came too late, when the store is already marked with a cluster version that the old release
-/// cannot read. The server is then restarted with a release that supports the store's cluster version.
-async fn handle_late_rollback(server: &Server, version: u32) -> Exit {
-    let host_name = name(server.machine);
-    let supported = RELEASES
-        .into_iter()
-        .find(|release| release.max_cluster_version() >= version);
-    let supported = supported.ok_or("no release supports the store's cluster version")?;
-    server.record.note(
-        &host_name,
-        format_args!("cannot open a store of cluster version {version}"),
-    );
-    server.machines.set_release(server.machine, supported);
-    server.machines.mark_exited(server.machine);
-    std::future::pending().await
+/// Returns the configuration of a replica on a simulated disk.
+pub fn replica_config(
+    id: u64,
+    engine: SimulatedEngine,
+    dial: Arc<dyn Dial>,
+    timing: Timing,
+) -> ReplicaConfig {
+    ReplicaConfig {
+        id,
+        storage: Storage::Engine(Arc::new(engine)),
+        dial,
+        timing,
+        free_space: None,
+        cluster: None,
+        member: false,
+    }
 }
 
 /// Opens the Raft replica on the machine's disk and starts serving requests from its Raft peers. Also starts recording
@@ -139,26 +146,15 @@ pub async fn open(server: &Server) -> anyhow::Result<Arc<Replica>> {
         anyhow::bail!("no server is installed on the machine");
     };
     let release = machines.release(*machine);
-    record.note(
-        &name(*machine),
-        format_args!("starts as {id}, {release:?} release"),
-    );
-    let replica = Replica::open(ReplicaConfig {
-        id,
-        storage: Storage::Engine(Arc::new(SimulatedEngine::open(
-            disk.clone(),
-            release.max_cluster_version(),
-        )?)),
-        dial: Arc::new(SimulatedDial::default()),
-        timing: Timing {
-            release,
-            ..server.timing.clone()
-        },
-        free_space: None,
-        cluster: None,
-        member: false,
-    })
-    .await?;
+    let message = format_args!("starts as {id}, {release:?} release");
+    record.note(&name(*machine), message);
+    let engine = SimulatedEngine::open(disk.clone(), release.max_cluster_version())?;
+    let dial = Arc::new(SimulatedDial::default());
+    let timing = Timing {
+        release,
+        ..server.timing.clone()
+    };
+    let replica = Replica::open(replica_config(id, engine, dial, timing)).await?;
     machines.started(*machine, replica.clone());
 
     let peers = TcpListener::bind(PEER_PORT)?;
@@ -237,10 +233,8 @@ pub async fn watch_leadership(replica: Arc<Replica>, machine: u64, record: Recor
         if now.is_leader {
             record.became_leader(replica.id(), now.term);
         } else {
-            record.note(
-                &name(machine),
-                format_args!("term {} leader {:?}", now.term, now.leader),
-            );
+            let message = format_args!("term {} leader {:?}", now.term, now.leader);
+            record.note(&name(machine), message);
         }
         if leadership.changed().await.is_err() {
             return;
@@ -279,11 +273,7 @@ pub async fn wait_for_next_revision(replica: &Replica) {
 pub async fn bootstrap(api: Arc<Api>, replica: Arc<Replica>, record: Record) {
     const RETRY_INTERVAL: Duration = Duration::from_millis(100);
     let mut leadership = replica.leadership();
-    if leadership
-        .wait_for(|leadership| leadership.is_leader)
-        .await
-        .is_err()
-    {
+    if leadership.wait_for(|now| now.is_leader).await.is_err() {
         return;
     }
     while api.ensure_bootstrap().await.is_err() {
@@ -318,10 +308,7 @@ async fn handle_request(
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
     let Ok(body) = body.collect().await else {
-        return text(
-            StatusCode::BAD_REQUEST,
-            "the request body is truncated".into(),
-        );
+        return text(StatusCode::BAD_REQUEST, "the request body is truncated");
     };
     if let Some(rest) = head.uri.path().strip_prefix(operator::PREFIX) {
         let (code, message) = operator::handle(replica, &head.method, rest).await;
@@ -329,12 +316,11 @@ async fn handle_request(
     }
     if let Some(rest) = head.uri.path().strip_prefix(RAW_PREFIX) {
         let parts: Vec<&str> = rest.split('/').collect();
-        return match (&head.method, parts.as_slice()) {
-            (&Method::GET, [key]) => raw_read(replica, key).await,
-            (&Method::POST, [key, expected, value]) => {
-                raw_swap(replica, key, expected, value).await
-            }
-            _ => text(StatusCode::NOT_FOUND, rest.to_owned()),
+        let key = format!("{RAW_PREFIX}{}", parts[0]);
+        return match (&head.method, &parts[1..]) {
+            (&Method::GET, []) => raw_read(replica, &key).await,
+            (&Method::POST, [expected, value]) => raw_swap(replica, &key, expected, value).await,
+            _ => text(StatusCode::NOT_FOUND, rest),
         };
     }
     let identity = Identity::new("simulation", [MASTERS]);
@@ -342,35 +328,25 @@ async fn handle_request(
     api.handle(Some(identity), request).await
 }
 
-fn text(code: StatusCode, text: String) -> Response<Body> {
-    let body = Full::new(Bytes::from(text)).map_err(|never| match never {});
+fn text(code: StatusCode, text: impl ToString) -> Response<Body> {
+    let body = Full::new(Bytes::from(text.to_string())).map_err(|never| match never {});
     let mut response = Response::new(Body::new(body));
     *response.status_mut() = code;
     response
-}
-
-fn raw_key(key: &str) -> Bytes {
-    Bytes::from(format!("{RAW_PREFIX}{key}"))
 }
 
 /// Reads a key directly from the store, without the Kubernetes API. The response body is the value and its revision, or
 /// `none` if the key does not exist.
 async fn raw_read(replica: &Replica, key: &str) -> Response<Body> {
     if let Err(error) = replica.read_barrier().await {
-        return text(StatusCode::SERVICE_UNAVAILABLE, error.to_string());
+        return text(StatusCode::SERVICE_UNAVAILABLE, error);
     }
-    let request = RangeRequest {
-        start: raw_key(key),
-        ..RangeRequest::default()
-    };
-    match replica.range(&request) {
-        Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
-        Ok(reply) => {
-            let found = reply.kvs.first().map(|kv| {
-                let value = String::from_utf8_lossy(&kv.value);
-                format!("{value} {}", kv.mod_revision)
-            });
-            text(StatusCode::OK, found.unwrap_or_else(|| "none".into()))
+    match keys::read(replica, key) {
+        Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, error),
+        Ok(None) => text(StatusCode::OK, "none"),
+        Ok(Some(kv)) => {
+            let value = String::from_utf8_lossy(&kv.value);
+            text(StatusCode::OK, format!("{value} {}", kv.mod_revision))
         }
     }
 }
@@ -379,30 +355,15 @@ async fn raw_read(replica: &Replica, key: &str) -> Response<Body> {
 /// comparison fails. Responds with 503 if the request definitely had no effect, and with 504 if its outcome is unknown.
 async fn raw_swap(replica: &Replica, key: &str, expected: &str, value: &str) -> Response<Body> {
     let Ok(equals) = expected.parse() else {
-        return text(StatusCode::BAD_REQUEST, expected.to_owned());
+        return text(StatusCode::BAD_REQUEST, expected);
     };
-    let key = raw_key(key);
-    let operation = match value {
-        "none" => Operation::Delete { key: key.clone() },
-        value => Operation::Put {
-            key: key.clone(),
-            value: Bytes::copy_from_slice(value.as_bytes()),
-        },
-    };
-    let txn = Txn {
-        compare: vec![Compare::ModRevision { key, equals }],
-        success: vec![operation],
-        failure: Vec::new(),
-    };
-    match replica.propose(Command::Txn(txn)).await {
-        Ok(Reply::Txn(reply)) if reply.succeeded => {
-            text(StatusCode::OK, reply.revision.to_string())
-        }
-        Ok(Reply::Txn(_)) => text(StatusCode::CONFLICT, String::new()),
+    // The value `none` deletes the key.
+    let command = keys::compare_and_swap(key, equals, value.parse().ok());
+    match replica.propose(command).await {
+        Ok(Reply::Txn(reply)) if reply.succeeded => text(StatusCode::OK, reply.revision),
+        Ok(Reply::Txn(_)) => text(StatusCode::CONFLICT, ""),
         Ok(other) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{other:?}")),
-        Err(error @ ProposeError::Unknown(_)) => {
-            text(StatusCode::GATEWAY_TIMEOUT, error.to_string())
-        }
-        Err(error) => text(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+        Err(error @ ProposeError::Unknown(_)) => text(StatusCode::GATEWAY_TIMEOUT, error),
+        Err(error) => text(StatusCode::SERVICE_UNAVAILABLE, error),
     }
 }

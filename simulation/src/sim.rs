@@ -12,9 +12,9 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::{JoinHandle, LocalSet};
 
-use crate::determinism;
+use crate::determinism::{self, Clock};
 pub use idle::wait;
-use network::with;
+use network::{Link, with};
 pub use network::{RETRANSMIT_TIMEOUT, lookup};
 pub use tcp::{TcpListener, TcpStream};
 
@@ -38,6 +38,7 @@ pub struct HostFailure {
 }
 
 type Program = Pin<Box<dyn Future<Output = Exit>>>;
+type ProgramFactory<'a> = Box<dyn Fn() -> Program + 'a>;
 
 struct Process {
     // Fields are dropped in declaration order, and the order matters: tasks may access their runtime until they are
@@ -49,15 +50,13 @@ struct Process {
 }
 
 impl Process {
-    fn start(program: impl FnOnce() -> Program) -> std::io::Result<Process> {
-        let runtime = Builder::new_current_thread().enable_time().build()?;
+    fn start(program: Program, clock: Clock) -> Option<Process> {
+        let build = || Builder::new_current_thread().enable_time().build();
+        let runtime = determinism::with_clock(clock, build).ok()?;
         let tasks = LocalSet::new();
-        let main = {
-            let _entered = runtime.enter();
-            tasks.spawn_local(idle::keep_timer_registered());
-            tasks.spawn_local(program())
-        };
-        Ok(Process {
+        tasks.spawn_local(idle::keep_timer_registered());
+        let main = tasks.spawn_local(program);
+        Some(Process {
             runtime,
             tasks,
             main,
@@ -69,7 +68,7 @@ impl Process {
 struct Host<'a> {
     name: String,
     /// Creates a new instance of the program. `None` for a program that runs only once.
-    program: Option<Box<dyn Fn() -> Program + 'a>>,
+    program: Option<ProgramFactory<'a>>,
     process: Option<Process>,
 }
 
@@ -83,17 +82,8 @@ pub struct NetworkConfig {
 pub struct Sim<'a> {
     hosts: BTreeMap<usize, Host<'a>>,
     now_ns: u64,
-    /// The clock speed of each host that has a skewed clock, by host name.
-    clock_rates_ppm: BTreeMap<String, u64>,
-    /// The number of seconds by which a host's wall clock is ahead, by host name.
-    wall_clock_errors_s: BTreeMap<String, i64>,
-}
-
-fn clock_rate(rates_ppm: &BTreeMap<String, u64>, host: &str) -> u64 {
-    rates_ppm
-        .get(host)
-        .copied()
-        .unwrap_or(determinism::TRUE_RATE_PPM)
+    /// The clocks of the hosts that have a skewed or wrong one, by host name.
+    clocks: BTreeMap<String, Clock>,
 }
 
 impl<'a> Sim<'a> {
@@ -103,29 +93,32 @@ impl<'a> Sim<'a> {
         Sim {
             hosts: BTreeMap::new(),
             now_ns: 0,
-            clock_rates_ppm: BTreeMap::new(),
-            wall_clock_errors_s: BTreeMap::new(),
+            clocks: BTreeMap::new(),
         }
+    }
+
+    fn clock(&mut self, name: &str) -> &mut Clock {
+        self.clocks.entry(name.to_owned()).or_default()
     }
 
     /// Sets the speed of a host's clock, in millionths of the true speed. Call it before adding the host.
     pub fn set_clock_rate(&mut self, name: impl AsRef<str>, rate_ppm: u64) {
-        self.clock_rates_ppm
-            .insert(name.as_ref().to_owned(), rate_ppm);
+        self.clock(name.as_ref()).rate_ppm = Some(rate_ppm);
     }
 
     /// Steps a host's wall clock, so that it is `error_s` seconds ahead.
     pub fn set_wall_clock_error(&mut self, name: impl AsRef<str>, error_s: i64) {
-        self.wall_clock_errors_s
-            .insert(name.as_ref().to_owned(), error_s);
+        self.clock(name.as_ref()).wall_error_s = error_s;
     }
 
-    fn install(&mut self, name: &str, host: Host<'a>) {
-        let machine = with(|network| {
-            let machine = network.machine(name);
-            network.schedule_now(machine);
-            machine
-        });
+    fn install(&mut self, name: &str, first: Program, program: Option<ProgramFactory<'a>>) {
+        let host = Host {
+            name: name.to_owned(),
+            program,
+            process: Process::start(first, *self.clock(name)),
+        };
+        let machine = with(|network| network.machine(name));
+        with(|network| network.schedule_now(machine));
         self.hosts.insert(machine, host);
     }
 
@@ -134,28 +127,13 @@ impl<'a> Sim<'a> {
     where
         F: Future<Output = Exit> + 'static,
     {
-        let program: Box<dyn Fn() -> Program + 'a> = Box::new(move || Box::pin(program()));
-        let name = name.as_ref();
-        let rate_ppm = clock_rate(&self.clock_rates_ppm, name);
-        let process = determinism::with_clock_rate(rate_ppm, || Process::start(&program).ok());
-        let host = Host {
-            name: name.to_owned(),
-            program: Some(program),
-            process,
-        };
-        self.install(name, host);
+        let program: ProgramFactory = Box::new(move || Box::pin(program()));
+        self.install(name.as_ref(), program(), Some(program));
     }
 
     /// Adds a host that runs its program once.
     pub fn client(&mut self, name: impl AsRef<str>, program: impl Future<Output = Exit> + 'static) {
-        let name = name.as_ref();
-        let process = Process::start(|| Box::pin(program)).ok();
-        let host = Host {
-            name: name.to_owned(),
-            program: None,
-            process,
-        };
-        self.install(name, host);
+        self.install(name.as_ref(), Box::pin(program), None);
     }
 
     /// Returns the IP address of a host, even if it has not been added yet.
@@ -209,11 +187,8 @@ impl<'a> Sim<'a> {
             return Ok(());
         };
         with(|network| network.current = machine);
-        let rate_ppm = clock_rate(&self.clock_rates_ppm, &host.name);
-        let error_s = self.wall_clock_errors_s.get(&host.name).copied();
-        let due_ns = determinism::with_wall_clock_error(error_s.unwrap_or(0), || {
-            determinism::with_clock_rate(rate_ppm, || idle::run(&process.runtime, &process.tasks))
-        });
+        let clock = self.clocks.get(&host.name).copied().unwrap_or_default();
+        let due_ns = determinism::with_clock(clock, || idle::run(&process.runtime, &process.tasks));
         with(|network| network.schedule_host(machine, due_ns.min(self.now_ns + IDLE_POLL_NS)));
         if !process.main.is_finished() {
             host.process = Some(process);
@@ -236,9 +211,9 @@ impl<'a> Sim<'a> {
         self.hosts.get_mut(&machine).map(|host| (machine, host))
     }
 
-    pub fn is_host_running(&mut self, name: impl AsRef<str>) -> bool {
-        let known = self.host_mut(name.as_ref());
-        known.is_some_and(|(_, host)| host.process.is_some())
+    pub fn is_host_running(&self, name: impl AsRef<str>) -> bool {
+        let mut hosts = self.hosts.values();
+        hosts.any(|host| host.name == name.as_ref() && host.process.is_some())
     }
 
     /// Kills a host's program. Its connections are closed, as the kernel would do.
@@ -259,7 +234,7 @@ impl<'a> Sim<'a> {
 
     /// Restarts a host's program, and powers the host on if necessary.
     pub fn bounce(&mut self, name: impl AsRef<str>) {
-        let rate_ppm = clock_rate(&self.clock_rates_ppm, name.as_ref());
+        let clock = *self.clock(name.as_ref());
         if let Some((machine, host)) = self.host_mut(name.as_ref()) {
             host.process = None;
             with(|network| {
@@ -267,8 +242,7 @@ impl<'a> Sim<'a> {
                 network.schedule_now(machine);
             });
             let program = host.program.as_ref();
-            let start = || program.and_then(|program| Process::start(program).ok());
-            host.process = determinism::with_clock_rate(rate_ppm, start);
+            host.process = program.and_then(|program| Process::start(program(), clock));
         }
     }
 
@@ -319,10 +293,7 @@ impl<'a> Sim<'a> {
         other: impl AsRef<str>,
         bytes_per_s: Option<u64>,
     ) {
-        with(|network| {
-            network.link(one.as_ref(), other.as_ref()).bytes_per_s = bytes_per_s;
-            network.link(other.as_ref(), one.as_ref()).bytes_per_s = bytes_per_s;
-        });
+        change_both_ways(one, other, |link| link.bytes_per_s = bytes_per_s);
     }
 
     /// Partitions the link in one direction. Data that is sent during the partition is delivered after the link is
@@ -355,17 +326,17 @@ impl<'a> Sim<'a> {
         latency: Duration,
     ) {
         let latency_ns = latency.as_nanos() as u64;
-        with(|network| {
-            network.link(one.as_ref(), other.as_ref()).latency_ns = latency_ns;
-            network.link(other.as_ref(), one.as_ref()).latency_ns = latency_ns;
-        });
+        change_both_ways(one, other, |link| link.latency_ns = latency_ns);
     }
 
     /// Sets the fraction of messages that are lost and retransmitted.
     pub fn set_link_fail_rate(&mut self, one: impl AsRef<str>, other: impl AsRef<str>, share: f64) {
-        with(|network| {
-            network.link(one.as_ref(), other.as_ref()).loss = share;
-            network.link(other.as_ref(), one.as_ref()).loss = share;
-        });
+        change_both_ways(one, other, |link| link.loss = share);
     }
+}
+
+/// Changes both directions of the link between two hosts.
+fn change_both_ways(one: impl AsRef<str>, other: impl AsRef<str>, change: impl Fn(&mut Link)) {
+    with(|network| change(network.link(one.as_ref(), other.as_ref())));
+    with(|network| change(network.link(other.as_ref(), one.as_ref())));
 }

@@ -1,5 +1,6 @@
 //! Upgrades and rollbacks under load. A server may be rolled back only as far as the finalized cluster version allows.
 
+use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use trireme_raft::Release;
@@ -54,8 +55,7 @@ impl Upgrades {
                 .filter(|release| release.max_cluster_version() >= finalized && *release != now)
                 .collect(),
         };
-        if !candidates.is_empty() {
-            let chosen = candidates[self.random.random_range(0..candidates.len())];
+        if let Some(&chosen) = candidates.choose(&mut self.random) {
             self.machines.change_release(machine, chosen);
         }
     }

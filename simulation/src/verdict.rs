@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context;
+use serde_json::Value;
 use trireme_check::history::History;
 use trireme_check::watch::Write;
 use trireme_check::{consensus, durability, linearizability, listing, watch};
-use trireme_state::layout::Meta;
 use trireme_state::{EventKind, KeyValue, RangeRequest};
 
 use crate::collection;
@@ -33,11 +33,13 @@ pub struct Stored {
 }
 
 /// Parses the value that a client wrote.
-fn value(key: &str, kv: &KeyValue) -> Option<u64> {
-    if key.starts_with(RAW_PREFIX) {
-        return std::str::from_utf8(&kv.value).ok()?.parse().ok();
-    }
-    collection::value(&serde_json::from_slice(&kv.value).ok()?)
+fn value(key: &str, kv: &KeyValue) -> anyhow::Result<u64> {
+    let json = serde_json::from_slice::<Value>(&kv.value).unwrap_or_default();
+    let value = match key.starts_with(RAW_PREFIX) {
+        true => json.as_u64(),
+        false => collection::value(&json),
+    };
+    value.with_context(|| format!("failed to parse the value of {key}"))
 }
 
 fn end_of(prefix: &str) -> Vec<u8> {
@@ -54,11 +56,8 @@ fn end_of(prefix: &str) -> Vec<u8> {
 fn writes_after(disk: &Disk, mut after: u64) -> anyhow::Result<(Vec<Write>, u64)> {
     let mut writes = Vec::new();
     loop {
-        let mut page = None;
-        disk.with_state(&mut |view| {
-            page = Some(trireme_state::events(view, &[0], &[u8::MAX], after, PAGE));
-        });
-        let page = page.context("the disk did not provide a view of the state")??;
+        let page =
+            disk.with_state(|view| trireme_state::events(view, &[0], &[u8::MAX], after, PAGE))?;
         for event in page.revisions.into_iter().flat_map(|r| r.events) {
             let key = String::from_utf8_lossy(&event.kv.key).into_owned();
             if !PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
@@ -66,10 +65,7 @@ fn writes_after(disk: &Disk, mut after: u64) -> anyhow::Result<(Vec<Write>, u64)
             }
             let value = match event.kind {
                 EventKind::Delete => None,
-                EventKind::Put => Some(
-                    value(&key, &event.kv)
-                        .with_context(|| format!("failed to parse the value of {key}"))?,
-                ),
+                EventKind::Put => Some(value(&key, &event.kv)?),
             };
             writes.push(Write {
                 revision: event.kv.mod_revision,
@@ -104,12 +100,6 @@ pub fn record_writes(record: &Record, disk: &Disk) {
     }
 }
 
-fn meta(disk: &Disk) -> anyhow::Result<Meta> {
-    let mut meta = None;
-    disk.with_state(&mut |view| meta = Some(trireme_state::meta(view)));
-    Ok(meta.context("the disk did not provide a view of the state")??)
-}
-
 /// Returns the write that each of the clients' keys has on a disk.
 pub fn latest_writes(disk: &Disk) -> anyhow::Result<BTreeMap<String, Write>> {
     let mut writes = BTreeMap::new();
@@ -119,18 +109,13 @@ pub fn latest_writes(disk: &Disk) -> anyhow::Result<BTreeMap<String, Write>> {
             end: end_of(prefix).into(),
             ..RangeRequest::default()
         };
-        let mut reply = None;
-        disk.with_state(&mut |view| reply = Some(trireme_state::range(view, &request)));
-        let reply = reply.context("the disk did not provide a view of the state")??;
-
+        let reply = disk.with_state(|view| trireme_state::range(view, &request))?;
         for kv in reply.kvs {
             let key = String::from_utf8_lossy(&kv.key).into_owned();
-            let value =
-                value(&key, &kv).with_context(|| format!("failed to parse the value of {key}"))?;
             let write = Write {
                 revision: kv.mod_revision,
                 key: key.clone(),
-                value: Some(value),
+                value: Some(value(&key, &kv)?),
             };
             writes.insert(key, write);
         }
@@ -140,7 +125,7 @@ pub fn latest_writes(disk: &Disk) -> anyhow::Result<BTreeMap<String, Write>> {
 
 /// Reads the final state directly from a disk, bypassing the server.
 pub fn stored(disk: &Disk) -> anyhow::Result<Stored> {
-    let compacted = meta(disk)?.compacted;
+    let compacted = disk.with_state(trireme_state::meta)?.compacted;
     let (writes, _) = writes_after(disk, compacted)?;
     let latest = latest_writes(disk)?.into_iter();
     let state = latest.filter_map(|(key, write)| Some((key, write.value?)));
@@ -163,21 +148,16 @@ pub fn restart_history(record: &Record, disk: &Disk) -> anyhow::Result<()> {
     recorded.initial = stored(disk)?.state;
     recorded.written = latest_writes(disk)?.into_values().collect();
     recorded.written.sort_by_key(|write| write.revision);
-    recorded.written_through = meta(disk)?.revision;
+    recorded.written_through = disk.with_state(trireme_state::meta)?.revision;
     Ok(())
 }
 
 /// Returns the revision of the latest write to a ConfigMap.
 pub fn newest_config_map(record: &Record) -> u64 {
     let recorded = record.lock();
-    let config_maps = recorded
-        .written
-        .iter()
-        .filter(|write| write.key.starts_with(CONFIG_MAP_PREFIX));
-    config_maps
-        .map(|write| write.revision)
-        .max()
-        .unwrap_or_default()
+    let writes = recorded.written.iter();
+    let config_maps = writes.filter(|write| write.key.starts_with(CONFIG_MAP_PREFIX));
+    config_maps.map(|write| write.revision).max().unwrap_or(0)
 }
 
 /// A difference between the store's history and the recorded writes.
@@ -208,14 +188,9 @@ fn same_history(written: &[Write], stored: &Stored) -> Result<(), HistoryMismatc
 
 /// Runs the consensus checkers and records their violations.
 pub fn check_consensus(record: &Record) {
-    let (leaders, states, versions) = {
-        let recorded = record.lock();
-        (
-            consensus::check_leaders(&recorded.leaders),
-            consensus::check_states(&recorded.applied),
-            consensus::check_cluster_versions(&recorded.cluster_versions),
-        )
-    };
+    let leaders = consensus::check_leaders(&record.lock().leaders);
+    let versions = consensus::check_cluster_versions(&record.lock().cluster_versions);
+    let states = consensus::check_states(&record.lock().applied);
     if let Err(error) = leaders {
         record.violation(format_args!("at most one leader per term: {error}"));
     }

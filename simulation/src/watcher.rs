@@ -13,15 +13,13 @@ use serde_json::Value;
 use trireme_check::watch::{Observation, Session, View, Watcher, Write};
 
 use crate::collection::{self, Collection};
-use crate::connection::{Connection, request};
-use crate::lister::Lister;
+use crate::connection::{Connection, REQUEST_TIMEOUT, request};
 use crate::record::Record;
 use crate::sim::Exit;
 
 /// Idle timeout of a watch stream. The timeout is needed because the watcher may never be notified that the server
 /// closed the connection.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum duration of a watch stream. Ending the stream after this time simulates a client restart.
 const SESSION_MS: u64 = 6_000;
@@ -40,13 +38,22 @@ pub struct WatchClient {
 }
 
 impl WatchClient {
+    pub fn name(&self) -> String {
+        format!("watcher-{}", self.id)
+    }
+
+    /// Returns true once the last write is known. The client then no longer pauses.
+    pub fn is_ending(&self) -> bool {
+        self.last_revision.load(Ordering::Relaxed) != u64::MAX
+    }
+
     fn is_done(&self, at: u64) -> bool {
         at >= self.last_revision.load(Ordering::Relaxed)
     }
 
     /// Stays disconnected for the given time, or until the simulation is ending.
     async fn stay_disconnected(&self, mut remaining: Duration) {
-        while !remaining.is_zero() && self.last_revision.load(Ordering::Relaxed) == u64::MAX {
+        while !remaining.is_zero() && !self.is_ending() {
             let now = remaining.min(IDLE_TIMEOUT);
             tokio::time::sleep(now).await;
             remaining -= now;
@@ -55,48 +62,31 @@ impl WatchClient {
 }
 
 pub async fn run(client: WatchClient) -> Exit {
-    let watcher_name = format!("watcher-{}", client.id);
     let mut random = ChaCha8Rng::seed_from_u64(client.seed);
     let mut server = 1 + client.id % client.servers;
     let mut watcher = Watcher {
-        name: watcher_name.clone(),
+        name: client.name(),
         prefix: client.collection.selected_prefix.into(),
         ..Watcher::default()
-    };
-    let lister = Lister {
-        name: &watcher_name,
-        collection: client.collection,
-        servers: client.servers,
-        history: client.history,
-        record: &client.record,
-        last_revision: &client.last_revision,
     };
 
     let mut view: Option<View> = None;
     // The result of the most recent list request. The next watch stream continues from this state.
     let mut listed = None;
-    loop {
-        if let Some(view) = &view
-            && client.is_done(view.revision)
-        {
-            break;
-        }
-
+    while !view
+        .as_ref()
+        .is_some_and(|view| client.is_done(view.revision))
+    {
         let mut connection = Connection::default();
         let reached = match &mut view {
             None => {
-                let found = lister.list(&mut connection, &mut server, &mut random).await;
-                view = found.map(|(revision, state)| View { revision, state });
+                view = client.list(&mut connection, &mut server, &mut random).await;
                 listed = view.as_ref().map(|view| view.state.clone());
                 view.is_some()
             }
             Some(current) => {
                 let limit = Duration::from_millis(random.random_range(1..=SESSION_MS));
-                let mut session =
-                    session(&client, &mut connection, server, current.revision, limit).await;
-                for observed in &session.observations {
-                    apply_observation(current, observed);
-                }
+                let mut session = session(&client, &mut connection, server, current, limit).await;
                 let received = !session.observations.is_empty();
                 let expired = session.expired;
                 session.listed = listed.take();
@@ -119,7 +109,7 @@ pub async fn run(client: WatchClient) -> Exit {
         }
     }
 
-    client.record.note(&watcher_name, "ends");
+    client.record.note(&watcher.name, "ends");
     watcher.view = view;
     client.record.lock().watchers.push(watcher);
     Ok(())
@@ -128,62 +118,53 @@ pub async fn run(client: WatchClient) -> Exit {
 /// Applies a watch event to `view`, the client's local cache, as an informer does.
 fn apply_observation(view: &mut View, observed: &Observation) {
     let revision = match observed {
-        Observation::Event(Write {
-            revision,
-            key,
-            value,
-        }) => {
-            match value {
-                Some(value) => view.state.insert(key.clone(), *value),
-                None => view.state.remove(key),
+        Observation::Event(write) => {
+            match write.value {
+                Some(value) => view.state.insert(write.key.clone(), value),
+                None => view.state.remove(&write.key),
             };
-            *revision
+            write.revision
         }
         Observation::Progress(revision) => *revision,
     };
     view.revision = view.revision.max(revision);
 }
 
-/// Runs one watch stream until it ends.
+/// Runs one watch stream until it ends, and applies its events to `view`.
 async fn session(
     client: &WatchClient,
     connection: &mut Connection,
     server: u64,
-    after: u64,
+    view: &mut View,
     limit: Duration,
 ) -> Session {
+    let after = view.revision;
     let deadline = tokio::time::Instant::now() + limit;
-    let watcher_name = format!("watcher-{}", client.id);
+    let watcher_name = client.name();
     let mut session = Session {
         after,
         ..Session::default()
     };
-    client.record.note(
-        &watcher_name,
-        format_args!("watches server-{server} after {after}"),
-    );
+    let message = format_args!("watches server-{server} after {after}");
+    client.record.note(&watcher_name, message);
 
     let Collection {
         path, watch_query, ..
     } = client.collection;
     let path =
         format!("{path}watch=true&allowWatchBookmarks=true&resourceVersion={after}{watch_query}");
-    let response = match connection
-        .open(server, request("GET", &path, None), REQUEST_TIMEOUT)
-        .await
-    {
-        Ok(response) if response.status() == http::StatusCode::OK => response,
-        Ok(response) => {
-            session.expired = response.status() == http::StatusCode::GONE;
-            return session;
-        }
-        Err(_) => return session,
+    let opening = connection.open(server, request("GET", &path, None), REQUEST_TIMEOUT);
+    let Ok(response) = opening.await else {
+        return session;
     };
+    if response.status() != http::StatusCode::OK {
+        session.expired = response.status() == http::StatusCode::GONE;
+        return session;
+    }
 
     let mut body = response.into_body();
     let mut text = Vec::new();
-    let mut newest = after;
-    while !client.is_done(newest) {
+    while !client.is_done(view.revision) {
         let idle_deadline = deadline.min(tokio::time::Instant::now() + IDLE_TIMEOUT);
         let Ok(Some(Ok(frame))) = tokio::time::timeout_at(idle_deadline, body.frame()).await else {
             break;
@@ -196,10 +177,7 @@ async fn session(
             let line: Vec<u8> = text.drain(..=end).collect();
             match observation(&client.collection, &line) {
                 Some(Ok(observed)) => {
-                    newest = newest.max(match &observed {
-                        Observation::Event(write) => write.revision,
-                        Observation::Progress(revision) => *revision,
-                    });
+                    apply_observation(view, &observed);
                     let mut recorded = client.record.lock();
                     recorded.note(&watcher_name, format!("{observed:?}"));
                     recorded.watched += 1;
@@ -224,21 +202,17 @@ async fn session(
 fn observation(collection: &Collection, line: &[u8]) -> Option<Result<Observation, bool>> {
     let event: Value = serde_json::from_slice(line).ok()?;
     let object = &event["object"];
-    let metadata = &object["metadata"];
-    let revision = || metadata["resourceVersion"].as_str()?.parse::<u64>().ok();
-    let write = |value| -> Option<Observation> {
-        let key = collection.key(object)?;
-        let revision = revision()?;
+    let write = |value| {
         Some(Observation::Event(Write {
-            revision,
-            key,
+            revision: collection::revision(object)?,
+            key: collection.key(object)?,
             value,
         }))
     };
     match event["type"].as_str()? {
         "ADDED" | "MODIFIED" => write(Some(collection::value(object)?)).map(Ok),
         "DELETED" => write(None).map(Ok),
-        "BOOKMARK" => revision().map(Observation::Progress).map(Ok),
+        "BOOKMARK" => Some(Ok(Observation::Progress(collection::revision(object)?))),
         "ERROR" => Some(Err(object["code"] == 410)),
         _ => None,
     }

@@ -73,7 +73,7 @@ impl Mirror {
     /// Copies the new revisions from a server's disk, and checks the state after each.
     pub fn follow(&mut self, disk: &Disk, record: &Record) -> Result<()> {
         let mut page = None;
-        disk.with_state(&mut |view| {
+        disk.with_state(|view| {
             page = Some(trireme_state::events(
                 view,
                 &[0],

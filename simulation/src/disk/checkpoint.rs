@@ -58,11 +58,9 @@ impl SimulatedCheckpoint {
         let bytes = Bytes::from(write_file(&state));
         let parts = bytes.len().div_ceil(PART_BYTES);
         let mut files = vec![("meta".to_owned(), Bytes::from(write_file(&meta)))];
-        files.extend((0..parts).map(|part| {
-            let start = part * PART_BYTES;
-            let end = bytes.len().min((part + 1) * PART_BYTES);
-            (part_name(part, parts), bytes.slice(start..end))
-        }));
+        for (part, chunk) in bytes.chunks(PART_BYTES).enumerate() {
+            files.push((part_name(part, parts), bytes.slice_ref(chunk)));
+        }
         let files = Arc::new(files);
         SimulatedCheckpoint { meta, state, files }
     }
@@ -117,23 +115,13 @@ pub struct CheckpointReceiver {
 
 impl CheckpointReceiver {
     pub fn new(disk: Arc<Disk>) -> CheckpointReceiver {
+        disk.inner().receiving += 1;
         CheckpointReceiver {
             disk,
             files: BTreeMap::new(),
         }
     }
-}
 
-impl Drop for CheckpointReceiver {
-    fn drop(&mut self) {
-        let mut inner = self.disk.inner();
-        // One fewer snapshot is being received. Use a saturating subtraction, because a simulated crash may already
-        // have reset the counter to zero.
-        inner.receiving = inner.receiving.saturating_sub(1);
-    }
-}
-
-impl CheckpointReceiver {
     fn append(&mut self, file: &str, offset: u64, data: &[u8]) -> io::Result<()> {
         self.disk.inner().allocate(data.len() as u64)?;
         let bytes = self.files.entry(file.to_owned()).or_default();
@@ -142,6 +130,14 @@ impl CheckpointReceiver {
         }
         bytes.extend_from_slice(data);
         Ok(())
+    }
+}
+
+impl Drop for CheckpointReceiver {
+    fn drop(&mut self) {
+        let mut inner = self.disk.inner();
+        // A simulated crash may already have reset the counter to zero.
+        inner.receiving = inner.receiving.saturating_sub(1);
     }
 }
 
@@ -176,8 +172,6 @@ fn assemble(mut files: BTreeMap<String, Vec<u8>>) -> io::Result<SimulatedCheckpo
         let bytes = files.remove(&name).ok_or_else(|| missing(&name))?;
         state.extend_from_slice(&bytes);
     }
-    Ok(SimulatedCheckpoint::new(
-        read_file(&meta)?,
-        read_file(&state)?,
-    ))
+    let meta = read_file(&meta)?;
+    Ok(SimulatedCheckpoint::new(meta, read_file(&state)?))
 }

@@ -119,10 +119,10 @@ impl Inner {
     }
 
     /// Fails if a sync has failed, or if the running server has read a damaged block.
-    pub(super) fn check_writable(&mut self) -> io::Result<()> {
+    pub(super) fn check_writable(&mut self, random: &mut impl Rng) -> io::Result<()> {
         let condition = &mut self.condition;
         if condition.table == Some(Damage::MisdirectedWrite)
-            && self.random.random_bool(DAMAGED_READ_PROBABILITY)
+            && random.random_bool(DAMAGED_READ_PROBABILITY)
         {
             condition.found = Some("a read found a block checksum mismatch".into());
         }
@@ -178,7 +178,7 @@ impl Disk {
     /// all later writes, so it counts as silently damaged.
     pub fn copy(&self, seed: u64) -> Arc<Disk> {
         let original = self.inner();
-        let disk = Disk::new(seed, original.profile);
+        let disk = Disk::new(seed, self.profile);
         {
             let mut copy = disk.inner();
             copy.current = original.durable.clone();

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use trireme_check::history::{Action, Outcome};
 use trireme_raft::Replica;
-use trireme_state::{Command, Compare, Operation, RangeRequest, Reply, Txn};
+use trireme_state::Reply;
 
 use super::cluster::Cluster;
 use crate::determinism;
-use crate::keys::RAW_PREFIX;
+use crate::keys::{self, RAW_PREFIX};
 
 /// Request timeout, after which the outcome is unknown.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -63,12 +63,7 @@ pub async fn run(cluster: &Cluster, replica: &Replica) -> Infallible {
 /// Runs a linearizable read. Returns `None` if the read fails.
 async fn read(replica: &Replica, key: &str) -> Option<Version> {
     replica.read_barrier().await.ok()?;
-    let request = RangeRequest {
-        start: Bytes::from(key.to_owned()),
-        ..RangeRequest::default()
-    };
-    let reply = replica.range(&request).ok()?;
-    Some(reply.kvs.first().map_or((None, 0), |kv| {
+    Some(keys::read(replica, key).ok()?.map_or((None, 0), |kv| {
         let value = String::from_utf8_lossy(&kv.value).parse().ok();
         (value, kv.mod_revision)
     }))
@@ -76,20 +71,19 @@ async fn read(replica: &Replica, key: &str) -> Option<Version> {
 
 /// Writes a value if the key was last modified at revision `equals`. Returns the revision of a successful write.
 pub async fn swap(replica: &Replica, key: &str, equals: u64, value: u64) -> (Outcome, Option<u64>) {
-    let key = Bytes::from(key.to_owned());
-    let value = value.to_string().into();
-    let txn = Txn {
-        compare: vec![Compare::ModRevision {
-            key: key.clone(),
-            equals,
-        }],
-        success: vec![Operation::Put { key, value }],
-        failure: Vec::new(),
-    };
-    match replica.propose(Command::Txn(txn)).await {
+    let command = keys::compare_and_swap(key, equals, Some(value));
+    match replica.propose(command).await {
         Ok(Reply::Txn(reply)) if reply.succeeded => (Outcome::Done, Some(reply.revision)),
         Ok(_) => (Outcome::Mismatch, None),
         Err(error) if error.definitely_not_applied() => (Outcome::Failed, None),
         Err(_) => (Outcome::Unknown, None),
+    }
+}
+
+/// Creates a key, and returns once a later attempt has found that it exists.
+pub async fn create(replica: Arc<Replica>, key: &str) {
+    const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+    while swap(&replica, key, 0, 0).await.0 != Outcome::Mismatch {
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use anyhow::{Context, Result};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use trireme_daemon::MembershipView;
@@ -12,7 +13,7 @@ use trireme_raft::{Member, Replica};
 use super::plan::{Bug, Plan};
 use super::transport::ClusterKeys;
 use crate::disk::Disk;
-use crate::machine::{self, Machines, PEER_PORT};
+use crate::machine::{self, InstalledServer, Machines, PEER_PORT};
 use crate::record::Record;
 
 /// The files that a server keeps outside its store.
@@ -34,12 +35,25 @@ pub struct Directory {
     pub is_fenced: bool,
 }
 
-/// A server's latest report on its own health and on its peers.
-#[derive(Clone)]
-pub struct Report {
+/// The state of a machine, other than its [`Directory`] and its store.
+#[derive(Default)]
+pub struct MachineState {
+    pub keys: ClusterKeys,
+    /// The runtime of the server's process, in which [`Cluster::on_server`] runs requests.
+    pub runtime: Option<Handle>,
+    /// The server's latest report on its own health.
     pub is_healthy: bool,
-    /// The IDs of the members that do not respond, if the server is the leader.
+    /// The IDs of the members that the server has last reported as unresponsive, if it is the leader.
     pub unresponsive: Vec<u64>,
+    /// The view of the membership with which the server has last responded.
+    pub view: Option<MembershipView>,
+    /// The number of times that the machine has moved. A simulated host keeps its IP address, so a new Raft port stands
+    /// for a new address.
+    moves: u16,
+    /// The number of times that the server has been renamed.
+    pub renames: u64,
+    /// True once the server has stopped because it has writes that the leader lacks.
+    pub stopped_with_unique_writes: bool,
 }
 
 /// The state that the simulation's driver shares with all server processes.
@@ -48,34 +62,22 @@ pub struct Cluster {
     pub machines: Machines,
     pub record: Record,
     directories: RefCell<BTreeMap<u64, Directory>>,
-    first_keys: ClusterKeys,
-    /// The keys of the machines that have received other keys than `first_keys`.
-    keys: RefCell<BTreeMap<u64, ClusterKeys>>,
-    expected_keys: RefCell<ClusterKeys>,
-    runtimes: RefCell<BTreeMap<u64, Handle>>,
-    reports: RefCell<BTreeMap<u64, Report>>,
-    /// The Raft ports of the machines that have moved. A simulated host keeps its IP address, so a new port stands for a
-    /// new address.
-    moved_ports: RefCell<BTreeMap<u64, u16>>,
-    /// The number of times that each machine's server has been renamed.
-    renames: RefCell<BTreeMap<u64, u64>>,
-    /// The view of the membership with which each machine's server has last responded.
-    views: RefCell<BTreeMap<u64, MembershipView>>,
+    states: RefCell<BTreeMap<u64, MachineState>>,
+    /// The keys of the cluster that the clients and the checkers use. Servers that start with other keys are ignored.
+    pub expected_keys: RefCell<ClusterKeys>,
     /// The machines that a machine event has hit. Only their servers may find that they are no longer members.
     pub victims: RefCell<BTreeSet<u64>>,
     /// The IDs of the servers that have exited because they were removed or displaced.
     exclusions: RefCell<BTreeSet<u64>>,
     /// True once a reverted server has been allowed to form a quorum with lagging servers.
     pub may_lose_writes: Cell<bool>,
-    /// The machines whose server has stopped because it has writes that the leader lacks.
-    pub stopped_with_unique_writes: RefCell<BTreeSet<u64>>,
     /// The machines whose API port a firewall closes to the other servers.
     pub closed_api_ports: RefCell<BTreeSet<u64>>,
     pub clients_enabled: Cell<bool>,
     /// Number of client IDs that have been used.
     pub client_ids: Cell<u64>,
-    /// Number of times that a server has exited because no other server has an intact copy.
-    pub unrepairable_exits: Cell<u64>,
+    /// True once a server has exited because no other server has an intact copy.
+    pub has_unrepairable_exit: Cell<bool>,
 }
 
 impl Cluster {
@@ -85,54 +87,45 @@ impl Cluster {
             machines: Machines::default(),
             record: Record::default(),
             directories: RefCell::default(),
-            first_keys: keys.clone(),
-            keys: RefCell::default(),
+            states: RefCell::default(),
             expected_keys: RefCell::new(keys),
-            runtimes: RefCell::default(),
-            reports: RefCell::default(),
-            moved_ports: RefCell::default(),
-            renames: RefCell::default(),
-            views: RefCell::default(),
             victims: RefCell::default(),
             exclusions: RefCell::default(),
             may_lose_writes: Cell::new(false),
-            stopped_with_unique_writes: RefCell::default(),
             closed_api_ports: RefCell::default(),
             clients_enabled: Cell::new(false),
             client_ids: Cell::new(0),
-            unrepairable_exits: Cell::new(0),
+            has_unrepairable_exit: Cell::new(false),
         }
     }
 
     pub fn directory(&self, machine: u64) -> RefMut<'_, Directory> {
-        RefMut::map(self.directories.borrow_mut(), |all| {
-            all.entry(machine).or_default()
-        })
+        let directories = self.directories.borrow_mut();
+        RefMut::map(directories, |all| all.entry(machine).or_default())
+    }
+
+    pub fn state(&self, machine: u64) -> RefMut<'_, MachineState> {
+        let states = self.states.borrow_mut();
+        RefMut::map(states, |all| all.entry(machine).or_default())
+    }
+
+    pub fn installed(&self, machine: u64) -> Result<InstalledServer> {
+        let installed = self.machines.installed(machine);
+        installed.with_context(|| format!("machine {machine} has no disk"))
+    }
+
+    pub fn disk(&self, machine: u64) -> Result<Arc<Disk>> {
+        Ok(self.installed(machine)?.disk)
     }
 
     pub fn peer_port(&self, machine: u64) -> u16 {
-        let moved_port = self.moved_ports.borrow().get(&machine).copied();
-        moved_port.unwrap_or(PEER_PORT)
+        PEER_PORT + self.state(machine).moves
     }
 
     /// Gives a machine a new address, which its server uses from its next start.
     pub fn change_address(&self, machine: u64) {
-        let port = self.peer_port(machine) + 1;
-        self.moved_ports.borrow_mut().insert(machine, port);
+        self.state(machine).moves += 1;
         self.directory(machine).is_moving = true;
-    }
-
-    /// Gives the next server on a machine a new name.
-    pub fn rename(&self, machine: u64) {
-        *self.renames.borrow_mut().entry(machine).or_default() += 1;
-    }
-
-    pub fn view(&self, machine: u64) -> Option<MembershipView> {
-        self.views.borrow().get(&machine).cloned()
-    }
-
-    pub fn set_view(&self, machine: u64, view: MembershipView) {
-        self.views.borrow_mut().insert(machine, view);
     }
 
     /// Records that the server `id` exits because it was removed or displaced.
@@ -149,7 +142,8 @@ impl Cluster {
     pub fn member(&self, machine: u64) -> Member {
         let mut member = machine::member(machine);
         member.peer_address = format!("{}:{}", member.name, self.peer_port(machine));
-        if let Some(renames) = self.renames.borrow().get(&machine) {
+        let renames = self.state(machine).renames;
+        if renames > 0 {
             member.name = format!("{}-renamed-{renames}", member.name);
         }
         if self.plan.is_witness(machine) && self.plan.bug != Some(Bug::WitnessLeads) {
@@ -160,36 +154,7 @@ impl Cluster {
 
     /// Returns the keys in a machine's data directory.
     pub fn keys(&self, machine: u64) -> ClusterKeys {
-        let keys = self.keys.borrow().get(&machine).cloned();
-        keys.unwrap_or_else(|| self.first_keys.clone())
-    }
-
-    pub fn set_keys(&self, machine: u64, keys: ClusterKeys) {
-        self.keys.borrow_mut().insert(machine, keys);
-    }
-
-    /// Returns the keys of the cluster that the clients use.
-    pub fn expected_keys(&self) -> ClusterKeys {
-        self.expected_keys.borrow().clone()
-    }
-
-    /// Moves the clients and the checkers to another cluster. Servers that start with other keys are then ignored.
-    pub fn expect_cluster(&self, keys: ClusterKeys) {
-        self.expected_keys.replace(keys);
-    }
-
-    pub fn report(&self, machine: u64) -> Option<Report> {
-        self.reports.borrow().get(&machine).cloned()
-    }
-
-    /// Replaces a server's latest report.
-    pub fn set_report(&self, machine: u64, report: Report) {
-        self.reports.borrow_mut().insert(machine, report);
-    }
-
-    /// Registers the runtime of a server's process, in which [`Cluster::on_leader`] runs requests.
-    pub fn set_runtime(&self, machine: u64, runtime: Handle) {
-        self.runtimes.borrow_mut().insert(machine, runtime);
+        self.state(machine).keys.clone()
     }
 
     /// Gives a machine a server ID and an empty store.
@@ -228,9 +193,8 @@ impl Cluster {
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        let mut running = self.machines.running().into_iter();
-        let (_, replica) = running.find(|(running, _)| *running == machine)?;
-        let runtime = self.runtimes.borrow().get(&machine)?.clone();
+        let replica = self.machines.running().remove(&machine)?;
+        let runtime = self.state(machine).runtime.clone()?;
         Some(runtime.spawn(request(replica)))
     }
 }

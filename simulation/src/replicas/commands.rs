@@ -6,6 +6,7 @@ use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use anyhow::{Context, Result};
 use tokio::sync::oneshot;
 use trireme_daemon::decision::recovery::{self, Decision};
 use trireme_raft::engine::{Done, Engine};
@@ -13,7 +14,7 @@ use trireme_raft::force_new_cluster::{Pair, start_recovery, start_restore};
 
 use super::cluster::Directory;
 use super::monitor;
-use super::world::{Checked, World};
+use super::world::World;
 use crate::disk::{Disk, SimulatedEngine};
 use crate::machine::InstalledServer;
 
@@ -26,17 +27,15 @@ const HOST: &str = "operator";
 
 /// Returns the contents of a backup of the store on `disk`.
 pub fn back_up(disk: &Disk) -> Vec<io::Result<Pair>> {
-    let mut pairs = Vec::new();
-    disk.with_state(&mut |view| {
+    disk.with_state(|view| {
         let all = view.scan(&[], &[0xFF]);
-        pairs.extend(all.map(|pair| pair.map_err(io::Error::other)));
-    });
-    pairs
+        all.map(|pair| pair.map_err(io::Error::other)).collect()
+    })
 }
 
 impl World {
     /// Runs the check with which `trireme recover --force-new-cluster` begins.
-    pub(super) fn check_recovery(&mut self, machine: u64) -> Checked<Decision> {
+    pub(super) fn check_recovery(&mut self, machine: u64) -> Result<Decision> {
         let cluster = self.cluster.clone();
         self.run_command(async move {
             let keys = cluster.keys(machine);
@@ -50,16 +49,15 @@ impl World {
     }
 
     /// Makes a stopped server the only member in its store.
-    pub(super) fn force_new_cluster(&mut self, machine: u64) -> Checked {
+    pub(super) fn force_new_cluster(&mut self, machine: u64) -> Result<()> {
         let recovery = self.recovery(machine)?;
         self.run_command(recovery)
     }
 
     /// Cuts the power during a forced recovery, which keeps any prefix of the recovery's writes.
-    pub(super) fn interrupt_recovery(&mut self, machine: u64) -> Checked {
-        let record = &self.cluster.record;
-        record.fault("machine", "a recovery is interrupted");
-        let disk = self.disk(machine)?;
+    pub(super) fn interrupt_recovery(&mut self, machine: u64) -> Result<()> {
+        self.record_fault("a recovery is interrupted");
+        let disk = self.cluster.disk(machine)?;
         disk.stall(u64::MAX);
         let recovery = self.recovery(machine)?;
         self.sim.client(HOST, async { Ok(recovery.await?) });
@@ -77,18 +75,18 @@ impl World {
         machine: u64,
         id: u64,
         pairs: Vec<io::Result<Pair>>,
-    ) -> Checked {
+    ) -> Result<()> {
         self.cluster.install(machine, id);
         *self.cluster.directory(machine) = Directory::default();
         let member = self.cluster.member(machine);
-        let restoring = self.change_store(self.disk(machine)?, move |engine, done| {
+        let restoring = self.change_store(self.cluster.disk(machine)?, move |engine, done| {
             start_restore(&**engine, id, member, &mut pairs.into_iter(), done)
         });
         self.run_command(restoring)
     }
 
-    fn recovery(&self, machine: u64) -> Checked<impl Future<Output = anyhow::Result<()>> + use<>> {
-        let InstalledServer { id, disk } = self.installed(machine)?;
+    fn recovery(&self, machine: u64) -> Result<impl Future<Output = Result<()>> + use<>> {
+        let InstalledServer { id, disk } = self.cluster.installed(machine)?;
         let member = self.cluster.member(machine);
         Ok(self.change_store(disk, move |engine, done| {
             start_recovery(engine, id, member, done).map(drop)
@@ -100,7 +98,7 @@ impl World {
         &self,
         disk: Arc<Disk>,
         start: F,
-    ) -> impl Future<Output = anyhow::Result<()>> + use<F>
+    ) -> impl Future<Output = Result<()>> + use<F>
     where
         F: FnOnce(&Arc<dyn Engine>, Done) -> io::Result<()>,
     {
@@ -115,18 +113,17 @@ impl World {
 
     fn run_command<T: 'static>(
         &mut self,
-        command: impl Future<Output = anyhow::Result<T>> + 'static,
-    ) -> Checked<T> {
+        command: impl Future<Output = Result<T>> + 'static,
+    ) -> Result<T> {
         let output = Rc::new(RefCell::new(None));
         let destination = output.clone();
         self.sim.client(HOST, async move {
-            let result = command.await?;
-            destination.replace(Some(result));
+            destination.replace(Some(command.await?));
             Ok(())
         });
 
         let failure = "a command did not complete";
         self.wait(COMMAND_MS, failure, |_| output.borrow().is_some())?;
-        output.take().ok_or_else(|| self.violation(failure))
+        output.take().context(failure)
     }
 }

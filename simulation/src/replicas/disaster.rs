@@ -3,14 +3,15 @@
 //! The new cluster must have everything that its source had, at a revision that no client has seen. The old servers then
 //! return. They must not harm the new cluster, must fence themselves if they can authenticate it, and can be rejoined.
 
+use anyhow::{Result, bail, ensure};
+use clap::ValueEnum;
 use rand::Rng;
-use rand::seq::IndexedRandom;
 use trireme_daemon::decision::recovery::Decision;
 
 use super::cluster::Directory;
 use super::commands::back_up;
 use super::transport::ClusterKeys;
-use super::world::{Checked, Remedy, World};
+use super::world::{Remedy, World};
 use crate::disk::Disk;
 use crate::machine::{InstalledServer, name};
 use crate::verdict;
@@ -22,7 +23,7 @@ const REBOOT_MS: u64 = 3_000;
 /// The ID of the first server of a restored cluster.
 pub const RESTORED_ID: u64 = 1;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Procedure {
     RecoverSurvivor,
     RecoverEarlierCopy,
@@ -31,21 +32,12 @@ enum Procedure {
     RestoreBackup,
 }
 
-const PROCEDURES: [Procedure; 4] = [
-    Procedure::RecoverSurvivor,
-    Procedure::RecoverEarlierCopy,
-    Procedure::Salvage,
-    Procedure::RestoreBackup,
-];
-
 impl World {
     /// Runs the phase. `copy` is an earlier copy of any server's disk.
-    pub(super) fn run_disaster(&mut self, copy: InstalledServer) -> Checked {
-        let procedure = PROCEDURES.choose(&mut self.random).copied();
-        let procedure = procedure.unwrap_or(Procedure::RecoverSurvivor);
+    pub(super) fn run_disaster(&mut self, copy: InstalledServer) -> Result<()> {
+        let procedure = self.choose(Procedure::value_variants());
         let survivor = self.random.random_range(1..=self.cluster.plan.servers);
-        let message = format_args!("{procedure:?} on {}", name(survivor));
-        self.cluster.record.fault("machine", message);
+        self.record_fault(format_args!("{procedure:?} on {}", name(survivor)));
 
         self.stop_cluster(survivor)?;
         self.create_successor(procedure, survivor, copy)?;
@@ -65,7 +57,7 @@ impl World {
     }
 
     /// Cuts the power of all machines under load. The survivor may be the wrong choice, because it lags.
-    fn stop_cluster(&mut self, survivor: u64) -> Checked {
+    fn stop_cluster(&mut self, survivor: u64) -> Result<()> {
         self.cluster.clients_enabled.set(true);
         self.wait_for_progress("before a disaster")?;
         self.stop(survivor, true);
@@ -85,19 +77,15 @@ impl World {
         procedure: Procedure,
         survivor: u64,
         copy: InstalledServer,
-    ) -> Checked {
+    ) -> Result<()> {
         let cluster = self.cluster.clone();
         let keys = match procedure {
-            Procedure::RestoreBackup => ClusterKeys::generate(),
-            _ => cluster.keys(survivor).after_recovery(),
+            Procedure::RestoreBackup => ClusterKeys::generate()?,
+            _ => cluster.keys(survivor).after_recovery()?,
         };
-        let keys = keys.map_err(|error| self.violation(error))?;
-        cluster.expect_cluster(keys.clone());
+        cluster.expected_keys.replace(keys.clone());
 
-        if matches!(
-            procedure,
-            Procedure::RecoverEarlierCopy | Procedure::RestoreBackup
-        ) {
+        if let Procedure::RecoverEarlierCopy | Procedure::RestoreBackup = procedure {
             cluster.machines.install(survivor, copy.id, copy.disk);
         }
         let source = self.copy_of(survivor)?;
@@ -110,13 +98,13 @@ impl World {
                 self.restore(survivor, RESTORED_ID, back_up(&source.disk))?
             }
         }
-        cluster.set_keys(survivor, keys);
+        cluster.state(survivor).keys = keys;
         *cluster.directory(survivor) = Directory::default();
 
-        self.check_successor(&source.disk, &*self.disk(survivor)?)
+        self.check_successor(&source.disk, &*self.cluster.disk(survivor)?)
     }
 
-    fn recover_with_interruptions(&mut self, survivor: u64) -> Checked {
+    fn recover_with_interruptions(&mut self, survivor: u64) -> Result<()> {
         while self.random.random() {
             self.interrupt_recovery(survivor)?;
             if self.random.random() {
@@ -126,34 +114,32 @@ impl World {
             }
         }
         if self.check_recovery(survivor)? != Decision::NoQuorum {
-            return Err(self.violation("a recovery was refused although no server was running"));
+            bail!("a recovery was refused although no server was running");
         }
         self.force_new_cluster(survivor)
     }
 
-    fn check_successor(&mut self, source: &Disk, successor: &Disk) -> Checked {
-        let before = verdict::latest_writes(source).map_err(|error| self.violation(error))?;
-        let after = verdict::latest_writes(successor).map_err(|error| self.violation(error))?;
+    fn check_successor(&mut self, source: &Disk, successor: &Disk) -> Result<()> {
+        let before = verdict::latest_writes(source)?;
+        let after = verdict::latest_writes(successor)?;
         for (key, old) in &before {
             let new = after.get(key);
             if !new.is_some_and(|new| new == old || new.revision > old.revision) {
-                return Err(self.violation(format_args!("a recovery changed {old:?} to {new:?}")));
+                bail!("a recovery changed {old:?} to {new:?}");
             }
         }
 
         let record = &self.cluster.record;
         let last_seen = record.lock().written_through;
-        verdict::restart_history(record, successor).map_err(|error| self.violation(error))?;
-        let first_new = record.lock().written_through;
-        match first_new > last_seen {
-            true => Ok(()),
-            false => Err(self.violation("a recovered cluster reuses revisions")),
-        }
+        verdict::restart_history(record, successor)?;
+        let is_newer = record.lock().written_through > last_seen;
+        ensure!(is_newer, "a recovered cluster reuses revisions");
+        Ok(())
     }
 
-    fn return_old_servers(&mut self, procedure: Procedure, survivor: u64) -> Checked {
+    fn return_old_servers(&mut self, procedure: Procedure, survivor: u64) -> Result<()> {
         let old_servers = self.others(survivor);
-        let replaced_before = self.cluster.record.lock().replaced;
+        let replaced_before = self.replaced();
         for machine in &old_servers {
             self.schedule(0, Remedy::Start(*machine));
         }
@@ -167,8 +153,8 @@ impl World {
             })?;
         }
         self.wait_for_progress("beside the servers of the old cluster")?;
-        if self.cluster.record.lock().replaced > replaced_before {
-            return Err(self.violation("an old server replaced its store"));
+        if self.replaced() > replaced_before {
+            bail!("an old server replaced its store");
         }
         Ok(())
     }

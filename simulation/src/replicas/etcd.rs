@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Result;
 use etcd_workloads::{Client, Worker, Workload};
 use tokio::task::spawn_local;
 use tokio::time::sleep;
@@ -11,8 +12,9 @@ use trireme_check::etcd::{self, Observation};
 
 use super::cluster::Cluster;
 use super::etcd_server::PORT;
-use super::world::{Checked, World};
-use crate::determinism;
+use super::fault;
+use super::world::World;
+use crate::determinism::elapsed_ms;
 use crate::machine::name;
 use crate::sim::TcpStream;
 
@@ -27,7 +29,7 @@ pub const MAX_RTT: Duration = Duration::from_millis(40);
 #[derive(Default)]
 struct History {
     observations: Vec<Observation>,
-    progress: [u64; Workload::ALL.len()],
+    progress: [usize; Workload::ALL.len()],
     running: usize,
     is_stopping: bool,
 }
@@ -35,40 +37,29 @@ struct History {
 type Shared = Rc<std::cell::RefCell<History>>;
 
 async fn work(cluster: Rc<Cluster>, workload: Workload, history: Shared) {
-    let mut worker = Worker::new(
-        format!("{workload:?}"),
-        rand::random(),
-        Arc::new(|| determinism::elapsed_ns() / 1_000_000),
-    );
+    let clock = Arc::new(elapsed_ms);
+    let mut worker = Worker::new(format!("{workload:?}"), rand::random(), clock);
     worker.trusted_percent = TRUSTED_PERCENT;
     history.borrow_mut().running += 1;
     while !history.borrow().is_stopping {
         sleep(rand::random_range(Duration::ZERO..MAX_PAUSE)).await;
         let server = rand::random_range(1..=cluster.plan.servers);
-        let is_complete = worker
-            .step(
-                workload,
-                &Client::new(move || TcpStream::connect((name(server), PORT))),
-            )
-            .await
-            .is_some();
-        cluster.record.note(
-            "etcd",
-            format_args!("{workload:?} on {}: {is_complete}", name(server)),
-        );
+        let client = Client::new(move || TcpStream::connect((name(server), PORT)));
+        let is_complete = worker.step(workload, &client).await.is_some();
+        let message = format_args!("{workload:?} on {}: {is_complete}", name(server));
+        cluster.record.note("etcd", message);
+
+        let observations = worker.observations.iter();
+        let progress = observations.filter(|observation| observation.is_progress());
         let mut history = history.borrow_mut();
-        history.progress[workload as usize] += worker
-            .observations
-            .iter()
-            .filter(|observation| observation.is_progress())
-            .count() as u64;
+        history.progress[workload as usize] += progress.count();
         history.observations.append(&mut worker.observations);
     }
     history.borrow_mut().running -= 1;
 }
 
 impl World {
-    pub(super) fn run_etcd_phases(&mut self) -> Checked {
+    pub(super) fn run_etcd_phases(&mut self) -> Result<()> {
         self.start()?;
         let history = Shared::default();
         let workers: Vec<_> = Workload::ALL
@@ -84,16 +75,12 @@ impl World {
         let wait_for_all = |world: &mut World| {
             let before = history.borrow().progress;
             world.wait(PROGRESS_MS, "an etcd workload made no progress", |_| {
-                history
-                    .borrow()
-                    .progress
-                    .iter()
-                    .zip(&before)
-                    .all(|(now, before)| now > before)
+                let now = history.borrow().progress;
+                now.iter().zip(&before).all(|(now, before)| now > before)
             })
         };
         wait_for_all(self)?;
-        self.inject_random_faults()?;
+        self.inject_random_faults(fault::PHASE_MS)?;
         self.heal();
         self.wait_until_healthy()?;
         wait_for_all(self)?;
@@ -101,7 +88,7 @@ impl World {
         self.wait(PROGRESS_MS, "the etcd clients did not stop", |_| {
             history.borrow().running == 0
         })?;
-        etcd::check(history.take().observations).map_err(|error| self.violation(error))?;
+        etcd::check(history.take().observations)?;
         self.check_history()
     }
 }

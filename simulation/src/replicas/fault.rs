@@ -3,15 +3,18 @@
 //! Any number of servers may be unavailable, but at most a minority has a damaged store at any time. Repair requires a
 //! quorum of intact copies, and a server counts as damaged until its new ID has replaced the old one.
 
+use anyhow::Result;
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use super::plan::Fault;
-use super::world::{Checked, Remedy, World};
+use super::world::{Remedy, World};
+use crate::determinism::elapsed_ms;
 use crate::disk::Damage;
 use crate::machine::name;
 
-const PHASE_MS: u64 = 15_000;
+/// Duration of the fault phase of `simulation replicas` and `simulation etcd`.
+pub const PHASE_MS: u64 = 15_000;
 /// Maximum duration of a fault that ends by itself.
 const MAX_FAULT_MS: u64 = 3_000;
 /// Probability that a fault hits the leader instead of a random server.
@@ -27,14 +30,10 @@ const DETECTABLE_DAMAGE: [Damage; 5] = [
 ];
 
 impl World {
-    pub fn inject_random_faults(&mut self) -> Checked {
-        self.inject_random_faults_for(PHASE_MS)
-    }
-
-    pub fn inject_random_faults_for(&mut self, duration_ms: u64) -> Checked {
+    pub fn inject_random_faults(&mut self, duration_ms: u64) -> Result<()> {
         let cluster = self.cluster.clone();
-        let end_ms = self.now_ms() + duration_ms;
-        while self.now_ms() < end_ms {
+        let end_ms = elapsed_ms() + duration_ms;
+        while elapsed_ms() < end_ms {
             if let Some(fault) = cluster.plan.faults.choose(&mut self.random) {
                 let any = self.random.random_range(1..=cluster.plan.servers);
                 let hits_leader = self.random.random_bool(LEADER_PROBABILITY);
@@ -47,12 +46,11 @@ impl World {
         Ok(())
     }
 
-    fn inject(&mut self, fault: Fault, machine: u64) -> Checked {
+    fn inject(&mut self, fault: Fault, machine: u64) -> Result<()> {
         let duration_ms = self.random.random_range(50..MAX_FAULT_MS);
         let host = name(machine);
-        let disk = self.disk(machine)?;
-        let message = format_args!("{fault:?} of {host}, {duration_ms} ms");
-        self.cluster.record.fault("random", message);
+        let disk = self.cluster.disk(machine)?;
+        self.record_fault(format_args!("{fault:?} of {host}, {duration_ms} ms"));
         match fault {
             Fault::Damage | Fault::DamageAndPowerLoss | Fault::DamageInBareQuorum
                 if self.spares_stores => {}
@@ -85,15 +83,12 @@ impl World {
                 }
                 self.schedule(duration_ms, Remedy::RestoreLinks(machine));
             }
-            Fault::DiskStall => disk.stall((self.now_ms() + duration_ms) * 1_000_000),
+            Fault::DiskStall => disk.stall((elapsed_ms() + duration_ms) * 1_000_000),
             Fault::DiskHang => disk.stall(u64::MAX),
             Fault::FailedSync => disk.fail_next_sync(true),
             Fault::Damage | Fault::DamageAndPowerLoss => {
-                let damage = DETECTABLE_DAMAGE.choose(&mut self.random).copied();
-                let machine = self.damage_target(machine);
-                if let Some(machine) = machine
-                    && let Some(damage) = damage
-                {
+                let damage = self.choose(&DETECTABLE_DAMAGE);
+                if let Some(machine) = self.damage_target(machine) {
                     self.damage(machine, damage)?;
                     if fault == Fault::DamageAndPowerLoss {
                         self.run_for(duration_ms / 4)?;
@@ -120,17 +115,17 @@ impl World {
         }
     }
 
-    pub fn damage(&mut self, machine: u64, damage: Damage) -> Checked {
-        let message = format_args!("{damage:?} on {}", name(machine));
-        self.cluster.record.fault("damage", message);
-        self.disk(machine)?.damage(damage);
+    pub fn damage(&mut self, machine: u64, damage: Damage) -> Result<()> {
+        self.record_fault(format_args!("{damage:?} on {}", name(machine)));
+        self.cluster.record.lock().damaged += 1;
+        self.cluster.disk(machine)?.damage(damage);
         self.damaged.insert(machine);
         Ok(())
     }
 
     /// Sets up the case in which a vote by a damaged server would lose acknowledged writes: the damaged server and the
     /// servers that missed those writes are a majority, and no other server is running.
-    fn damage_in_bare_quorum(&mut self) -> Checked {
+    fn damage_in_bare_quorum(&mut self) -> Result<()> {
         let cluster = self.cluster.clone();
         let minority = cluster.plan.minority();
         let leader = cluster.machines.leader();
@@ -144,8 +139,7 @@ impl World {
             self.power_cycle(lagging, election_ms);
         }
         let victim = followers.remove(0);
-        let damages = [Damage::WalBitRot, Damage::LostWrites];
-        let damage = damages[self.random.random_range(0..damages.len())];
+        let damage = self.choose(&[Damage::WalBitRot, Damage::LostWrites]);
         self.damage(victim, damage)?;
         self.run_for(election_ms)?;
         self.power_cycle(victim, 0);

@@ -4,12 +4,13 @@
 //! Meanwhile, an operator requests two membership changes that would cost the cluster its quorum: the promotion of a
 //! learner that has lost power, and the removal of a healthy voter.
 
+use anyhow::Result;
+use clap::ValueEnum;
 use rand::Rng;
-use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::task::JoinHandle;
 
 use super::membership::CHANGE_MS;
-use super::world::{Checked, Remedy, World};
+use super::world::{Remedy, World};
 use crate::machine::name;
 
 /// Time for a harmful membership change to take effect, if the leader accepts it.
@@ -22,7 +23,7 @@ const REPORT_MS: u64 = 20_000;
 const INTERRUPTED_REMOVAL_PROBABILITY: f64 = 0.25;
 const SLOW_LINK_BYTES_PER_S: u64 = 16_000;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LastingFault {
     Crashed,
     PoweredOff,
@@ -50,24 +51,12 @@ impl LastingFault {
     }
 }
 
-pub const LASTING_FAULTS: [LastingFault; 9] = [
-    Crashed,
-    PoweredOff,
-    Paused,
-    Isolated,
-    CannotSend,
-    CannotReceive,
-    PartlyConnected,
-    SlowLinks,
-    HungDisk,
-];
-
 /// The faults with which a leader keeps sending heartbeats, so that no election timeout replaces it. A leader gets these
 /// faults more often than the others.
 const LEADER_FAULTS: [LastingFault; 3] = [CannotReceive, PartlyConnected, HungDisk];
 
 impl World {
-    pub fn check_liveness(&mut self) -> Checked {
+    pub fn check_liveness(&mut self) -> Result<()> {
         let cluster = self.cluster.clone();
         let learner = cluster.plan.servers + 1;
         self.add_machine(learner);
@@ -77,8 +66,7 @@ impl World {
         }
         self.stop(learner, true);
 
-        let mut quorum = self.servers();
-        quorum.shuffle(&mut self.random);
+        let mut quorum = self.shuffled_servers();
         let leader = cluster.machines.leader();
         if self.random.random() {
             // Move the leader to the end, which makes it one of the faulty servers.
@@ -89,18 +77,17 @@ impl World {
         for machine in faulty {
             let candidates: &[_] = match Some(machine) == leader && self.random.random() {
                 true => &LEADER_FAULTS,
-                false => &LASTING_FAULTS,
+                false => LastingFault::value_variants(),
             };
-            let fault = *candidates.choose(&mut self.random).unwrap_or(&Crashed);
+            let fault = self.choose(candidates);
             faults.push((machine, fault));
             self.inject_lasting(fault, machine, quorum[0])?;
         }
         let is_hung = |machine| faults.contains(&(machine, HungDisk));
-        self.wait(
-            TRANSFER_MS,
-            "a leader whose disk hangs was not replaced",
-            |world| !world.cluster.machines.leader().is_some_and(is_hung),
-        )?;
+        let failure = "a leader whose disk hangs was not replaced";
+        self.wait(TRANSFER_MS, failure, |_| {
+            !cluster.machines.leader().is_some_and(is_hung)
+        })?;
         self.wait_for_progress("while a minority had faults")?;
 
         cluster.record.note("operator", "promotes a dead learner");
@@ -126,52 +113,44 @@ impl World {
     }
 
     /// Checks that the servers' own reports tell the quorum from the faulty servers.
-    fn check_reports(&mut self, quorum: &[u64], faults: &[(u64, LastingFault)]) -> Checked {
+    fn check_reports(&mut self, quorum: &[u64], faults: &[(u64, LastingFault)]) -> Result<()> {
         let cluster = self.cluster.clone();
-        let is_healthy = |machine| {
-            cluster
-                .report(machine)
-                .is_some_and(|report| report.is_healthy)
-        };
-        self.wait(
-            REPORT_MS,
-            "a stuck server did not report that it is unhealthy",
-            |_| {
-                let mut stuck = faults.iter().filter(|(_, fault)| fault.is_stuck());
-                stuck.all(|(machine, _)| !is_healthy(*machine))
-            },
-        )?;
-        self.wait(
-            REPORT_MS,
-            "the quorum did not report that it is healthy",
-            |_| {
-                // A faulty leader that reaches a majority stays the leader, although it may not reach the whole quorum.
-                let is_faulty = |leader| !quorum.contains(&leader);
-                cluster.machines.leader().is_some_and(is_faulty)
-                    || quorum.iter().all(|machine| is_healthy(*machine))
-            },
-        )?;
-        self.wait(
-            REPORT_MS,
-            "the leader did not report a silent server",
-            |_| {
-                let report = cluster
-                    .machines
-                    .leader()
-                    .and_then(|leader| cluster.report(leader));
-                let unresponsive = report.map(|report| report.unresponsive).unwrap_or_default();
-                let silent = faults.iter().filter(|(_, fault)| fault.is_silent());
-                let mut servers =
-                    silent.filter_map(|(machine, _)| cluster.machines.installed(*machine));
-                servers.all(|server| unresponsive.contains(&server.id))
-            },
-        )
+        let is_healthy = |machine| cluster.state(machine).is_healthy;
+
+        let failure = "a stuck server did not report that it is unhealthy";
+        self.wait(REPORT_MS, failure, |_| {
+            let mut stuck = faults.iter().filter(|(_, fault)| fault.is_stuck());
+            stuck.all(|(machine, _)| !is_healthy(*machine))
+        })?;
+
+        let failure = "the quorum did not report that it is healthy";
+        self.wait(REPORT_MS, failure, |_| {
+            // A faulty leader that reaches a majority stays the leader, although it may not reach the whole quorum.
+            let is_faulty = |leader| !quorum.contains(&leader);
+            cluster.machines.leader().is_some_and(is_faulty)
+                || quorum.iter().all(|machine| is_healthy(*machine))
+        })?;
+
+        let failure = "the leader did not report a silent server";
+        self.wait(REPORT_MS, failure, |_| {
+            let leader = cluster.machines.leader();
+            let is_reported =
+                |id| leader.is_some_and(|leader| cluster.state(leader).unresponsive.contains(&id));
+            let silent = faults.iter().filter(|(_, fault)| fault.is_silent());
+            let mut servers =
+                silent.filter_map(|(machine, _)| cluster.machines.installed(*machine));
+            servers.all(|server| is_reported(server.id))
+        })
     }
 
-    pub fn inject_lasting(&mut self, fault: LastingFault, machine: u64, neighbor: u64) -> Checked {
+    pub fn inject_lasting(
+        &mut self,
+        fault: LastingFault,
+        machine: u64,
+        neighbor: u64,
+    ) -> Result<()> {
         let host = name(machine);
-        let message = format_args!("{host} stays {fault:?}");
-        self.cluster.record.fault("lasting", message);
+        self.record_fault(format_args!("{host} stays {fault:?}"));
         match fault {
             Crashed | PoweredOff => {
                 self.stop(machine, fault == PoweredOff);
@@ -181,7 +160,7 @@ impl World {
                 self.sim.set_paused(&host, true);
                 self.schedule(u64::MAX, Remedy::Resume(machine));
             }
-            HungDisk => self.disk(machine)?.stall(u64::MAX),
+            HungDisk => self.cluster.disk(machine)?.stall(u64::MAX),
             Isolated | CannotSend | CannotReceive | PartlyConnected | SlowLinks => {
                 for other in self.others(machine) {
                     let peer = name(other);

@@ -10,18 +10,16 @@
 //! In the last phase, a reverted server forms a quorum with lagging servers. Raft then loses acknowledged writes, but
 //! the loss must not be silent.
 
-use std::time::Duration;
-
-use bytes::Bytes;
+use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use trireme_check::history::Outcome;
 use trireme_raft::repair::new_server_id;
-use trireme_state::RangeRequest;
 
 use super::client;
 use super::operator_events::VERY_LATE_MOUNT;
-use super::world::{Checked, Remedy, World};
+use super::world::{Remedy, World};
+use crate::keys;
 use crate::machine::{InstalledServer, name};
 
 const ROUNDS: usize = 3;
@@ -33,11 +31,10 @@ const TRANSFER_MS: u64 = 30_000;
 const FORGOTTEN_KEY: &str = "/forgotten";
 /// Time within which a connected quorum must acknowledge the write of `FORGOTTEN_KEY`.
 const WRITE_MS: u64 = 20_000;
-const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The numbers of days by which a wrong clock is ahead. Certificates last for one year.
 const CLOCK_ERRORS_DAYS: [i64; 4] = [-3650, -3, 3, 3650];
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, ValueEnum)]
 enum Event {
     Revert,
     Reinstall,
@@ -48,16 +45,6 @@ enum Event {
     LostIdentity,
 }
 
-const EVENTS: [Event; 7] = [
-    Event::Revert,
-    Event::Reinstall,
-    Event::NewAddress,
-    Event::BlockedLeader,
-    Event::LateMount,
-    Event::WrongClock,
-    Event::LostIdentity,
-];
-
 /// A VM snapshot.
 struct DiskCopy {
     /// The name that the server had.
@@ -66,7 +53,7 @@ struct DiskCopy {
 }
 
 impl World {
-    pub(super) fn run_machine_phases(&mut self) -> Checked {
+    pub(super) fn run_machine_phases(&mut self) -> Result<()> {
         self.start()?;
         let mut copies = Vec::new();
         for _ in 0..ROUNDS {
@@ -91,10 +78,9 @@ impl World {
         self.check_loss_is_reported(&copies)
     }
 
-    fn run_round(&mut self, copies: &[DiskCopy]) -> Checked {
-        let mut machines = self.servers();
-        machines.shuffle(&mut self.random);
-        let mut events = EVENTS;
+    fn run_round(&mut self, copies: &[DiskCopy]) -> Result<()> {
+        let machines = self.shuffled_servers();
+        let mut events = Event::value_variants().to_vec();
         events.shuffle(&mut self.random);
         let minority = self.cluster.plan.minority();
         for (event, machine) in events.into_iter().zip(machines).take(minority) {
@@ -124,14 +110,14 @@ impl World {
     }
 
     /// Injects random faults for a while, and ends them.
-    pub(super) fn run_overlapping_faults(&mut self) -> Checked {
-        self.inject_random_faults_for(FAULTS_MS)?;
+    pub(super) fn run_overlapping_faults(&mut self) -> Result<()> {
+        self.inject_random_faults(FAULTS_MS)?;
         self.heal();
         Ok(())
     }
 
     /// Waits until the cluster has recovered from all events.
-    pub(super) fn recover(&mut self) -> Checked {
+    pub(super) fn recover(&mut self) -> Result<()> {
         self.wait_until_healthy()?;
         self.expects_quarantine = false;
         self.wait_for_progress("after machine events")?;
@@ -148,13 +134,13 @@ impl World {
     }
 
     /// Takes a snapshot of a machine's disk.
-    pub(super) fn copy_of(&mut self, machine: u64) -> Checked<InstalledServer> {
-        let InstalledServer { id, disk } = self.installed(machine)?;
+    pub(super) fn copy_of(&mut self, machine: u64) -> Result<InstalledServer> {
+        let InstalledServer { id, disk } = self.cluster.installed(machine)?;
         let disk = disk.copy(self.random.random());
         Ok(InstalledServer { id, disk })
     }
 
-    fn copy_disks(&mut self) -> Checked<Vec<DiskCopy>> {
+    fn copy_disks(&mut self) -> Result<Vec<DiskCopy>> {
         let mut copies = Vec::new();
         for machine in self.servers() {
             copies.push(DiskCopy {
@@ -166,13 +152,14 @@ impl World {
     }
 
     /// Reverts a stopped machine to one of `candidates`.
-    fn revert(&mut self, machine: u64, candidates: &[&DiskCopy]) -> Checked {
-        let Some(copy) = candidates.choose(&mut self.random) else {
-            return Err(self.violation(format_args!("{} has no copy", name(machine))));
-        };
+    fn revert(&mut self, machine: u64, candidates: &[&DiskCopy]) -> Result<()> {
+        let copy = candidates.choose(&mut self.random);
+        let copy = copy.with_context(|| format!("{} has no copy", name(machine)))?;
         let InstalledServer { id, disk } = &copy.server;
-        let message = format_args!("{} is reverted to a copy with the ID {id}", name(machine));
-        self.cluster.record.fault("machine", message);
+        self.record_fault(format_args!(
+            "{} is reverted to a copy with the ID {id}",
+            name(machine)
+        ));
         let disk = disk.copy(self.random.random());
         self.cluster.machines.install(machine, *id, disk);
         Ok(())
@@ -180,7 +167,7 @@ impl World {
 
     /// Reverts a machine once a quorum of the others has all entries that it acknowledged, so that no write can be lost.
     /// The copy can be from before a repair. A copy from before a rename is a removed server.
-    fn revert_behind_quorum(&mut self, machine: u64, copies: &[DiskCopy]) -> Checked {
+    fn revert_behind_quorum(&mut self, machine: u64, copies: &[DiskCopy]) -> Result<()> {
         self.stop(machine, true);
         self.wait_for_progress("while a machine was down")?;
 
@@ -193,20 +180,19 @@ impl World {
     }
 
     /// Reboots a machine without mounting the disk of its store.
-    pub(super) fn boot_without_store(&mut self, machine: u64) -> Checked {
-        let message = format_args!("{} boots without its store", name(machine));
-        self.cluster.record.fault("machine", message);
+    pub(super) fn boot_without_store(&mut self, machine: u64) -> Result<()> {
+        self.record_fault(format_args!("{} boots without its store", name(machine)));
         self.power_cycle(machine, 0);
         self.cluster.directory(machine).is_store_unmounted = true;
-        self.unmounted.insert(machine, self.installed(machine)?);
+        self.unmounted
+            .insert(machine, self.cluster.installed(machine)?);
         Ok(())
     }
 
     /// Reboots a machine with a wall clock that is wrong until the faults are healed.
     pub(super) fn boot_with_wrong_clock(&mut self, machine: u64) {
-        let days = *CLOCK_ERRORS_DAYS.choose(&mut self.random).unwrap_or(&0);
-        let message = format_args!("{} boots {days} days ahead", name(machine));
-        self.cluster.record.fault("machine", message);
+        let days = self.choose(&CLOCK_ERRORS_DAYS);
+        self.record_fault(format_args!("{} boots {days} days ahead", name(machine)));
         self.power_cycle(machine, 0);
         self.sim
             .set_wall_clock_error(name(machine), days * 24 * 3600);
@@ -215,8 +201,7 @@ impl World {
 
     /// Reboots a machine without `server.json`, which is put back when the faults are healed.
     fn boot_without_identity(&mut self, machine: u64) {
-        let message = format_args!("{} boots without its identity", name(machine));
-        self.cluster.record.fault("machine", message);
+        self.record_fault(format_args!("{} boots without its identity", name(machine)));
         self.make_victim(machine);
         self.power_cycle(machine, 0);
         self.cluster.directory(machine).has_lost_identity = true;
@@ -240,9 +225,7 @@ impl World {
 
     /// Gives a machine an empty disk. Its server joins under a new ID, with its old name and address.
     fn reinstall(&mut self, machine: u64) {
-        self.cluster
-            .record
-            .fault("machine", format_args!("{} is reinstalled", name(machine)));
+        self.record_fault(format_args!("{} is reinstalled", name(machine)));
         self.power_cycle(machine, 0);
         self.cluster.install(machine, new_server_id());
         self.cluster.directory(machine).is_refilling = true;
@@ -252,22 +235,19 @@ impl World {
     /// Restarts a machine at a new address. It counts as damaged until the membership has that address, because the
     /// leader cannot reach it before.
     fn change_address(&mut self, machine: u64) {
-        self.cluster
-            .record
-            .fault("machine", format_args!("{} moves", name(machine)));
+        self.record_fault(format_args!("{} moves", name(machine)));
         self.power_cycle(machine, 0);
         self.cluster.change_address(machine);
         self.make_victim(machine);
     }
 
     /// Blocks the connections to the leader for the rest of the round. Another server must take over.
-    fn block_leader(&mut self) -> Checked {
+    fn block_leader(&mut self) -> Result<()> {
         self.wait_for_progress("before the leader was blocked")?;
         let Some(blocked) = self.cluster.machines.leader() else {
             return Ok(());
         };
-        let message = format_args!("connections to {} are blocked", name(blocked));
-        self.cluster.record.fault("machine", message);
+        self.record_fault(format_args!("connections to {} are blocked", name(blocked)));
         self.sim.set_inbound_blocked(name(blocked), true);
         self.schedule(u64::MAX, Remedy::UnblockInbound(blocked));
 
@@ -281,10 +261,9 @@ impl World {
 
     /// Lets a reverted server and a lagging minority elect a leader that lacks an acknowledged write. Each server that has
     /// applied the write must report it, and all replicas must be equal in the end.
-    fn check_loss_is_reported(&mut self, copies: &[DiskCopy]) -> Checked {
+    fn check_loss_is_reported(&mut self, copies: &[DiskCopy]) -> Result<()> {
         let cluster = self.cluster.clone();
-        let mut holders = self.servers();
-        holders.shuffle(&mut self.random);
+        let mut holders = self.shuffled_servers();
         let lagging = holders.split_off(holders.len() - cluster.plan.minority());
         let reverted = holders.remove(0);
 
@@ -294,14 +273,13 @@ impl World {
         }
         self.write_forgotten_key()?;
 
-        let running = cluster.machines.running().into_iter();
-        let terms = running.map(|(_, replica)| replica.status().term);
-        let forgotten_term = terms.max().unwrap_or(0);
+        let statuses = cluster.machines.statuses();
+        let forgotten_term = statuses.iter().map(|status| status.term).max().unwrap_or(0);
         for machine in holders.iter().chain([&reverted]) {
             self.stop(*machine, true);
         }
         cluster.may_lose_writes.set(true);
-        let id = self.installed(reverted)?.id;
+        let id = self.cluster.installed(reverted)?.id;
         let candidates = copies.iter().filter(|copy| copy.server.id == id);
         self.revert(reverted, &candidates.collect::<Vec<_>>())?;
         for machine in lagging.iter().chain([&reverted]) {
@@ -318,27 +296,23 @@ impl World {
         if self.has_forgotten_key() {
             return Ok(());
         }
-        let reporters = cluster.stopped_with_unique_writes.borrow();
-        match holders.iter().find(|holder| !reporters.contains(holder)) {
-            Some(silent) => {
-                let host = name(*silent);
-                Err(self.violation(format_args!("{host} silently lost an acknowledged write")))
-            }
-            None => Ok(()),
+        for holder in holders {
+            let has_reported = cluster.state(holder).stopped_with_unique_writes;
+            let host = name(holder);
+            ensure!(has_reported, "{host} silently lost an acknowledged write");
         }
+        Ok(())
     }
 
     /// Restarts leaders until one makes progress in `term` or a later one.
     ///
     /// A reverted server also forgets its votes, so its quorum can be in an earlier term than the returning servers. One
     /// of those could then win an election, which stops the cluster until an operator recovers it.
-    fn elect_leader_from(&mut self, term: u64) -> Checked {
+    fn elect_leader_from(&mut self, term: u64) -> Result<()> {
         loop {
             self.wait_for_progress("with a reverted server in the quorum")?;
-            if self
-                .leader_status()
-                .is_some_and(|status| status.term >= term)
-            {
+            let status = self.leader_status();
+            if status.is_some_and(|status| status.term >= term) {
                 return Ok(());
             }
             if let Some(leader) = self.cluster.machines.leader() {
@@ -348,33 +322,18 @@ impl World {
     }
 
     /// Writes `FORGOTTEN_KEY`, and waits until later writes have made it durable on all running servers.
-    fn write_forgotten_key(&mut self) -> Checked {
+    fn write_forgotten_key(&mut self) -> Result<()> {
         self.wait_for_progress("in a bare quorum")?;
-        self.cluster.on_leader(|leader| async move {
-            // A mismatch means that the key exists.
-            while client::swap(&leader, FORGOTTEN_KEY, 0, 0).await.0 != Outcome::Mismatch {
-                tokio::time::sleep(WRITE_RETRY_INTERVAL).await;
-            }
-        });
-        self.wait(
-            WRITE_MS,
-            "a bare quorum did not apply a write",
-            World::has_forgotten_key,
-        )?;
+        self.cluster
+            .on_leader(|leader| client::create(leader, FORGOTTEN_KEY));
+        let failure = "a bare quorum did not apply a write";
+        self.wait(WRITE_MS, failure, World::has_forgotten_key)?;
         self.wait_for_progress("in a bare quorum")
     }
 
     /// Returns true if all running servers have `FORGOTTEN_KEY`.
     fn has_forgotten_key(&self) -> bool {
-        let request = RangeRequest {
-            start: Bytes::from_static(FORGOTTEN_KEY.as_bytes()),
-            ..RangeRequest::default()
-        };
-        let running = self.cluster.machines.running();
-        running.iter().all(|(_, replica)| {
-            replica
-                .range(&request)
-                .is_ok_and(|reply| !reply.kvs.is_empty())
-        })
+        let mut replicas = self.cluster.machines.running().into_values();
+        replicas.all(|replica| keys::read(&replica, FORGOTTEN_KEY).is_ok_and(|kv| kv.is_some()))
     }
 }

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Result;
 use tokio::task::JoinHandle;
 use trireme_raft::{Replica, ReplicaStatus};
 
-use super::world::{Checked, World};
+use super::world::World;
 use crate::machine::member;
 
 /// Time within which a healthy cluster must complete a membership change.
@@ -15,7 +16,7 @@ pub const CHANGE_MS: u64 = 30_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl World {
-    pub fn add_learner(&mut self, id: u64) -> Checked {
+    pub fn add_learner(&mut self, id: u64) -> Result<()> {
         self.change(
             "a learner was not added",
             |leader| async move { leader.add_learner(id, member(id)).await },
@@ -23,7 +24,7 @@ impl World {
         )
     }
 
-    pub fn remove_member(&mut self, id: u64) -> Checked {
+    pub fn remove_member(&mut self, id: u64) -> Result<()> {
         self.change(
             "a member was not removed",
             |leader| async move { leader.remove(id).await },
@@ -33,7 +34,7 @@ impl World {
 
     /// Adds a temporary voter, and cancels the request for its removal during joint consensus. Then adds a learner,
     /// which must complete the removal.
-    pub fn add_learner_during_removal(&mut self, learner: u64, voter: u64) -> Checked {
+    pub fn add_learner_during_removal(&mut self, learner: u64, voter: u64) -> Result<()> {
         self.add_machine(voter);
         self.add_learner(voter)?;
         self.change(
@@ -73,7 +74,7 @@ impl World {
         failure: &str,
         request: impl Fn(Arc<Replica>) -> F,
         is_done: impl Fn(ReplicaStatus) -> bool,
-    ) -> Checked
+    ) -> Result<()>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {

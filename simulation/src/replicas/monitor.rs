@@ -27,7 +27,8 @@ pub async fn serve_views(
 ) {
     while let Ok(_connection) = listener.accept().await {
         let own = cluster.member(machine);
-        cluster.set_view(machine, view(&replica, &own, &cluster.keys(machine)));
+        let view = view(&replica, &own, &cluster.keys(machine));
+        cluster.state(machine).view = Some(view);
     }
 }
 
@@ -48,8 +49,9 @@ pub async fn fetch_view(
     let fetching = async {
         let mut stream = TcpStream::connect((name(machine), API_PORT)).await.ok()?;
         stream.read_to_end(&mut Vec::new()).await.ok()?;
-        let is_authenticated = cluster.keys(machine).api_ca == keys.api_ca;
-        cluster.view(machine).filter(|_| is_authenticated)
+        let server = cluster.state(machine);
+        let is_authenticated = server.keys.api_ca == keys.api_ca;
+        server.view.clone().filter(|_| is_authenticated)
     };
     tokio::time::timeout(EXCHANGE_TIMEOUT, fetching)
         .await

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::seq::{IndexedRandom, SliceRandom};
+use anyhow::{Result, bail};
 use trireme_daemon::decision::recovery;
 use trireme_daemon::decision::repair::MOUNT_GRACE_PERIOD;
 use trireme_raft::Member;
@@ -13,7 +13,8 @@ use super::commands::back_up;
 use super::disaster::RESTORED_ID;
 use super::server;
 use super::transport::ClusterKeys;
-use super::world::{Checked, Remedy, World};
+use super::world::{Remedy, World};
+use crate::determinism::elapsed_ms;
 use crate::machine::{InstalledServer, PEER_PORT, name};
 
 /// Time within which a server that is no longer a member must notice that.
@@ -35,7 +36,7 @@ enum Event {
 
 impl World {
     /// Runs one random event that suits the size of the cluster.
-    pub(super) fn run_operator_event(&mut self) -> Checked {
+    pub(super) fn run_operator_event(&mut self) -> Result<()> {
         let mut events = vec![Event::MajorityMountedLate, Event::AllClocksWrong];
         match self.cluster.plan.servers {
             1 => events.push(Event::OnlyServerMoves),
@@ -49,12 +50,9 @@ impl World {
             ]);
         }
 
-        let event = events.choose(&mut self.random).copied();
-        let event = event.unwrap_or(Event::MajorityMountedLate);
-        let machine = self.servers().choose(&mut self.random).copied();
-        let machine = machine.unwrap_or(1);
-        let message = format_args!("{event:?}, {}", name(machine));
-        self.cluster.record.fault("machine", message);
+        let event = self.choose(&events);
+        let machine = self.choose(&self.servers());
+        self.record_fault(format_args!("{event:?}, {}", name(machine)));
         match event {
             Event::MajorityMountedLate => self.mount_majority_late()?,
             Event::OnlyServerMoves => self.move_only_server(machine)?,
@@ -69,34 +67,33 @@ impl World {
     }
 
     /// Boots at least a majority without their stores. Every server must use its store once that is mounted.
-    fn mount_majority_late(&mut self) -> Checked {
-        let mut machines = self.servers();
-        machines.shuffle(&mut self.random);
+    fn mount_majority_late(&mut self) -> Result<()> {
+        let mut machines = self.shuffled_servers();
         let sizes: Vec<usize> = (machines.len() / 2 + 1..=machines.len()).collect();
-        machines.truncate(*sizes.choose(&mut self.random).unwrap_or(&1));
+        machines.truncate(self.choose(&sizes));
         for machine in machines {
             self.boot_without_store(machine)?;
         }
 
-        let replaced_before = self.cluster.record.lock().replaced;
+        let replaced_before = self.replaced();
         self.run_for(VERY_LATE_MOUNT.as_millis() as u64)?;
         self.mount_stores();
         self.wait_until_healthy()?;
-        if self.cluster.record.lock().replaced > replaced_before {
-            return Err(self.violation("an intact store was replaced after a late mount"));
+        if self.replaced() > replaced_before {
+            bail!("an intact store was replaced after a late mount");
         }
         Ok(())
     }
 
-    fn move_only_server(&mut self, machine: u64) -> Checked {
+    fn move_only_server(&mut self, machine: u64) -> Result<()> {
         self.power_cycle(machine, 0);
         self.cluster.change_address(machine);
         self.run_overlapping_faults()
     }
 
     /// Follows the manual's procedure. In between, the removed server reboots and meets faults, and must stay out.
-    fn rename(&mut self, machine: u64) -> Checked {
-        let id = self.installed(machine)?.id;
+    fn rename(&mut self, machine: u64) -> Result<()> {
+        let id = self.cluster.installed(machine)?.id;
         self.make_victim(machine);
         self.remove_member(id)?;
         self.power_cycle(machine, 0);
@@ -105,7 +102,7 @@ impl World {
             world.cluster.take_exclusion(id)
         })?;
 
-        self.cluster.rename(machine);
+        self.cluster.state(machine).renames += 1;
         self.set_aside_and_join(machine);
         Ok(())
     }
@@ -113,7 +110,7 @@ impl World {
     /// Runs the procedure "Rejoin a server".
     pub(super) fn set_aside_and_join(&mut self, machine: u64) {
         self.stop(machine, false);
-        self.cluster.set_keys(machine, self.cluster.expected_keys());
+        self.cluster.state(machine).keys = self.cluster.expected_keys.borrow().clone();
         self.cluster.install(machine, new_server_id());
         *self.cluster.directory(machine) = Directory {
             is_refilling: true,
@@ -122,7 +119,7 @@ impl World {
         self.schedule(0, Remedy::Start(machine));
     }
 
-    fn boot_all_with_wrong_clocks(&mut self) -> Checked {
+    fn boot_all_with_wrong_clocks(&mut self) -> Result<()> {
         for machine in self.servers() {
             self.boot_with_wrong_clock(machine);
         }
@@ -130,26 +127,25 @@ impl World {
     }
 
     /// Tries a forced recovery while the other servers have a quorum. It must be refused.
-    fn attempt_needless_recovery(&mut self, machine: u64) -> Checked {
+    fn attempt_needless_recovery(&mut self, machine: u64) -> Result<()> {
         self.stop(machine, false);
         self.wait_for_progress("while a machine was down")?;
         let decision = self.check_recovery(machine)?;
         if !matches!(decision, recovery::Decision::QuorumExists { .. }) {
-            return Err(self.violation("a recovery was allowed although a quorum was running"));
+            bail!("a recovery was allowed although a quorum was running");
         }
         self.schedule(0, Remedy::Start(machine));
         self.run_overlapping_faults()
     }
 
     /// Restores a backup on one server while the others keep running. They must not be harmed, and it can be rejoined.
-    fn restore_beside_quorum(&mut self, machine: u64) -> Checked {
-        let backup = back_up(&*self.disk(machine)?);
+    fn restore_beside_quorum(&mut self, machine: u64) -> Result<()> {
+        let backup = back_up(&*self.cluster.disk(machine)?);
         self.stop(machine, false);
         self.wait_for_progress("while a machine was down")?;
         self.make_victim(machine);
         self.restore(machine, RESTORED_ID, backup)?;
-        let keys = ClusterKeys::generate().map_err(|error| self.violation(error))?;
-        self.cluster.set_keys(machine, keys);
+        self.cluster.state(machine).keys = ClusterKeys::generate()?;
 
         self.schedule(0, Remedy::Start(machine));
         self.run_overlapping_faults()?;
@@ -159,7 +155,7 @@ impl World {
     }
 
     /// Runs a clone that cannot reach its original, and therefore uses Raft under the same ID. It must do no harm.
-    fn clone_running_server(&mut self, machine: u64) -> Checked {
+    fn clone_running_server(&mut self, machine: u64) -> Result<()> {
         let copy = self.copy_of(machine)?;
         self.wait_for_progress("after a disk was copied")?;
         self.wait_until_healthy()?;
@@ -175,7 +171,7 @@ impl World {
     }
 
     /// Lets a clone that is not recognizable as one take the place of its original. The original then returns, and must exit.
-    fn clone_stopped_server(&mut self, machine: u64) -> Checked {
+    fn clone_stopped_server(&mut self, machine: u64) -> Result<()> {
         let clone = self.copy_of(machine)?;
         self.wait_for_progress("after a disk was copied")?;
         self.stop(machine, true);
@@ -207,7 +203,7 @@ impl World {
         installed: InstalledServer,
         member: Member,
     ) -> String {
-        let host = format!("duplicate-{}", self.now_ms());
+        let host = format!("duplicate-{}", elapsed_ms());
         let cluster = self.cluster.clone();
         cluster.take_exclusion(installed.id);
         self.sim.host(&host, move || {

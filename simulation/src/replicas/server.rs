@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, bail, ensure};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use trireme_daemon::decision::membership::Verdict;
@@ -14,9 +15,9 @@ use trireme_daemon::decision::startup::{
 };
 use trireme_daemon::{MembershipView, member_from_proto};
 use trireme_raft::repair::Unrepairable;
-use trireme_raft::{Failure, Member, MembershipError, OpenError, Replica, ReplicaConfig, Storage};
+use trireme_raft::{Failure, Member, MembershipError, OpenError, Replica};
 
-use super::cluster::{Cluster, Report};
+use super::cluster::Cluster;
 use super::plan::{Bug, Suite};
 use super::repair::replace_store;
 use super::transport::Transport;
@@ -24,7 +25,7 @@ use super::{client, etcd_server, monitor, status_server};
 use crate::disk::{Disk, EngineOpenError, SimulatedEngine};
 use crate::machine::{API_PORT, InstalledServer, name};
 use crate::record::Record;
-use crate::server::{wait_for_next_revision, watch_leadership};
+use crate::server::{replica_config, wait_for_next_revision, watch_leadership};
 use crate::sim::{Exit, TcpListener};
 use crate::verdict;
 
@@ -36,7 +37,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs a server process. If the server exits by itself, the driver restarts it.
 pub async fn run(cluster: Rc<Cluster>, machine: u64) -> Exit {
-    cluster.set_runtime(machine, Handle::current());
+    cluster.state(machine).runtime = Some(Handle::current());
     let reason = serve(&cluster, machine).await?;
     let record = &cluster.record;
     record.note(&name(machine), format_args!("exits: {reason}"));
@@ -101,14 +102,14 @@ async fn open_or_repair(
     cluster: &Cluster,
     machine: u64,
     transport: &Transport,
-) -> anyhow::Result<Result<Arc<Replica>, Unrepairable>> {
+) -> Result<Result<Arc<Replica>, Unrepairable>> {
     loop {
         let problem = if cluster.directory(machine).is_damaged {
             Problem::Damaged
         } else if cluster.directory(machine).is_store_unmounted {
             Problem::Empty
         } else {
-            let server = installed(cluster, machine)?;
+            let server = cluster.installed(machine)?;
             let message = format_args!("starts as {}", server.id);
             cluster.record.note(&name(machine), message);
             match open(cluster, server, transport).await {
@@ -124,11 +125,11 @@ async fn open_or_repair(
 }
 
 /// Runs the server, and returns the reason why it exits. An error is an exit that no injected fault explains.
-async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
+async fn serve(cluster: &Rc<Cluster>, machine: u64) -> Result<String> {
     match decide_startup(cluster, machine) {
         startup::Decision::Resume => {}
         startup::Decision::Refuse(refusal) => return Ok(format!("{refusal:?}")),
-        other => anyhow::bail!("a server with data decided to {other:?}"),
+        other => bail!("a server with data decided to {other:?}"),
     }
 
     let keys = cluster.keys(machine);
@@ -136,25 +137,21 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
     let replica = match open_or_repair(cluster, machine, &transport).await? {
         Ok(replica) => replica,
         Err(reason @ Unrepairable::NoIntactCopy) => {
-            cluster.unrepairable_exits.update(|count| count + 1);
+            cluster.has_unrepairable_exit.set(true);
             return Ok(reason.to_string());
         }
         Err(Unrepairable::Removed) => {
-            return stop_as_invalid(
-                cluster,
-                machine,
-                Verdict::Removed,
-                MembershipView::default(),
-            );
+            let no_view = MembershipView::default();
+            return stop_as_invalid(cluster, machine, Verdict::Removed, no_view);
         }
     };
 
-    let disk = installed(cluster, machine)?.disk;
+    let disk = cluster.disk(machine)?;
     replica.require_recipient(cluster.directory(machine).is_refilling);
     let listener = TcpListener::bind(cluster.peer_port(machine))?;
     let stop = CancellationToken::new();
     tokio::task::spawn_local(transport.serve(replica.service(), listener, stop));
-    let is_in_use = keys.id == cluster.expected_keys().id;
+    let is_in_use = keys.id == cluster.expected_keys.borrow().id;
     if is_in_use {
         let record = cluster.record.clone();
         cluster.machines.started(machine, replica.clone());
@@ -199,20 +196,17 @@ fn stop_after_failure(
     machine: u64,
     replica: &Replica,
     failure: Failure,
-) -> anyhow::Result<String> {
-    let disk = installed(cluster, machine)?.disk;
+) -> Result<String> {
+    let disk = cluster.disk(machine)?;
     match &failure {
         Failure::Damaged(cause) => {
             if replica.has_unique_writes() {
                 // The servers cannot tell a silently changed value from a write that the quorum has lost.
-                anyhow::ensure!(
+                ensure!(
                     cluster.may_lose_writes.get() || disk.had_silent_damage(),
                     "a server has writes that the leader lacks: {cause}"
                 );
-                cluster
-                    .stopped_with_unique_writes
-                    .borrow_mut()
-                    .insert(machine);
+                cluster.state(machine).stopped_with_unique_writes = true;
             }
             check_damage(cluster, machine, cause)?;
             cluster.directory(machine).is_damaged = true;
@@ -228,7 +222,7 @@ async fn watch_membership(
     cluster: &Rc<Cluster>,
     machine: u64,
     replica: &Arc<Replica>,
-) -> anyhow::Result<(Verdict, MembershipView)> {
+) -> Result<(Verdict, MembershipView)> {
     if cluster.plan.suite != Suite::Machines {
         return std::future::pending().await;
     }
@@ -261,8 +255,8 @@ fn stop_as_invalid(
     machine: u64,
     verdict: Verdict,
     other: MembershipView,
-) -> anyhow::Result<String> {
-    anyhow::ensure!(
+) -> Result<String> {
+    ensure!(
         cluster.victims.borrow().contains(&machine),
         "an intact server took itself for invalid: {verdict:?}"
     );
@@ -273,20 +267,15 @@ fn stop_as_invalid(
             directory.members = other.members.into_iter().map(member_from_proto).collect();
         }
         Verdict::Superseded => cluster.directory(machine).is_fenced = true,
-        _ => cluster.record_exclusion(installed(cluster, machine)?.id),
+        _ => cluster.record_exclusion(cluster.installed(machine)?.id),
     }
     Ok(format!("{verdict:?}"))
 }
 
-fn installed(cluster: &Cluster, machine: u64) -> anyhow::Result<InstalledServer> {
-    let installed = cluster.machines.installed(machine);
-    installed.ok_or_else(|| anyhow::anyhow!("no server is installed on the machine"))
-}
-
 /// Fails if a store that is reported as damaged is in fact healthy.
-fn check_damage(cluster: &Cluster, machine: u64, cause: &str) -> anyhow::Result<()> {
-    let disk = installed(cluster, machine)?.disk;
-    anyhow::ensure!(
+fn check_damage(cluster: &Cluster, machine: u64, cause: &str) -> Result<()> {
+    let disk = cluster.disk(machine)?;
+    ensure!(
         !disk.is_intact() || disk.had_silent_damage() || cluster.may_lose_writes.get(),
         "a healthy server was quarantined: {cause}"
     );
@@ -307,16 +296,7 @@ async fn open(
         Err(EngineOpenError::Disk(error)) => return Err(error.into()),
         Err(error) => return Err(OpenError::Config(error.to_string())),
     };
-    Replica::open(ReplicaConfig {
-        id,
-        storage: Storage::Engine(Arc::new(engine)),
-        dial: transport.dial.clone(),
-        timing,
-        free_space: None,
-        cluster: None,
-        member: false,
-    })
-    .await
+    Replica::open(replica_config(id, engine, transport.dial.clone(), timing)).await
 }
 
 /// If the server has replaced its store, asks the leader to add it until it is a voter.
@@ -383,11 +363,8 @@ async fn save_members(cluster: Rc<Cluster>, machine: u64, replica: Arc<Replica>)
 /// Publishes the server's health periodically. The driver cannot query it, because it depends on the server's own clock.
 async fn report_health(cluster: Rc<Cluster>, machine: u64, replica: Arc<Replica>) {
     loop {
-        let report = Report {
-            is_healthy: replica.health().is_healthy(),
-            unresponsive: replica.status().unresponsive,
-        };
-        cluster.set_report(machine, report);
+        cluster.state(machine).is_healthy = replica.health().is_healthy();
+        cluster.state(machine).unresponsive = replica.status().unresponsive;
         tokio::time::sleep(REPORT_INTERVAL).await;
     }
 }

@@ -7,9 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, bail};
+use clap::ValueEnum;
 use futures_util::FutureExt;
 use rand::Rng;
-use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
+use rand::seq::{IteratorRandom, SliceRandom};
 use tokio::task::JoinHandle;
 use trireme_check::history::Outcome;
 use trireme_client::v1::ServerStatus;
@@ -17,9 +19,10 @@ use trireme_daemon::decision::status as decision;
 use trireme_daemon::decision::zone_tolerance::ZoneTolerance;
 use trireme_raft::Replica;
 
-use super::liveness::LASTING_FAULTS;
-use super::world::{Checked, Remedy, World};
+use super::liveness::LastingFault;
+use super::world::{Remedy, World};
 use super::{client, status_server};
+use crate::determinism::elapsed_ms;
 use crate::disk::Damage;
 use crate::machine::name;
 
@@ -73,10 +76,7 @@ enum Claim {
 }
 
 impl World {
-    pub(super) fn run_status_phases(&mut self) -> Checked {
-        if let Some(witness) = self.cluster.plan.witness {
-            self.sim.set_distance(name(witness.machine), witness.rtt);
-        }
+    pub(super) fn run_status_phases(&mut self) -> Result<()> {
         self.start()?;
 
         for _ in 0..ROUNDS {
@@ -95,8 +95,8 @@ impl World {
     }
 
     /// Checks that a cluster without faults raises no false alarm on any server.
-    fn check_full_health(&mut self) -> Checked {
-        let end_ms = self.now_ms() + SETTLE_MS;
+    fn check_full_health(&mut self) -> Result<()> {
+        let end_ms = elapsed_ms() + SETTLE_MS;
         let tolerance = self.cluster.plan.minority();
         let is_full = |servers: &Vec<ServerStatus>| {
             servers.iter().all(|server| server.healthy)
@@ -108,17 +108,15 @@ impl World {
             if statuses.len() == self.api_servers().len() && statuses.values().all(is_full) {
                 return Ok(());
             }
-            if self.now_ms() > end_ms {
-                let message = format_args!("a cluster without faults reports {statuses:?}");
-                return Err(self.violation(message));
+            if elapsed_ms() > end_ms {
+                bail!("a cluster without faults reports {statuses:?}");
             }
             self.run_for(1)?;
         }
     }
 
-    fn inject_status_fault(&mut self) -> Checked {
-        let mut servers = self.servers();
-        servers.shuffle(&mut self.random);
+    fn inject_status_fault(&mut self) -> Result<()> {
+        let mut servers = self.shuffled_servers();
         if self.random.random_ratio(1, 3) {
             let leader = self.cluster.machines.leader();
             servers.sort_by_key(|machine| Some(*machine) != leader);
@@ -126,12 +124,15 @@ impl World {
         let machine = servers[0];
         let peer = servers[1];
 
-        let fault = *FAULTS.choose(&mut self.random).unwrap_or(&Fault::Server);
-        let message = format_args!("{fault:?} of {}, peer {}", name(machine), name(peer));
-        self.cluster.record.fault("status", message);
+        let fault = self.choose(&FAULTS);
+        self.record_fault(format_args!(
+            "{fault:?} of {}, peer {}",
+            name(machine),
+            name(peer)
+        ));
         match fault {
             Fault::Server => {
-                let fault = LASTING_FAULTS[self.random.random_range(0..LASTING_FAULTS.len())];
+                let fault = self.choose(LastingFault::value_variants());
                 self.inject_lasting(fault, machine, peer)?;
             }
             Fault::CutLink => self.sim.partition(name(machine), name(peer)),
@@ -157,10 +158,10 @@ impl World {
     }
 
     /// Returns the cluster's status as each server that responds reports it.
-    fn statuses(&mut self) -> Checked<BTreeMap<u64, Vec<ServerStatus>>> {
+    fn statuses(&mut self) -> Result<BTreeMap<u64, Vec<ServerStatus>>> {
         let request = |machine| Some((machine, status_server::request(&self.cluster, machine)?));
         let requests: BTreeMap<_, _> = self.api_servers().into_iter().filter_map(request).collect();
-        self.run_until(STATUS_TIMEOUT_MS, || {
+        self.run_until(STATUS_TIMEOUT_MS, |_| {
             requests.values().all(JoinHandle::is_finished)
         })?;
 
@@ -171,7 +172,7 @@ impl World {
     }
 
     /// Returns the claims of all servers, each with one of the machines that make it.
-    fn claims(&mut self) -> Checked<BTreeMap<Claim, u64>> {
+    fn claims(&mut self) -> Result<BTreeMap<Claim, u64>> {
         let mut claims = BTreeMap::new();
         for (source, servers) in self.statuses()? {
             let problems = servers.iter().map(|server| &server.message);
@@ -212,29 +213,27 @@ impl World {
         claims
     }
 
-    fn check_claims(&mut self) -> Checked {
+    fn check_claims(&mut self) -> Result<()> {
         let is_loss =
             |claim: &Claim| matches!(claim, Claim::ToleratesServers(_) | Claim::ToleratesZone(_));
         for (claim, source) in self.claims()? {
             // A claim that has been withdrawn in the meantime was only late.
             if !is_loss(&claim) && !self.is_true(&claim)? && self.claims()?.contains_key(&claim) {
-                return self.false_claim(source, &claim);
+                bail!("{} falsely claims {claim:?}", name(source));
             }
         }
 
         let losses = self.claims()?.into_iter();
         let losses = losses.filter(|(claim, _)| is_loss(claim));
-        match losses.choose(&mut self.random) {
-            Some((claim, source)) if !self.is_true(&claim)? => self.false_claim(source, &claim),
-            _ => Ok(()),
+        if let Some((claim, source)) = losses.choose(&mut self.random)
+            && !self.is_true(&claim)?
+        {
+            bail!("{} falsely claims {claim:?}", name(source));
         }
+        Ok(())
     }
 
-    fn false_claim(&self, source: u64, claim: &Claim) -> Checked {
-        Err(self.violation(format_args!("{} falsely claims {claim:?}", name(source))))
-    }
-
-    fn is_true(&mut self, claim: &Claim) -> Checked<bool> {
+    fn is_true(&mut self, claim: &Claim) -> Result<bool> {
         self.cluster.record.note("tries", format_args!("{claim:?}"));
         let mut servers = self.servers();
         match claim {
@@ -258,16 +257,15 @@ impl World {
         }
     }
 
-    fn survives_loss_of(&mut self, machines: BTreeSet<u64>) -> Checked<bool> {
-        let message = format_args!("servers {machines:?} lose power");
-        self.cluster.record.fault("status", message);
+    fn survives_loss_of(&mut self, machines: BTreeSet<u64>) -> Result<bool> {
+        self.record_fault(format_args!("servers {machines:?} lose power"));
         for machine in machines {
             self.power_cycle(machine, u64::MAX);
         }
         self.any_accepts_write(&self.api_servers(), WRITE_TIMEOUT_MS)
     }
 
-    fn any_accepts_write(&mut self, machines: &[u64], limit_ms: u64) -> Checked<bool> {
+    fn any_accepts_write(&mut self, machines: &[u64], limit_ms: u64) -> Result<bool> {
         self.any_succeeds(machines, limit_ms, write_until_accepted)
     }
 
@@ -277,10 +275,10 @@ impl World {
         machines: &[u64],
         limit_ms: u64,
         request: fn(Arc<Replica>) -> F,
-    ) -> Checked<bool> {
+    ) -> Result<bool> {
         let start = |machine: &u64| self.cluster.on_server(*machine, request);
         let tasks: Vec<_> = machines.iter().filter_map(start).collect();
-        self.run_until(limit_ms, || tasks.iter().any(JoinHandle::is_finished))?;
+        self.run_until(limit_ms, |_| tasks.iter().any(JoinHandle::is_finished))?;
 
         let mut has_succeeded = false;
         for mut task in tasks {
@@ -289,15 +287,6 @@ impl World {
             task.abort();
         }
         Ok(has_succeeded)
-    }
-
-    /// Runs the simulation until `is_done` returns true, but at most for `limit_ms`.
-    fn run_until(&mut self, limit_ms: u64, is_done: impl Fn() -> bool) -> Checked {
-        let end_ms = self.now_ms() + limit_ms;
-        while !is_done() && self.now_ms() < end_ms {
-            self.run_for(1)?;
-        }
-        Ok(())
     }
 }
 

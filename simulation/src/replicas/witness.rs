@@ -3,11 +3,11 @@
 //! Each of the three zones is lost in turn. The other two must elect a leader that is not the witness and make progress,
 //! both before and after random faults. No acknowledged write may be lost. The witness runs no client.
 
+use anyhow::{Context, Result};
 use rand::Rng;
 use rand::seq::SliceRandom;
 
-use super::plan::Witness;
-use super::world::{Checked, Remedy, World};
+use super::world::{Remedy, World};
 use crate::machine::name;
 
 /// Duration of the random faults while a zone is lost.
@@ -18,11 +18,9 @@ const LAG_MS: u64 = 4_000;
 const TRANSFER_MS: u64 = 10_000;
 
 impl World {
-    pub(super) fn run_witness_phases(&mut self) -> Checked {
-        let Some(Witness { machine, rtt }) = self.cluster.plan.witness else {
-            return Err(self.violation("the plan has no witness"));
-        };
-        self.sim.set_distance(name(machine), rtt);
+    pub(super) fn run_witness_phases(&mut self) -> Result<()> {
+        let witness = self.cluster.plan.witness;
+        let machine = witness.context("the plan has no witness")?.machine;
         self.start()?;
 
         let servers = self.others(machine);
@@ -39,10 +37,8 @@ impl World {
     }
 
     /// Isolates a site for a while. If the other site is lost next, only the witness has the latest committed entries.
-    fn make_site_lag(&mut self, site: &[u64]) -> Checked {
-        self.cluster
-            .record
-            .fault("zone", format_args!("servers {site:?} lag"));
+    fn make_site_lag(&mut self, site: &[u64]) -> Result<()> {
+        self.record_fault(format_args!("servers {site:?} lag"));
         self.isolate(site);
         self.run_for(LAG_MS)?;
         for machine in site {
@@ -51,11 +47,11 @@ impl World {
         Ok(())
     }
 
-    fn check_loss_of(&mut self, zone: &[u64]) -> Checked {
+    fn check_loss_of(&mut self, zone: &[u64]) -> Result<()> {
         self.lose_zone(zone);
         self.check_service("after the loss of a zone")?;
 
-        self.inject_random_faults_for(FAULTS_MS)?;
+        self.inject_random_faults(FAULTS_MS)?;
         self.heal();
         // The remaining servers are a bare quorum, so a damaged one cannot be repaired until the zone returns.
         if self.damaged.iter().all(|machine| zone.contains(machine)) {
@@ -76,9 +72,7 @@ impl World {
     fn lose_zone(&mut self, zone: &[u64]) {
         let loses_power = self.random.random();
         let resource = if loses_power { "power" } else { "their uplink" };
-        self.cluster
-            .record
-            .fault("zone", format_args!("servers {zone:?} lose {resource}"));
+        self.record_fault(format_args!("servers {zone:?} lose {resource}"));
         self.lost_zone = zone.to_vec();
         self.isolate(zone);
         if loses_power {
@@ -99,7 +93,7 @@ impl World {
     }
 
     /// Checks that the cluster makes progress, and that it does so under a leader other than the witness.
-    fn check_service(&mut self, situation: &str) -> Checked {
+    fn check_service(&mut self, situation: &str) -> Result<()> {
         self.wait_for_progress(situation)?;
         let failure = format!("{situation}, the witness did not give up the leadership");
         self.wait(TRANSFER_MS, &failure, |world| {

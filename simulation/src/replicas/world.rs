@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::Arc;
 
+use anyhow::{Result, ensure};
 use rand::Rng;
+use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
 use trireme_raft::ReplicaStatus;
 
 use super::cluster::Cluster;
 use super::server;
-use crate::disk::Disk;
+use crate::determinism::elapsed_ms;
 use crate::machine::{InstalledServer, name};
 use crate::sim::Sim;
 
@@ -25,9 +26,10 @@ const RECOVERY_MS: u64 = 90_000;
 const PROGRESS_MS: u64 = 20_000;
 const PROGRESS_OPERATIONS: u64 = 5;
 
-/// Signals that a violation has been recorded, which ends the run.
+/// Ends a run for a violation that a host has recorded. Any other error that ends a run is a violation of its own.
+#[derive(Debug, thiserror::Error)]
+#[error("a violation has been recorded")]
 pub struct Violated;
-pub type Checked<T = ()> = Result<T, Violated>;
 
 /// The action that ends a fault.
 #[derive(Clone, Copy, Debug)]
@@ -77,8 +79,18 @@ impl World {
         }
     }
 
-    pub fn now_ms(&self) -> u64 {
-        self.sim.elapsed().as_millis() as u64
+    /// Returns a random one of `items`, which must not be empty.
+    pub fn choose<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.random.random_range(0..items.len())]
+    }
+
+    pub fn record_fault(&self, message: impl std::fmt::Display) {
+        self.cluster.record.fault(message);
+    }
+
+    /// Returns the number of stores that servers have deleted and replaced.
+    pub fn replaced(&self) -> u64 {
+        self.cluster.record.lock().replaced
     }
 
     /// Returns the machines of the cluster's permanent servers.
@@ -92,28 +104,18 @@ impl World {
         servers
     }
 
-    pub fn installed(&self, machine: u64) -> Checked<InstalledServer> {
-        let installed = self.cluster.machines.installed(machine);
-        installed.ok_or_else(|| self.violation(format_args!("machine {machine} has no disk")))
-    }
-
-    pub fn disk(&self, machine: u64) -> Checked<Arc<Disk>> {
-        Ok(self.installed(machine)?.disk)
-    }
-
-    pub fn violation(&self, message: impl std::fmt::Display) -> Violated {
-        let record = &self.cluster.record;
-        for (machine, replica) in self.cluster.machines.running() {
-            record.note(&name(machine), format_args!("{:?}", replica.status()));
-        }
-        record.violation(message);
-        Violated
+    /// Returns the machines of the cluster's permanent servers in random order.
+    pub fn shuffled_servers(&mut self) -> Vec<u64> {
+        let mut servers = self.servers();
+        servers.shuffle(&mut self.random);
+        servers
     }
 
     /// Adds a machine with an empty store, and starts its server.
     pub fn add_machine(&mut self, machine: u64) {
         let cluster = self.cluster.clone();
         cluster.install(machine, machine);
+        cluster.state(machine).keys = cluster.expected_keys.borrow().clone();
         if let Some(rate_ppm) = cluster.plan.clock_rates_ppm.get(machine as usize - 1) {
             self.sim.set_clock_rate(name(machine), *rate_ppm);
         }
@@ -135,7 +137,7 @@ impl World {
     }
 
     pub fn schedule(&mut self, after_ms: u64, remedy: Remedy) {
-        let due_ms = self.now_ms().saturating_add(after_ms);
+        let due_ms = elapsed_ms().saturating_add(after_ms);
         self.remedies.push((due_ms, remedy));
     }
 
@@ -179,29 +181,24 @@ impl World {
     }
 
     /// Advances the simulation by `POLL_MS`.
-    fn poll(&mut self) -> Checked {
+    fn poll(&mut self) -> Result<()> {
         for _ in 0..POLL_MS {
-            self.sim.step().map_err(|error| self.violation(error))?;
+            self.sim.step()?;
         }
         for machine in self.cluster.machines.exited() {
             self.stop(machine, false);
             let delay_ms = self.random.random_range(0..RESTART_MS);
             self.schedule(delay_ms, Remedy::Start(machine));
         }
-        let now_ms = self.now_ms();
-        let due = self
-            .remedies
-            .extract_if(.., |(due_ms, _)| *due_ms <= now_ms);
-        for (_, remedy) in due.collect::<Vec<_>>() {
+        let is_due = |(due_ms, _): &mut (u64, Remedy)| *due_ms <= elapsed_ms();
+        for (_, remedy) in Vec::from_iter(self.remedies.extract_if(.., is_due)) {
             self.apply(remedy);
         }
         if !self.damaged.is_empty() && !self.expects_quarantine {
             self.track_repairs();
         }
-        match self.cluster.record.lock().violations.is_empty() {
-            true => Ok(()),
-            false => Err(Violated),
-        }
+        ensure!(self.cluster.record.lock().violations.is_empty(), Violated);
+        Ok(())
     }
 
     /// Empties `damaged` once all stores are intact and the membership without the old server IDs is committed.
@@ -245,30 +242,41 @@ impl World {
             && self.servers().into_iter().all(is_intact_voter)
     }
 
-    pub fn run_for(&mut self, duration_ms: u64) -> Checked {
+    pub fn run_for(&mut self, duration_ms: u64) -> Result<()> {
         (0..duration_ms.div_ceil(POLL_MS)).try_for_each(|_| self.poll())
     }
 
-    /// Runs the simulation until `is_done` returns true. Records `failure` as a violation on timeout.
+    /// Runs the simulation until `is_done` returns true. Returns false on timeout.
+    pub fn run_until(
+        &mut self,
+        limit_ms: u64,
+        mut is_done: impl FnMut(&World) -> bool,
+    ) -> Result<bool> {
+        let end_ms = elapsed_ms() + limit_ms;
+        while !is_done(self) {
+            if elapsed_ms() >= end_ms {
+                return Ok(false);
+            }
+            self.poll()?;
+        }
+        Ok(true)
+    }
+
+    /// Runs the simulation until `is_done` returns true. Fails with `failure` on timeout.
     pub fn wait(
         &mut self,
         limit_ms: u64,
         failure: &str,
-        mut is_done: impl FnMut(&World) -> bool,
-    ) -> Checked {
-        let end_ms = self.now_ms() + limit_ms;
-        while !is_done(self) {
-            if self.now_ms() >= end_ms {
-                return Err(self.violation(format_args!("{failure} within {limit_ms} ms")));
-            }
-            self.poll()?;
-        }
+        is_done: impl FnMut(&World) -> bool,
+    ) -> Result<()> {
+        let is_in_time = self.run_until(limit_ms, is_done)?;
+        ensure!(is_in_time, "{failure} within {limit_ms} ms");
         Ok(())
     }
 
     /// Waits until all servers are intact voters that follow one leader, and have applied the entries that this leader
     /// had when they first did.
-    pub fn wait_until_healthy(&mut self) -> Checked {
+    pub fn wait_until_healthy(&mut self) -> Result<()> {
         let mut target = None;
         let failure = "the servers did not all become intact voters";
         self.wait(RECOVERY_MS, failure, |world| {
@@ -278,10 +286,9 @@ impl World {
                 return false;
             };
             let target = *target.get_or_insert(leader.last_log_index);
-            let running = world.cluster.machines.running();
-            running.len() as u64 == world.cluster.plan.servers
-                && running.iter().all(|(_, replica)| {
-                    let status = replica.status();
+            let statuses = world.cluster.machines.statuses();
+            statuses.len() as u64 == world.cluster.plan.servers
+                && statuses.iter().all(|status| {
                     (status.leader, status.term) == (leader.leader, leader.term)
                         && status.applied_index >= target
                 })
@@ -289,7 +296,7 @@ impl World {
     }
 
     /// Waits until the cluster has acknowledged several more writes and linearizable reads.
-    pub fn wait_for_progress(&mut self, situation: &str) -> Checked {
+    pub fn wait_for_progress(&mut self, situation: &str) -> Result<()> {
         let counts = |world: &World| {
             let recorded = world.cluster.record.lock();
             (recorded.writes, recorded.reads)

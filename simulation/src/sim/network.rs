@@ -274,15 +274,9 @@ impl Network {
             return;
         }
         let lost = loss > 0.0 && self.random().random_bool(loss);
+        let retransmitted_ns = now_ns + RETRANSMIT_TIMEOUT.as_nanos() as u64;
         // Packets that follow a lost segment wait for its retransmission.
-        match self.delay(
-            &event,
-            if lost {
-                now_ns + RETRANSMIT_TIMEOUT.as_nanos() as u64
-            } else {
-                0
-            },
-        ) {
+        match self.delay(&event, if lost { retransmitted_ns } else { 0 }) {
             until_ns if until_ns > now_ns => self.schedule(until_ns, event),
             _ => self.arrive(event),
         }
