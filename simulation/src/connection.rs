@@ -8,6 +8,8 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
 use trireme_rest::{NO_LIMIT, json_body, read_body};
 
 use crate::machine::{API_PORT, name};
@@ -53,9 +55,7 @@ impl Connection {
             self.open = None;
         }
         if self.open.is_none() {
-            let sender = tokio::time::timeout(DIAL_TIMEOUT, dial(server))
-                .await
-                .ok()??;
+            let sender = timeout(DIAL_TIMEOUT, dial(server)).await.ok()??;
             self.open = Some((server, sender));
         }
         let (_, sender) = self.open.as_mut()?;
@@ -74,13 +74,8 @@ impl Connection {
             self.close();
             return Err(Failure::NotSent);
         };
-        match tokio::time::timeout(limit, sender.send_request(request)).await {
-            Ok(Ok(response)) => Ok(response),
-            _ => {
-                self.close();
-                Err(Failure::Lost)
-            }
-        }
+        let response = timeout(limit, sender.send_request(request)).await;
+        self.close_if_lost(response)
     }
 
     /// Sends a request and returns the status code and the complete body.
@@ -92,14 +87,16 @@ impl Connection {
     ) -> Result<(u16, Bytes), Failure> {
         let response = self.open(server, request, limit).await?;
         let code = response.status().as_u16();
-        let reading = read_body(response.into_body(), NO_LIMIT);
-        match tokio::time::timeout(limit, reading).await {
-            Ok(Ok(body)) => Ok((code, body)),
-            _ => {
-                self.close();
-                Err(Failure::Lost)
-            }
-        }
+        let body = timeout(limit, read_body(response.into_body(), NO_LIMIT)).await;
+        Ok((code, self.close_if_lost(body)?))
+    }
+
+    fn close_if_lost<T, E>(&mut self, result: Result<Result<T, E>, Elapsed>) -> Result<T, Failure> {
+        let Ok(Ok(received)) = result else {
+            self.close();
+            return Err(Failure::Lost);
+        };
+        Ok(received)
     }
 }
 

@@ -624,10 +624,8 @@ impl Engine for SimulatedEngine {
     }
 
     fn state_bytes(&self) -> Option<u64> {
-        self.disk
-            .profile
-            .reports_size
-            .then(|| self.disk.state_bytes())
+        let reports_size = self.disk.profile.reports_size;
+        reports_size.then(|| self.disk.state_bytes())
     }
 }
 

@@ -95,7 +95,7 @@ impl WatchClient {
                     if token.is_none() || next.is_none() {
                         self.record.violation(format_args!(
                             "{name}: invalid 410 Gone response: the request had token {token:?} and the response has {next:?}"
-));
+                        ));
                         break false;
                     }
                     if random.random_bool(0.5) {

@@ -76,10 +76,10 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
-use plan::{Planted, Reduction};
+use plan::Reduction;
 use replicas::Suite;
 use runner::Kind;
-use seeds::{Seeds, parse_bug_or_all, parse_range};
+use seeds::{Seeds, one_bug, one_bug_or_all, parse_range};
 
 #[global_allocator]
 static ALLOCATOR: trireme_proxy::Allocator = trireme_proxy::Allocator;
@@ -121,12 +121,10 @@ enum Action {
     #[command(hide = true)]
     ScenarioChild,
     /// Simulate a cluster of servers with clients and faults, for one or more seeds.
+    #[command(mut_arg("planted", one_bug(Kind::Servers(Reduction::default()))))]
     World {
         #[command(flatten)]
         seeds: Seeds,
-        /// Plant a known bug.
-        #[arg(long)]
-        planted: Option<Planted>,
         /// Minimize a failing seed, and print the smallest configuration that still fails.
         #[arg(long, requires = "seed")]
         shrink: bool,
@@ -134,73 +132,36 @@ enum Action {
         reduction: Reduction,
     },
     /// Simulate Raft replicas with damaged stores, hostile networks and lasting faults, for one or more seeds.
-    Replicas {
-        #[command(flatten)]
-        seeds: Seeds,
-        /// Plant a known bug. With --within, `all` tests each bug in turn.
-        #[arg(long, value_parser = parse_bug_or_all(Kind::Replicas(Suite::Replicas)))]
-        planted: Option<String>,
-    },
+    #[command(mut_arg("planted", one_bug_or_all(Kind::Replicas(Suite::Replicas))))]
+    Replicas(Seeds),
     /// Simulate the transactions, watches, leases and locks of the etcd API under faults.
-    Etcd {
-        #[command(flatten)]
-        seeds: Seeds,
-        /// Plant a known bug.
-        #[arg(long, value_parser = Suite::Etcd.bugs())]
-        planted: Option<String>,
-    },
+    #[command(mut_arg("planted", one_bug(Kind::Replicas(Suite::Etcd))))]
+    Etcd(Seeds),
     /// Simulate Raft replicas on two sites with a distant witness, and the loss of each site and of the witness.
-    Witness {
-        #[command(flatten)]
-        seeds: Seeds,
-        /// Plant a known bug.
-        #[arg(long, value_parser = Suite::Witness.bugs())]
-        planted: Option<String>,
-    },
+    #[command(mut_arg("planted", one_bug(Kind::Replicas(Suite::Witness))))]
+    Witness(Seeds),
     /// Simulate Raft replicas whose machines are reverted, reinstalled, cloned, moved, renamed or mounted late.
-    Machines {
-        #[command(flatten)]
-        seeds: Seeds,
-        /// Plant a known bug.
-        #[arg(long, value_parser = Suite::Machines.bugs())]
-        planted: Option<String>,
-    },
+    #[command(mut_arg("planted", one_bug(Kind::Replicas(Suite::Machines))))]
+    Machines(Seeds),
     /// Try each claim of `trireme status`, from every server, under lasting faults.
-    Status {
-        #[command(flatten)]
-        seeds: Seeds,
-        /// Plant a known bug.
-        #[arg(long, value_parser = Suite::Status.bugs())]
-        planted: Option<String>,
-    },
+    #[command(mut_arg("planted", one_bug(Kind::Replicas(Suite::Status))))]
+    Status(Seeds),
     /// Compare the state machine with a model, and run the scheduler and controllers to convergence, for one or more
     /// seeds.
+    #[command(mut_arg("planted", one_bug_or_all(Kind::Logic { every_crash: false })))]
     Logic {
         #[command(flatten)]
         seeds: Seeds,
-        /// Plant a known bug. With --within, `all` tests each bug in turn.
-        #[arg(long, value_parser = parse_bug_or_all(Kind::Logic { every_crash: false }))]
-        planted: Option<String>,
         /// Inject a crash after every write of every workload, instead of after a sample chosen by the seed.
         #[arg(long)]
         every_crash: bool,
     },
     /// Simulate proxies with clients, upstreams and faults, for one or more seeds.
-    Proxy {
-        #[command(flatten)]
-        seeds: Seeds,
-        /// Plant a known bug. With --within, `all` tests each bug in turn.
-        #[arg(long, value_parser = parse_bug_or_all(Kind::Proxies))]
-        planted: Option<String>,
-    },
+    #[command(mut_arg("planted", one_bug_or_all(Kind::Proxies)))]
+    Proxy(Seeds),
     /// Simulate every ejection reason of outlier detection and every circuit breaker, for one or more seeds.
-    Resilience {
-        #[command(flatten)]
-        seeds: Seeds,
-        /// Plant a known bug. With --within, `all` tests each bug in turn.
-        #[arg(long, value_parser = parse_bug_or_all(Kind::Resilience))]
-        planted: Option<String>,
-    },
+    #[command(mut_arg("planted", one_bug_or_all(Kind::Resilience)))]
+    Resilience(Seeds),
     /// Run one simulation in this process. Used internally by the other commands.
     #[command(hide = true)]
     Child {
@@ -247,27 +208,19 @@ fn main() -> anyhow::Result<()> {
         Action::Child { seed, simulation } => runner::child(seed, &simulation),
         Action::World {
             seeds,
-            planted,
             shrink,
             reduction,
-        } => {
-            let planted = planted.as_ref().map(Planted::name);
-            match shrink {
-                true => shrink::shrink(seeds.range().start, planted, reduction),
-                false => seeds.run(Kind::Servers(reduction), planted),
-            }
-        }
-        Action::Etcd { seeds, planted } => seeds.run(Kind::Replicas(Suite::Etcd), planted),
-        Action::Replicas { seeds, planted } => seeds.run(Kind::Replicas(Suite::Replicas), planted),
-        Action::Status { seeds, planted } => seeds.run(Kind::Replicas(Suite::Status), planted),
-        Action::Witness { seeds, planted } => seeds.run(Kind::Replicas(Suite::Witness), planted),
-        Action::Machines { seeds, planted } => seeds.run(Kind::Replicas(Suite::Machines), planted),
-        Action::Logic {
-            seeds,
-            planted,
-            every_crash,
-        } => seeds.run(Kind::Logic { every_crash }, planted),
-        Action::Resilience { seeds, planted } => seeds.run(Kind::Resilience, planted),
-        Action::Proxy { seeds, planted } => seeds.run(Kind::Proxies, planted),
+        } => match shrink {
+            true => shrink::shrink(seeds.range().start, seeds.planted, reduction),
+            false => seeds.run(Kind::Servers(reduction)),
+        },
+        Action::Replicas(seeds) => seeds.run(Kind::Replicas(Suite::Replicas)),
+        Action::Etcd(seeds) => seeds.run(Kind::Replicas(Suite::Etcd)),
+        Action::Witness(seeds) => seeds.run(Kind::Replicas(Suite::Witness)),
+        Action::Machines(seeds) => seeds.run(Kind::Replicas(Suite::Machines)),
+        Action::Status(seeds) => seeds.run(Kind::Replicas(Suite::Status)),
+        Action::Logic { seeds, every_crash } => seeds.run(Kind::Logic { every_crash }),
+        Action::Proxy(seeds) => seeds.run(Kind::Proxies),
+        Action::Resilience(seeds) => seeds.run(Kind::Resilience),
     }
 }

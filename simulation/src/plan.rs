@@ -25,24 +25,13 @@ pub enum Planted {
     LevelUnasked,
 }
 
-impl Planted {
-    /// Returns the bug's name as written on the command line.
-    pub fn name(&self) -> String {
-        let value = self.to_possible_value();
-        value.map_or_else(String::new, |value| value.get_name().to_owned())
-    }
-}
-
 /// The sequence numbers of the faults to inject, written on the command line as `3,7` or `none`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultNumbers(pub BTreeSet<u64>);
 
 /// A command-line argument that is not a list of fault numbers.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "invalid fault numbers {text:?}: expected a list such as 3,7, or {}",
-    NO_FAULTS
-)]
+#[error("invalid fault numbers {text:?}: expected a list such as 3,7, or {NO_FAULTS}")]
 pub struct InvalidFaultNumbers {
     text: String,
 }
@@ -100,19 +89,16 @@ pub struct Reduction {
 impl Reduction {
     /// Returns the reductions as command-line arguments.
     pub fn arguments(&self) -> Vec<String> {
-        let mut arguments = Vec::new();
-        let mut push = |name: &str, value: Option<String>| {
-            arguments.extend(value.map(|value| format!("--{name}={value}")));
-        };
-        let number = |value: Option<u64>| value.map(|value| value.to_string());
-        let only = self.only_faults.as_ref().map(FaultNumbers::to_string);
-        push("only-faults", only);
-        push("fault-ms", number(self.fault_ms));
-        push("clients", number(self.clients));
-        push("watchers", number(self.watchers));
-        arguments.extend(self.steady.then(|| "--steady".to_owned()));
-        arguments.extend(self.one_release.then(|| "--one-release".to_owned()));
-        arguments
+        let only_faults = self.only_faults.as_ref();
+        let arguments = [
+            only_faults.map(|numbers| format!("--only-faults={numbers}")),
+            self.fault_ms.map(|limit| format!("--fault-ms={limit}")),
+            self.clients.map(|limit| format!("--clients={limit}")),
+            self.watchers.map(|limit| format!("--watchers={limit}")),
+            self.steady.then(|| "--steady".to_owned()),
+            self.one_release.then(|| "--one-release".to_owned()),
+        ];
+        arguments.into_iter().flatten().collect()
     }
 }
 

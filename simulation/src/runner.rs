@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, anyhow};
 use clap::ValueEnum;
+use clap::builder::PossibleValue;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -50,22 +51,23 @@ impl Kind {
         }
     }
 
-    /// Returns the names of the bugs that can be planted.
-    pub fn planted_names(&self) -> Vec<String> {
+    /// Returns the `--planted` values of the bugs that can be planted.
+    pub fn bugs(&self) -> Vec<PossibleValue> {
         match self {
-            Kind::Servers(_) => Planted::value_variants()
-                .iter()
-                .map(Planted::name)
-                .collect(),
-            Kind::Replicas(suite) => suite
-                .bugs()
-                .iter()
-                .map(|bug| bug.get_name().into())
-                .collect(),
-            Kind::Logic { .. } => logic::planted_names().map(String::from).collect(),
-            Kind::Proxies => proxies::planted_names().map(String::from).collect(),
-            Kind::Resilience => resilience::planted_names().map(String::from).collect(),
+            Kind::Servers(_) => {
+                let bugs = Planted::value_variants().iter();
+                bugs.filter_map(Planted::to_possible_value).collect()
+            }
+            Kind::Replicas(suite) => suite.bugs(),
+            Kind::Logic { .. } => logic::planted_names().map(Into::into).collect(),
+            Kind::Proxies => proxies::planted_names().map(Into::into).collect(),
+            Kind::Resilience => resilience::planted_names().map(Into::into).collect(),
         }
+    }
+
+    pub fn planted_names(&self) -> Vec<String> {
+        let bugs = self.bugs();
+        bugs.iter().map(|bug| bug.get_name().to_owned()).collect()
     }
 }
 

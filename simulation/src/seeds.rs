@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
-use clap::Args;
+use clap::{Arg, Args};
 
 use crate::runner::{Kind, Report, Simulation};
 use crate::trace_report;
@@ -37,6 +37,9 @@ pub struct Seeds {
     /// Write an HTML report of the seed to this file.
     #[arg(long, requires = "seed")]
     report: Option<PathBuf>,
+    /// Plant a known bug.
+    #[arg(long)]
+    pub planted: Option<String>,
 }
 
 /// An invalid value of a flag.
@@ -55,15 +58,22 @@ pub fn parse_range(text: &str) -> Result<Range<u64>, FlagError> {
     Ok(number(start)?..number(end)?)
 }
 
-/// Returns a parser that accepts `all` and the name of each planted bug of `kind`.
-pub fn parse_bug_or_all(kind: Kind) -> impl Fn(&str) -> Result<String, FlagError> + Clone {
-    move |text| {
+/// Restricts `--planted` to the bugs of `kind`.
+pub fn one_bug(kind: Kind) -> impl FnOnce(Arg) -> Arg {
+    move |flag| flag.value_parser(kind.bugs())
+}
+
+/// Restricts `--planted` to the bugs of `kind` and `all`.
+pub fn one_bug_or_all(kind: Kind) -> impl FnOnce(Arg) -> Arg {
+    let parse = move |text: &str| {
         let known = kind.planted_names();
         if text == ALL_BUGS || known.iter().any(|name| name == text) {
             return Ok(text.to_owned());
         }
         Err(FlagError::UnknownBug { known })
-    }
+    };
+    let help = "Plant a known bug. With --within, `all` tests each bug in turn";
+    move |flag| flag.value_parser(parse).help(help)
 }
 
 impl Seeds {
@@ -77,8 +87,8 @@ impl Seeds {
     }
 
     /// Runs the seeds. With `--within`, requires instead that each selected bug is found.
-    pub fn run(&self, kind: Kind, bug: Option<String>) -> anyhow::Result<()> {
-        if let (Some(within), Some(bug)) = (self.within, &bug) {
+    pub fn run(&self, kind: Kind) -> anyhow::Result<()> {
+        if let (Some(within), Some(bug)) = (self.within, &self.planted) {
             let names = match bug == ALL_BUGS {
                 true => kind.planted_names(),
                 false => vec![bug.clone()],
@@ -89,6 +99,7 @@ impl Seeds {
             return Ok(());
         }
 
+        let bug = self.planted.clone();
         let simulation = Simulation { kind, bug };
         if let (Some(seed), Some(file)) = (self.seed, &self.report) {
             let result = self.run_seed(&simulation, seed)?;

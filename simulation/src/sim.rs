@@ -82,7 +82,7 @@ pub struct NetworkConfig {
 pub struct Sim<'a> {
     hosts: BTreeMap<usize, Host<'a>>,
     now_ns: u64,
-    /// The clocks of the hosts that have a skewed or wrong one, by host name.
+    /// The deviation of each host's clocks, by host name.
     clocks: BTreeMap<String, Clock>,
 }
 
@@ -195,15 +195,11 @@ impl<'a> Sim<'a> {
             return Ok(());
         }
         let ended = process.runtime.block_on(process.main);
-        let failed = |error: &dyn std::fmt::Display| HostFailure {
+        let exit = ended.unwrap_or_else(|panic| Err(panic.into()));
+        exit.map_err(|error| HostFailure {
             host: host.name.clone(),
             message: error.to_string(),
-        };
-        match ended {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(failed(&error)),
-            Err(error) => Err(failed(&error)),
-        }
+        })
     }
 
     fn host_mut(&mut self, name: &str) -> Option<(usize, &mut Host<'a>)> {

@@ -11,23 +11,16 @@ pub fn convert(command: &str, seed: u64, result: runner::Report) -> Report {
         violations: result.violations,
         ..Timeline::default()
     };
-    for (time, text) in result
-        .trace
-        .lines()
-        .filter_map(|line| line.trim_start().split_once(' '))
-    {
+    let lines = result.trace.lines();
+    for (time, text) in lines.filter_map(|line| line.trim_start().split_once(' ')) {
         let lane = match text {
             _ if text.starts_with("fault ") || text.starts_with("violation ") => Lane::Faults,
             _ if text.contains(" is the leader ") => Lane::Leadership,
             _ if text.contains(" hosts, ejected ") => Lane::Pods,
             _ => continue,
         };
-        timeline.add_event(
-            lane,
-            Millis(time.parse().unwrap_or(0)),
-            Millis(0),
-            text.into(),
-        );
+        let at = Millis(time.parse().unwrap_or(0));
+        timeline.add_event(lane, at, Millis(0), text.into());
     }
 
     Report {

@@ -42,15 +42,6 @@ fn value(key: &str, kv: &KeyValue) -> anyhow::Result<u64> {
     value.with_context(|| format!("failed to parse the value of {key}"))
 }
 
-fn end_of(prefix: &str) -> Vec<u8> {
-    let mut end = prefix.as_bytes().to_vec();
-    // Incrementing the last byte gives the end of the key range. This cannot overflow, because all prefixes are ASCII.
-    if let Some(last) = end.last_mut() {
-        *last += 1;
-    }
-    end
-}
-
 /// Returns the writes after revision `after` to the keys that the simulated clients use. The second result is the
 /// store's latest revision.
 fn writes_after(disk: &Disk, mut after: u64) -> anyhow::Result<(Vec<Write>, u64)> {
@@ -105,8 +96,9 @@ pub fn latest_writes(disk: &Disk) -> anyhow::Result<BTreeMap<String, Write>> {
     let mut writes = BTreeMap::new();
     for prefix in PREFIXES {
         let request = RangeRequest {
-            start: prefix.as_bytes().to_vec().into(),
-            end: end_of(prefix).into(),
+            start: prefix.into(),
+            // All keys are ASCII.
+            end: [prefix.as_bytes(), &[u8::MAX]].concat().into(),
             ..RangeRequest::default()
         };
         let reply = disk.with_state(|view| trireme_state::range(view, &request))?;

@@ -18,6 +18,8 @@ use crate::determinism::elapsed_ms;
 use crate::machine::name;
 use crate::sim::TcpStream;
 
+/// The host on which all workers run.
+const HOST: &str = "etcd-clients";
 const WORKERS: usize = 3;
 const MAX_PAUSE: Duration = Duration::from_millis(200);
 /// The servers' clocks run up to 20% fast.
@@ -30,7 +32,6 @@ pub const MAX_RTT: Duration = Duration::from_millis(40);
 struct History {
     observations: Vec<Observation>,
     progress: [usize; Workload::ALL.len()],
-    running: usize,
     is_stopping: bool,
 }
 
@@ -40,7 +41,6 @@ async fn work(cluster: Rc<Cluster>, workload: Workload, history: Shared) {
     let clock = Arc::new(elapsed_ms);
     let mut worker = Worker::new(format!("{workload:?}"), rand::random(), clock);
     worker.trusted_percent = TRUSTED_PERCENT;
-    history.borrow_mut().running += 1;
     while !history.borrow().is_stopping {
         sleep(rand::random_range(Duration::ZERO..MAX_PAUSE)).await;
         let server = rand::random_range(1..=cluster.plan.servers);
@@ -55,7 +55,6 @@ async fn work(cluster: Rc<Cluster>, workload: Workload, history: Shared) {
         history.progress[workload as usize] += progress.count();
         history.observations.append(&mut worker.observations);
     }
-    history.borrow_mut().running -= 1;
 }
 
 impl World {
@@ -67,7 +66,7 @@ impl World {
             .into_iter()
             .map(|workload| work(self.cluster.clone(), workload, history.clone()))
             .collect();
-        self.sim.client("etcd-clients", async {
+        self.sim.client(HOST, async {
             futures_util::future::try_join_all(workers.into_iter().map(spawn_local)).await?;
             Ok(())
         });
@@ -85,8 +84,8 @@ impl World {
         self.wait_until_healthy()?;
         wait_for_all(self)?;
         history.borrow_mut().is_stopping = true;
-        self.wait(PROGRESS_MS, "the etcd clients did not stop", |_| {
-            history.borrow().running == 0
+        self.wait(PROGRESS_MS, "the etcd clients did not stop", |world| {
+            !world.sim.is_host_running(HOST)
         })?;
         etcd::check(history.take().observations)?;
         self.check_history()

@@ -156,10 +156,8 @@ impl World {
         let copy = candidates.choose(&mut self.random);
         let copy = copy.with_context(|| format!("{} has no copy", name(machine)))?;
         let InstalledServer { id, disk } = &copy.server;
-        self.record_fault(format_args!(
-            "{} is reverted to a copy with the ID {id}",
-            name(machine)
-        ));
+        let message = format_args!("{} is reverted to a copy with the ID {id}", name(machine));
+        self.record_fault(message);
         let disk = disk.copy(self.random.random());
         self.cluster.machines.install(machine, *id, disk);
         Ok(())

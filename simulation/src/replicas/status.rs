@@ -125,11 +125,8 @@ impl World {
         let peer = servers[1];
 
         let fault = self.choose(&FAULTS);
-        self.record_fault(format_args!(
-            "{fault:?} of {}, peer {}",
-            name(machine),
-            name(peer)
-        ));
+        let message = format_args!("{fault:?} of {}, peer {}", name(machine), name(peer));
+        self.record_fault(message);
         match fault {
             Fault::Server => {
                 let fault = self.choose(LastingFault::value_variants());

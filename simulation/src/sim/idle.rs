@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::ffi::{c_int, c_long};
-use std::pin::Pin;
+use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -24,21 +24,15 @@ thread_local! {
     };
 }
 
-/// A future that completes when the runtime has no other work.
-struct Idle;
-
-impl Future for Idle {
-    type Output = ();
-
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        STATE.with_borrow_mut(|state| {
-            if state.idle {
-                return Poll::Ready(());
-            }
-            state.waker = Some(context.waker().clone());
-            Poll::Pending
-        })
-    }
+/// Is ready once the runtime has no other work.
+fn poll_idle(context: &mut Context<'_>) -> Poll<()> {
+    STATE.with_borrow_mut(|state| {
+        if state.idle {
+            return Poll::Ready(());
+        }
+        state.waker = Some(context.waker().clone());
+        Poll::Pending
+    })
 }
 
 /// Runs a host's tasks until they are idle, and returns the time at which the next timer is due.
@@ -47,7 +41,7 @@ pub fn run(runtime: &Runtime, tasks: &LocalSet) -> u64 {
         state.running = true;
         state.idle = false;
     });
-    runtime.block_on(tasks.run_until(Idle));
+    runtime.block_on(tasks.run_until(poll_fn(poll_idle)));
     STATE.with_borrow_mut(|state| {
         state.running = false;
         state.due_ns

@@ -62,9 +62,10 @@ pub enum Packet {
     },
 }
 
+#[derive(Default)]
 pub struct Machine {
     name: String,
-    powered: bool,
+    pub powered: bool,
     /// A fixed delay that is added to the latency of every packet from or to this host.
     pub distance_ns: u64,
     /// True if a firewall holds back the packets of all connections that other hosts open to this one.
@@ -142,19 +143,14 @@ impl Network {
 
     /// Returns the index of the host with this name, and allocates an address on first use.
     pub fn machine(&mut self, name: &str) -> usize {
-        let known = self
-            .machines
-            .iter()
-            .position(|machine| machine.name == name);
+        let mut machines = self.machines.iter();
+        let known = machines.position(|machine| machine.name == name);
         known.unwrap_or_else(|| {
             self.machines.push(Machine {
                 name: name.to_owned(),
                 powered: true,
-                distance_ns: 0,
-                blocks_inbound: false,
                 due_ns: u64::MAX,
-                tie_breaker: 0,
-                ports: BTreeMap::new(),
+                ..Machine::default()
             });
             self.machines.len() - 1
         })
@@ -201,10 +197,6 @@ impl Network {
             self.woken.push(waker);
             self.schedule_now(machine);
         }
-    }
-
-    pub fn is_powered(&self, machine: usize) -> bool {
-        self.machines[machine].powered
     }
 
     pub fn power(&mut self, machine: usize, on: bool) {

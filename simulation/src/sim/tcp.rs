@@ -45,10 +45,14 @@ struct Pipe {
     /// Whether the FIN has been sent, and whether it has arrived.
     fin_sent: bool,
     fin_received: bool,
-    /// Whether the reading end and the writing end have been closed.
-    reader_closed: bool,
-    writer_closed: bool,
     reset: bool,
+}
+
+impl Pipe {
+    /// Returns true if no more data can be sent.
+    fn is_finished(&self) -> bool {
+        self.fin_sent || self.reset
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -66,6 +70,8 @@ pub struct Connection {
     connect_waker: Option<Waker>,
     /// The two directions of the connection: first client to server, then server to client.
     pipes: [Pipe; 2],
+    /// Whether the client and the server have closed their ends.
+    is_closed: [bool; 2],
 }
 
 /// A listening port and its accept queue.
@@ -107,6 +113,7 @@ impl Network {
             state: ConnectionState::Connecting,
             connect_waker: None,
             pipes: Default::default(),
+            is_closed: [false; 2],
         };
         self.connections.insert(self.connections_opened, connection);
         self.send_control(self.connections_opened, 0, Packet::Syn);
@@ -175,8 +182,8 @@ impl Network {
             Packet::Segment => {
                 let pipe = &mut connection.pipes[side];
                 let segment = pipe.in_flight.pop_front().unwrap_or_default();
-                if pipe.reader_closed {
-                    if !pipe.writer_closed {
+                if connection.is_closed[1 - side] {
+                    if !connection.is_closed[side] {
                         self.send_control(id, 1 - side, Packet::Reset);
                     }
                     return;
@@ -231,16 +238,12 @@ impl Network {
             return;
         };
         let machine = connection.machines[side];
-        let incoming = &mut connection.pipes[1 - side];
-        incoming.reader_closed = true;
-        incoming.arrived.clear();
-        let outgoing = &mut connection.pipes[side];
-        outgoing.writer_closed = true;
-        let finished = outgoing.fin_sent || outgoing.reset;
-        let mut pipes = connection.pipes.iter();
-        if pipes.all(|pipe| pipe.reader_closed && pipe.writer_closed) {
+        connection.is_closed[side] = true;
+        connection.pipes[1 - side].arrived.clear();
+        let finished = connection.pipes[side].is_finished();
+        if connection.is_closed[1 - side] {
             self.connections.remove(&id);
-        } else if !finished && self.is_powered(machine) {
+        } else if !finished && self.machines[machine].powered {
             self.send_data(id, side, &[], true);
         }
     }
@@ -362,7 +365,7 @@ impl AsyncWrite for TcpStream {
     ) -> Poll<io::Result<usize>> {
         let length = self.with(|connection| {
             let pipe = &mut connection.pipes[self.side];
-            if pipe.reset || pipe.fin_sent {
+            if pipe.is_finished() {
                 return Poll::Ready(Err(io::Error::from(io::ErrorKind::BrokenPipe)));
             }
             let window = WINDOW_BYTES.saturating_sub(pipe.bytes);
@@ -386,10 +389,7 @@ impl AsyncWrite for TcpStream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let finished = self.with(|connection| {
-            let pipe = &connection.pipes[self.side];
-            pipe.fin_sent || pipe.reset
-        })?;
+        let finished = self.with(|connection| connection.pipes[self.side].is_finished())?;
         if !finished {
             with(|network| network.send_data(self.connection, self.side, &[], true));
         }
@@ -427,10 +427,8 @@ impl TcpListener {
                 return Poll::Pending;
             };
             let connection = network.connections.get(&connection_id);
-            Poll::Ready((
-                connection_id,
-                connection.map_or(self.machine, |connection| connection.machines[0]),
-            ))
+            let caller = connection.map_or(self.machine, |connection| connection.machines[0]);
+            Poll::Ready((connection_id, caller))
         })
     }
 
