@@ -33,6 +33,7 @@ mod upstream;
 mod wire;
 mod writer;
 
+use std::rc::Rc;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -60,7 +61,7 @@ use client::{Client, Phase};
 use expected_config::ExpectedConfig;
 use fault::Faults;
 use objects::Objects;
-use observer::{Observer, Protocol, Resources};
+use observer::{Observer, Protocol};
 use plan::{Plan, ROUTE_TIMEOUT_MS, SERVERS};
 use proxy::{Proxy, Running};
 use record::{Record, now_ms};
@@ -217,7 +218,7 @@ impl World<'_> {
         // The delta and state-of-the-world xDS observers identify themselves as the first proxy, so they must have that
         // proxy's expected configuration.
         let check = |observer: &Observer| {
-            let resources = observer.resources.lock();
+            let resources = observer.resources.borrow();
             configuration::check_convergence(
                 &observer.name(),
                 resources.resources(),
@@ -370,7 +371,7 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
         .map(|protocol| Observer {
             protocol,
             node: nodes[0].clone(),
-            resources: Resources::default(),
+            resources: Rc::default(),
             record: record.clone(),
         })
         .into();

@@ -1,9 +1,10 @@
 //! xDS observers: one delta client and one state-of-the-world client that only store the resources they receive. Both
 //! must end up with the expected configuration, regardless of the faults along the way.
 
+use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::rc::Rc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
@@ -12,13 +13,19 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 use trireme_check::configuration::Client;
 use trireme_proxy::xds::ResourceStore;
+use trireme_proxy_xds::pb::envoy::config::cluster::v3::Cluster;
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
+use trireme_proxy_xds::pb::envoy::config::endpoint::v3::ClusterLoadAssignment;
+use trireme_proxy_xds::pb::envoy::config::listener::v3::Listener;
+use trireme_proxy_xds::pb::envoy::config::route::v3::RouteConfiguration;
+use trireme_proxy_xds::pb::envoy::extensions::transport_sockets::tls::v3::Secret;
 use trireme_proxy_xds::pb::envoy::service::discovery::v3::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
 use trireme_proxy_xds::pb::envoy::service::discovery::v3::{
     DeltaDiscoveryRequest, DiscoveryRequest,
 };
 use trireme_proxy_xds::pb::google::protobuf::Any;
-use trireme_proxy_xds::{Kind, parse};
+use trireme_proxy_xds::{Kind, parse, unpack};
+use trireme_server_xds::session::version;
 use twox_hash::XxHash64;
 
 use super::plan::SERVERS;
@@ -39,24 +46,12 @@ pub enum Protocol {
     StateOfTheWorld,
 }
 
-/// The xDS resources that a test client (observer) has received. They are shared with the simulation driver, which
-/// compares them with the expected configuration.
-#[derive(Clone, Default)]
-pub struct Resources(Arc<Mutex<Client>>);
-
-impl Resources {
-    pub fn lock(&self) -> MutexGuard<'_, Client> {
-        self.0
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-}
-
 #[derive(Clone)]
 pub struct Observer {
     pub protocol: Protocol,
     pub node: Node,
-    pub resources: Resources,
+    /// The received resources, which the simulation driver compares with the expected configuration.
+    pub resources: Rc<RefCell<Client>>,
     pub record: Record,
 }
 
@@ -66,13 +61,12 @@ impl Observer {
     }
 }
 
-/// The protocol state of an xDS test client (observer): its subscriptions, its latest nonces and the resources it has
-/// parsed.
-#[derive(Default)]
-struct Subscriptions {
+/// The protocol state of an observer.
+struct Session {
+    observer: Observer,
+    /// The parsed resources, whose references determine the subscriptions.
     store: ResourceStore,
     subscribed: BTreeMap<Kind, BTreeSet<String>>,
-    nonces: BTreeMap<Kind, String>,
 }
 
 /// The resource types to which an observer subscribes by name. The names come from references in other resources.
@@ -95,16 +89,27 @@ enum Disconnect {
     UnnamedResource,
 }
 
+impl<T> From<mpsc::error::SendError<T>> for Disconnect {
+    fn from(_: mpsc::error::SendError<T>) -> Disconnect {
+        Disconnect::RequestsClosed
+    }
+}
+
 pub async fn run(observer: Observer) -> Exit {
+    let mut session = Session {
+        observer: observer.clone(),
+        store: ResourceStore::default(),
+        subscribed: BTreeMap::new(),
+    };
     let mut server = 0;
-    let mut subscriptions = Subscriptions::default();
     loop {
         server = server % SERVERS + 1;
-        let Err(reason) = stream_resources(&observer, server, &mut subscriptions).await;
-        observer.record.note(
-            observer.name(),
-            format_args!("disconnects from {}: {reason}", name(server)),
-        );
+        let Err(reason) = match observer.protocol {
+            Protocol::Delta => session.stream_delta(server).await,
+            Protocol::StateOfTheWorld => session.stream_state_of_the_world(server).await,
+        };
+        let message = format!("disconnects from {}: {reason}", name(server));
+        observer.record.note(observer.name(), message);
         tokio::time::sleep(RECONNECT_BACKOFF).await;
     }
 }
@@ -124,177 +129,120 @@ async fn dial(server: u64) -> Result<Channel, Disconnect> {
     Ok(connected?)
 }
 
-async fn stream_resources(
-    observer: &Observer,
-    server: u64,
-    subscriptions: &mut Subscriptions,
-) -> Result<Infallible, Disconnect> {
-    let mut client = AggregatedDiscoveryServiceClient::new(dial(server).await?);
-    subscriptions.nonces.clear();
-    match observer.protocol {
-        Protocol::Delta => {
-            let (send, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
-            // Resubscribe on the new stream, and report the current versions as `initial_resource_versions`.
-            subscriptions.subscribed.clear();
-            for kind in [Kind::Cluster, Kind::Listener] {
-                let first =
-                    subscriptions.delta(observer, kind, &BTreeSet::new(), &BTreeSet::new(), true);
-                send.send(first)
-                    .await
-                    .map_err(|_| Disconnect::RequestsClosed)?;
-            }
-            let requests = ReceiverStream::new(requests);
-            let mut responses = client
-                .delta_aggregated_resources(requests)
-                .await?
-                .into_inner();
-            loop {
-                for request in subscriptions.update_delta_subscriptions(observer) {
-                    send.send(request)
-                        .await
-                        .map_err(|_| Disconnect::RequestsClosed)?;
-                }
-                let response = responses.message().await;
-                let Some(response) = response? else {
-                    return Err(Disconnect::StreamEnded);
-                };
-                let Some(kind) = Kind::from_type_url(&response.type_url) else {
-                    continue;
-                };
-                let mut changed = Vec::new();
-                for resource in &response.resources {
-                    if let Some(any) = &resource.resource {
-                        changed.extend(subscriptions.read(kind, &resource.name, any));
-                    }
-                }
-                for name in &response.removed_resources {
-                    subscriptions.store.remove(kind, name);
-                }
-                let removed = response.removed_resources.iter().map(String::as_str);
-                let kind_name = kind.to_string();
-                observer
-                    .resources
-                    .lock()
-                    .apply_delta(&kind_name, changed, removed);
-                subscriptions.nonces.insert(kind, response.nonce.clone());
-                for request in subscriptions.update_delta_subscriptions(observer) {
-                    send.send(request)
-                        .await
-                        .map_err(|_| Disconnect::RequestsClosed)?;
-                }
-                let no_names = BTreeSet::new();
-                let ack = DeltaDiscoveryRequest {
-                    response_nonce: response.nonce,
-                    ..subscriptions.delta(observer, kind, &no_names, &no_names, false)
-                };
-                send.send(ack)
-                    .await
-                    .map_err(|_| Disconnect::RequestsClosed)?;
-            }
-        }
-        Protocol::StateOfTheWorld => {
-            let (send, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
-            // State-of-the-world xDS cannot report existing versions, so start from scratch.
-            *subscriptions = Subscriptions::default();
-            observer.resources.lock().reset();
-            for kind in [Kind::Cluster, Kind::Listener] {
-                let first = subscriptions.state_of_the_world(observer, kind);
-                send.send(first)
-                    .await
-                    .map_err(|_| Disconnect::RequestsClosed)?;
-            }
-            let requests = ReceiverStream::new(requests);
-            let mut responses = client
-                .stream_aggregated_resources(requests)
-                .await?
-                .into_inner();
-            loop {
-                let response = responses.message().await;
-                let Some(response) = response? else {
-                    return Err(Disconnect::StreamEnded);
-                };
-                let Some(kind) = Kind::from_type_url(&response.type_url) else {
-                    continue;
-                };
-                let mut resources = Vec::new();
-                for any in &response.resources {
-                    let name = name_in(kind, any).ok_or(Disconnect::UnnamedResource)?;
-                    resources.extend(subscriptions.read(kind, &name, any));
-                }
-                let complete = kind.is_complete();
-                if complete {
-                    let names: BTreeSet<&str> =
-                        resources.iter().map(|(name, _)| name.as_str()).collect();
-                    let stored = observer.resources.lock();
-                    let before = stored.resources().get(&kind.to_string());
-                    for previous in before.into_iter().flatten() {
-                        if !names.contains(previous.0.as_str()) {
-                            subscriptions.store.remove(kind, previous.0);
-                        }
-                    }
-                }
-                let kind_name = kind.to_string();
-                observer
-                    .resources
-                    .lock()
-                    .apply_state_of_the_world(&kind_name, complete, resources);
-                subscriptions.nonces.insert(kind, response.nonce);
-                for other in subscriptions.update_subscriptions(observer) {
-                    let request = subscriptions.state_of_the_world(observer, other);
-                    send.send(request)
-                        .await
-                        .map_err(|_| Disconnect::RequestsClosed)?;
-                }
-                let ack = subscriptions.state_of_the_world(observer, kind);
-                send.send(ack)
-                    .await
-                    .map_err(|_| Disconnect::RequestsClosed)?;
-            }
-        }
-    }
-}
-
 /// Returns the name that is encoded in a resource. A state-of-the-world response does not list resource names
 /// separately.
 fn name_in(kind: Kind, any: &Any) -> Option<String> {
-    use trireme_proxy_xds::pb::envoy::config;
-    use trireme_proxy_xds::pb::envoy::extensions::transport_sockets::tls::v3::Secret;
     let name = match kind {
-        Kind::Cluster => {
-            trireme_proxy_xds::unpack::<config::cluster::v3::Cluster>(any)
-                .ok()?
-                .name
-        }
-        Kind::Endpoint => {
-            trireme_proxy_xds::unpack::<config::endpoint::v3::ClusterLoadAssignment>(any)
-                .ok()?
-                .cluster_name
-        }
-        Kind::Listener => {
-            trireme_proxy_xds::unpack::<config::listener::v3::Listener>(any)
-                .ok()?
-                .name
-        }
-        Kind::Route => {
-            trireme_proxy_xds::unpack::<config::route::v3::RouteConfiguration>(any)
-                .ok()?
-                .name
-        }
-        Kind::Secret => trireme_proxy_xds::unpack::<Secret>(any).ok()?.name,
+        Kind::Cluster => unpack::<Cluster>(any).ok()?.name,
+        Kind::Endpoint => unpack::<ClusterLoadAssignment>(any).ok()?.cluster_name,
+        Kind::Listener => unpack::<Listener>(any).ok()?.name,
+        Kind::Route => unpack::<RouteConfiguration>(any).ok()?.name,
+        Kind::Secret => unpack::<Secret>(any).ok()?.name,
     };
     Some(name)
 }
 
-impl Subscriptions {
+impl Session {
+    async fn stream_delta(&mut self, server: u64) -> Result<Infallible, Disconnect> {
+        let mut client = AggregatedDiscoveryServiceClient::new(dial(server).await?);
+        let (sender, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
+        // Resubscribe on the new stream, and report the current versions as `initial_resource_versions`.
+        self.subscribed.clear();
+        for kind in [Kind::Cluster, Kind::Listener] {
+            sender.send(self.delta_request(kind, true)).await?;
+        }
+        let requests = ReceiverStream::new(requests);
+        let mut responses = client.delta_aggregated_resources(requests).await?;
+        for request in self.update_delta_subscriptions() {
+            sender.send(request).await?;
+        }
+
+        while let Some(response) = responses.get_mut().message().await? {
+            let Some(kind) = Kind::from_type_url(&response.type_url) else {
+                continue;
+            };
+            let mut changed = Vec::new();
+            for resource in &response.resources {
+                if let Some(any) = &resource.resource {
+                    changed.extend(self.read(kind, &resource.name, any));
+                }
+            }
+            for name in &response.removed_resources {
+                self.store.remove(kind, name);
+            }
+            let removed = response.removed_resources.iter().map(String::as_str);
+            self.resources()
+                .apply_delta(&kind.to_string(), changed, removed);
+
+            for request in self.update_delta_subscriptions() {
+                sender.send(request).await?;
+            }
+            let mut ack = self.delta_request(kind, false);
+            ack.response_nonce = response.nonce;
+            sender.send(ack).await?;
+        }
+        Err(Disconnect::StreamEnded)
+    }
+
+    async fn stream_state_of_the_world(&mut self, server: u64) -> Result<Infallible, Disconnect> {
+        let mut client = AggregatedDiscoveryServiceClient::new(dial(server).await?);
+        let (sender, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
+        // State-of-the-world xDS cannot report existing versions, so start from scratch.
+        self.store = ResourceStore::default();
+        self.subscribed.clear();
+        self.resources().reset();
+        let mut nonces = BTreeMap::new();
+        for kind in [Kind::Cluster, Kind::Listener] {
+            sender.send(self.request(kind, &nonces)).await?;
+        }
+        let requests = ReceiverStream::new(requests);
+        let mut responses = client.stream_aggregated_resources(requests).await?;
+
+        while let Some(response) = responses.get_mut().message().await? {
+            let Some(kind) = Kind::from_type_url(&response.type_url) else {
+                continue;
+            };
+            let mut received = BTreeMap::new();
+            for any in &response.resources {
+                let name = name_in(kind, any).ok_or(Disconnect::UnnamedResource)?;
+                received.extend(self.read(kind, &name, any));
+            }
+            let complete = kind.is_complete();
+            for name in self.digests(kind).keys() {
+                if complete && !received.contains_key(name) {
+                    self.store.remove(kind, name);
+                }
+            }
+            self.resources()
+                .apply_state_of_the_world(&kind.to_string(), complete, received);
+
+            nonces.insert(kind, response.nonce);
+            for (changed, _) in self.update_subscriptions() {
+                sender.send(self.request(changed, &nonces)).await?;
+            }
+            sender.send(self.request(kind, &nonces)).await?;
+        }
+        Err(Disconnect::StreamEnded)
+    }
+
+    fn resources(&self) -> RefMut<'_, Client> {
+        self.observer.resources.borrow_mut()
+    }
+
+    /// Returns the digest of each received resource of one type, by name.
+    fn digests(&self, kind: Kind) -> BTreeMap<String, u64> {
+        let digests = self.resources().resources().get(&kind.to_string()).cloned();
+        digests.unwrap_or_default()
+    }
+
+    fn subscribed(&self, kind: Kind) -> BTreeSet<String> {
+        self.subscribed.get(&kind).cloned().unwrap_or_default()
+    }
+
     /// Returns the name and digest of an xDS resource, or `None` if the client is no longer subscribed to it. If the
     /// resource can be parsed, also records which other resources it references.
     fn read(&mut self, kind: Kind, name: &str, any: &Any) -> Option<(String, u64)> {
-        if !kind.is_complete()
-            && !self
-                .subscribed
-                .get(&kind)
-                .is_some_and(|subscribed| subscribed.contains(name))
-        {
+        if !kind.is_complete() && !self.subscribed(kind).contains(name) {
             // The resource was in flight when the observer unsubscribed from it.
             return None;
         }
@@ -304,80 +252,55 @@ impl Subscriptions {
         Some((name.to_owned(), XxHash64::oneshot(0, &any.value)))
     }
 
-    /// Updates the xDS subscriptions to the names that the received resources currently reference. Returns the resource
-    /// types whose subscriptions changed.
-    fn update_subscriptions(&mut self, observer: &Observer) -> Vec<Kind> {
+    /// Updates the xDS subscriptions to the names that the received resources currently reference. Returns each
+    /// resource type whose subscription changed, with its previous names.
+    fn update_subscriptions(&mut self) -> Vec<(Kind, BTreeSet<String>)> {
         self.store.prune();
         let mut changed = Vec::new();
         for kind in BY_NAME {
-            let referenced: BTreeSet<String> = self
-                .store
-                .subscriptions(kind)
-                .iter()
-                .map(ToString::to_string)
-                .collect();
-            observer
-                .resources
-                .lock()
-                .retain(&kind.to_string(), &referenced);
+            let names = self.store.subscriptions(kind);
+            let referenced: BTreeSet<String> = names.iter().map(ToString::to_string).collect();
+            self.resources().retain(&kind.to_string(), &referenced);
             let subscribed = self.subscribed.entry(kind).or_default();
             if *subscribed != referenced {
-                *subscribed = referenced;
-                changed.push(kind);
+                changed.push((kind, std::mem::replace(subscribed, referenced)));
             }
         }
         changed
     }
 
-    fn update_delta_subscriptions(&mut self, observer: &Observer) -> Vec<DeltaDiscoveryRequest> {
-        let before = self.subscribed.clone();
-        let changed = self.update_subscriptions(observer);
-        let no_names = BTreeSet::new();
-        let requests = changed.into_iter().map(|kind| {
-            let old = before.get(&kind).unwrap_or(&no_names);
-            let new = self.subscribed.get(&kind).unwrap_or(&no_names);
-            let added = new.difference(old).cloned().collect();
-            let removed = old.difference(new).cloned().collect();
-            self.delta(observer, kind, &added, &removed, old.is_empty())
-        });
-        requests.collect()
+    /// Updates the subscriptions, and returns the delta requests that announce the changes.
+    fn update_delta_subscriptions(&mut self) -> Vec<DeltaDiscoveryRequest> {
+        let mut requests = Vec::new();
+        for (kind, old) in self.update_subscriptions() {
+            let new = self.subscribed(kind);
+            let mut request = self.delta_request(kind, old.is_empty());
+            request.resource_names_subscribe = new.difference(&old).cloned().collect();
+            request.resource_names_unsubscribe = old.difference(&new).cloned().collect();
+            requests.push(request);
+        }
+        requests
     }
 
-    fn delta(
-        &self,
-        observer: &Observer,
-        kind: Kind,
-        added: &BTreeSet<String>,
-        removed: &BTreeSet<String>,
-        first: bool,
-    ) -> DeltaDiscoveryRequest {
-        let stored = observer.resources.lock();
-        let stored = stored.resources().get(&kind.to_string());
-        let versions = stored.filter(|_| first).into_iter().flatten();
-        let is_reported = |name: &String| kind.is_complete() || added.contains(name);
+    /// Returns a delta request. The first request of a type reports the versions that the observer already has.
+    fn delta_request(&self, kind: Kind, is_first: bool) -> DeltaDiscoveryRequest {
+        let digests = self.digests(kind).into_iter().filter(|_| is_first);
+        let versions = digests.map(|(name, digest)| (name, version(digest)));
         DeltaDiscoveryRequest {
-            node: Some(observer.node.clone()),
+            node: Some(self.observer.node.clone()),
             type_url: kind.type_url().to_owned(),
-            resource_names_subscribe: added.iter().cloned().collect(),
-            resource_names_unsubscribe: removed.iter().cloned().collect(),
-            initial_resource_versions: versions
-                .filter(|(name, _)| is_reported(name))
-                .map(|(name, digest)| {
-                    let version = trireme_server_xds::session::version(*digest);
-                    (name.clone(), version)
-                })
-                .collect(),
+            initial_resource_versions: versions.collect(),
             ..DeltaDiscoveryRequest::default()
         }
     }
 
-    fn state_of_the_world(&self, observer: &Observer, kind: Kind) -> DiscoveryRequest {
-        let names = self.subscribed.get(&kind).into_iter().flatten();
+    /// Returns a state-of-the-world request. `nonces` contains the latest nonce of each resource type.
+    fn request(&self, kind: Kind, nonces: &BTreeMap<Kind, String>) -> DiscoveryRequest {
         DiscoveryRequest {
-            node: Some(observer.node.clone()),
+            node: Some(self.observer.node.clone()),
             type_url: kind.type_url().to_owned(),
-            resource_names: names.cloned().collect(),
-            response_nonce: self.nonces.get(&kind).cloned().unwrap_or_default(),
+            resource_names: self.subscribed(kind).into_iter().collect(),
+            response_nonce: nonces.get(&kind).cloned().unwrap_or_default(),
             ..DiscoveryRequest::default()
         }
     }
