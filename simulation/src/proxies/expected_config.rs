@@ -2,12 +2,13 @@
 //! clients are checked against it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use anyhow::Context;
 use bytes::Bytes;
 use trireme_check::configuration::ResourceVersions;
 use trireme_check::durability::{self, Violation};
-use trireme_mesh::{Change, Mesh, Resource, Subscription};
+use trireme_mesh::{Change, Mesh, Subscription};
 use trireme_model::{kinds, meta};
 use trireme_proxy::xds::ResourceStore;
 use trireme_proxy_core::config::Snapshot;
@@ -45,15 +46,8 @@ pub fn find_lost_write(
     written: &BTreeMap<String, u64>,
 ) -> anyhow::Result<Option<Violation>> {
     let stored = read_prefix(replica, "/registry/")?;
-    let revisions = stored
-        .iter()
-        .map(|kv| {
-            (
-                String::from_utf8_lossy(&kv.key).into_owned(),
-                kv.mod_revision,
-            )
-        })
-        .collect();
+    let revision = |kv: &KeyValue| (String::from_utf8_lossy(&kv.key).into(), kv.mod_revision);
+    let revisions = stored.iter().map(revision).collect();
     Ok(durability::check_newest(written, &revisions).err())
 }
 
@@ -73,7 +67,7 @@ pub fn mesh(replica: &Replica) -> anyhow::Result<Mesh> {
 
 /// The expected configuration of one workload.
 pub struct ExpectedConfig {
-    pub snapshot: Snapshot,
+    snapshot: Snapshot,
     pub versions: ResourceVersions,
 }
 
@@ -90,12 +84,12 @@ impl ExpectedConfig {
                     Subscription::Names(subscribed.iter().map(ToString::to_string).collect())
                 }
             };
-            let generated = mesh.generate(&workload, kind, &names);
-            for resource in &generated {
+            let digests = versions.entry(kind.to_string()).or_default();
+            for resource in mesh.generate(&workload, kind, &names) {
                 let parsed = parse::resource(&resource.body);
                 known.put(parsed.with_context(|| format!("{kind} {}", resource.name))?);
+                digests.insert(resource.name, resource.version);
             }
-            versions.insert(kind.to_string(), digests(&generated));
         }
         let update = known.update(&Snapshot::default());
         Ok(ExpectedConfig {
@@ -113,16 +107,9 @@ impl ExpectedConfig {
     }
 }
 
-fn digests(generated: &[Resource]) -> BTreeMap<String, u64> {
-    generated
-        .iter()
-        .map(|resource| (resource.name.clone(), resource.version))
-        .collect()
-}
-
 fn first_difference<T: PartialEq>(
-    one: &BTreeMap<std::sync::Arc<str>, T>,
-    other: &BTreeMap<std::sync::Arc<str>, T>,
+    one: &BTreeMap<Arc<str>, T>,
+    other: &BTreeMap<Arc<str>, T>,
     resource_kind: &str,
 ) -> Option<String> {
     let mut names = one.keys().chain(other.keys());

@@ -4,7 +4,6 @@
 //! each time. Then hosts fail at random rates and in random ways, which produces results on both sides of each
 //! threshold. Finally, all hosts are healthy until every ejection has expired.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -231,21 +230,17 @@ impl Driver<'_> {
     fn record(&mut self, event: Event, from_ms: u64) {
         let hosts = self.fixture.cluster.members.iter();
         let ejected = hosts.filter(|host| host.is_ejected());
-        let counters = self.detector.counters.iter();
-        let ejections = counters.filter(|(_, count)| *count > 0);
-        let ejections = ejections.filter_map(|(name, count)| {
+        let ejections = self.detector.counters.iter().filter_map(|(name, count)| {
             let name = name.strip_prefix("ejections_enforced_")?;
-            Some((
-                *Reason::ALL.iter().find(|reason| reason.name() == name)?,
-                count,
-            ))
+            let reason = Reason::ALL.iter().find(|reason| reason.name() == name)?;
+            (count > 0).then_some((*reason, count))
         });
         let step = Step {
             event,
             from_ms,
             to_ms: self.fixture.now_ms(),
             ejected: ejected.map(|host| host_of(host.address)).collect(),
-            ejections: ejections.collect::<BTreeMap<_, _>>(),
+            ejections: ejections.collect(),
         };
         let Scenario { name, record, .. } = &self.scenario;
         record.note(name, format_args!("{event:?}, ejected {:?}", step.ejected));
