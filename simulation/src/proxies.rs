@@ -2,7 +2,7 @@
 //! configuration, which changes, arrives in bursts, is sometimes invalid and sometimes unavailable.
 //!
 //! The code under test is the `trireme-proxy` workers (listeners, pools, HTTP/1.1 and HTTP/2, request handling, outlier
-//! detection sweeps) and its xDS client, on the [`sim`]'s TCP. It also includes complete [`server`]s: replicas on disks
+//! detection sweeps) and its xDS client, on the [`Sim`]'s TCP. It also includes complete [`server`]s: replicas on disks
 //! that lose unsynced writes in a crash, the API, compaction, the mesh and the xDS service. A [`writer`] creates
 //! Kubernetes and Istio [`objects`] through the API, so it is known exactly what was sent and acknowledged, and when.
 //! The proxies' configuration and behaviour are checked against that record. The API server must reject the
@@ -34,9 +34,7 @@ mod wire;
 mod writer;
 
 use std::rc::Rc;
-use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::Arc;
 
 use anyhow::Context;
 use rand::seq::SliceRandom;
@@ -50,26 +48,21 @@ use trireme_proxy_core::planted;
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 
 use crate::determinism;
-use crate::disk::Disk;
-use crate::machine::{API_PORT, Machines, name};
 use crate::outcome::Outcome;
-use crate::server::Server;
-use crate::sim;
 use crate::sim::{Exit, Sim};
 use crate::verdict;
 use client::{Client, Phase};
 use expected_config::ExpectedConfig;
-use fault::Faults;
+use fault::{FaultState, Faults};
 use objects::Objects;
 use observer::{Observer, Protocol};
-use plan::{Plan, ROUTE_TIMEOUT_MS, SERVERS};
+use plan::{Plan, ROUTE_TIMEOUT_MS};
 use proxy::{Proxy, Running};
 use record::{Record, now_ms};
 use sampler::{Names, Sampler};
-use server::Accounts;
+use server::ControlPlane;
 use topology::proxy_name;
-use upstream::{Behavior, Upstream};
-use writer::{WriteQueue, Writer};
+use upstream::Upstream;
 
 /// Time limit for electing a leader and writing all pending objects, counted from startup or from the healing of all
 /// faults. The pending objects can include a burst of a hundred objects.
@@ -99,21 +92,30 @@ pub fn planted_names() -> impl Iterator<Item = &'static str> {
     planted::ALL.iter().map(|(_, name)| *name)
 }
 
-struct World<'a> {
-    sim: Sim<'a>,
+/// Returns the bug in `bugs` that has this name, if a name is given.
+fn find_planted<B: Copy>(bugs: &[(B, &str)], name: Option<&str>) -> anyhow::Result<Option<B>> {
+    let Some(name) = name else {
+        return Ok(None);
+    };
+    let known = bugs.iter().find(|(_, known)| *known == name);
+    let (bug, _) = known.with_context(|| format!("unknown planted bug {name}"))?;
+    Ok(Some(*bug))
+}
+
+struct World {
+    sim: Sim<'static>,
     faults: Faults,
     sampler: Sampler,
     running: Running,
     names: Names,
     record: Record,
-    machines: Machines,
-    writes: WriteQueue,
+    control_plane: ControlPlane,
     nodes: Vec<Node>,
-    observers: Vec<Observer>,
+    observers: [Observer; 2],
     phase: watch::Sender<Phase>,
 }
 
-impl World<'_> {
+impl World {
     fn step(&mut self, faulty: bool) -> bool {
         if let Err(error) = self.sim.step() {
             self.record
@@ -150,12 +152,10 @@ impl World<'_> {
             let Some(difference) = self.difference(&expected) else {
                 let wrote_ms = written_ms - start_ms;
                 let took_ms = now_ms() - written_ms;
-                self.record.note(
-                    "world",
-                    format_args!(
-                        "{phase_name}: all objects were written after {wrote_ms} ms, and the configuration converged {took_ms} ms later"
-                    ),
+                let message = format!(
+                    "{phase_name}: all objects were written after {wrote_ms} ms, and the configuration converged {took_ms} ms later"
                 );
+                self.record.note("world", message);
                 return Ok(());
             };
             if now_ms() >= written_ms + CONVERGENCE_TIMEOUT_MS {
@@ -178,16 +178,15 @@ impl World<'_> {
     /// built from the stored objects.
     fn wait_for_writes(&mut self, phase_name: &str) -> anyhow::Result<Option<Mesh>> {
         let end_ms = now_ms() + WRITE_TIMEOUT_MS;
-        loop {
-            if !self.steps() {
-                return Ok(None);
-            }
-            let missing = match (self.writes.waiting(), self.machines.leader_replica()) {
+        while self.steps() {
+            let writes = &self.control_plane.writes;
+            let leader = self.control_plane.machines.leader_replica();
+            let missing = match (writes.waiting(), leader) {
                 (0, Some(leader)) if !expected_config::is_bootstrapped(&leader)? => {
                     "the cluster is not bootstrapped".to_owned()
                 }
                 (0, Some(leader)) => {
-                    match expected_config::find_lost_write(&leader, &self.writes.written())? {
+                    match expected_config::find_lost_write(&leader, &writes.written.borrow())? {
                         None => return Ok(Some(expected_config::mesh(&leader)?)),
                         Some(lost) => lost.to_string(),
                     }
@@ -199,16 +198,17 @@ impl World<'_> {
                 self.record.violation(format_args!(
                     "{phase_name}: not all objects were written within {WRITE_TIMEOUT_MS} ms: {missing}"
                 ));
-                return Ok(None);
+                break;
             }
         }
+        Ok(None)
     }
 
     fn difference(&self, expected: &[ExpectedConfig]) -> Option<String> {
-        let running = self.running.lock();
-        for (number, expected) in expected.iter().enumerate() {
-            let name = proxy_name(number as u64 + 1);
-            let Some(instance) = running.get(&(number as u64 + 1)) else {
+        let running = self.running.borrow();
+        for (id, expected) in (1..).zip(expected) {
+            let name = proxy_name(id);
+            let Some(instance) = running.get(&id) else {
                 return Some(format!("{name} is not running"));
             };
             if let Some(difference) = expected.difference(&instance.shared.snapshot()) {
@@ -233,21 +233,16 @@ impl World<'_> {
 /// Runs the simulation for one seed. Call it on a new thread of a process that runs nothing else.
 pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     determinism::begin(seed);
-    if let Some(name) = bug {
-        let known = planted::ALL.iter().find(|(_, known)| *known == name);
-        planted::set(
-            known
-                .with_context(|| format!("unknown planted bug {name}"))?
-                .0,
-            true,
-        );
+    let bug = find_planted(planted::ALL, bug)?;
+    if let Some(bug) = bug {
+        planted::set(bug, true);
     }
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let plan = Plan::choose(&mut random);
     let record = Record::default();
     record.note("world", format_args!("seed {seed}: {plan:?}"));
     let runs_identities = match bug {
-        Some(_) => identities::BUGS.into_iter().any(planted::is_enabled),
+        Some(bug) => identities::BUGS.contains(&bug),
         None => seed % IDENTITIES_EVERY == IDENTITIES_FIRST,
     };
     if runs_identities {
@@ -266,8 +261,7 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
         record.violation(format_args!("no request succeeded within {WARMUP_MS} ms"));
     }
     world.run(plan.fault_ms, true);
-    let World { sim, faults, .. } = &mut world;
-    faults.heal(sim);
+    world.faults.heal(&mut world.sim);
     let healed_ms = now_ms();
     world.converge("after the faults")?;
     // Requests that were in flight when the faults were healed may still fail, and cause outlier detection to eject
@@ -278,69 +272,47 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
         record.violation("no request succeeded after healing");
     }
 
-    let World { sim, faults, .. } = &mut world;
-    faults.stop_control_plane(sim);
+    world.faults.stop_control_plane(&mut world.sim);
     let outage = ControlPlaneOutage {
         from_ms: now_ms(),
         to_ms: now_ms() + OUTAGE_MS,
     };
     world.run(OUTAGE_MS, false);
-    let World { sim, faults, .. } = &mut world;
-    faults.restart_control_plane(sim);
+    world.faults.restart_control_plane(&mut world.sim);
     world.converge("after the control plane outage")?;
     world.phase.send_replace(Phase::Stop);
     world.run(DRAIN_MS, false);
     Ok(verdict(world, &plan, outage))
 }
 
-fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::Result<World<'a>> {
-    let mut sim = Sim::new(sim::NetworkConfig {
-        seed: random.random(),
-        latency: Duration::from_millis(plan.latency_ms),
-    });
+fn build(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::Result<World> {
+    let mut sim = plan.new_sim(random);
     let mut upstreams = Vec::new();
     let mut names = Names::default();
-    let mut addresses = Vec::new();
     for number in 0..plan.upstreams {
         let upstream = Upstream {
             number,
-            behavior: Arc::new(Mutex::new(Behavior::Healthy)),
+            behavior: Arc::default(),
             record: record.clone(),
         };
-        let host_upstream = upstream.clone();
-        sim.host(upstream.name(), move || {
-            upstream::run(host_upstream.clone())
-        });
-        let address = sim.lookup(upstream.name());
-        names.insert(address, upstream.name());
-        addresses.push(address);
-        upstreams.push(upstream);
+        upstreams.push(upstream.clone());
+        names.insert(sim.lookup(upstream.name()), upstream.name());
+        sim.host(upstream.name(), move || upstream::run(upstream.clone()));
     }
 
-    let proxies: Vec<_> = (1..=plan.proxies())
-        .map(|proxy| sim.lookup(proxy_name(proxy)))
-        .collect();
-    let writes = WriteQueue::default();
-    let objects = Objects::new(plan.clone(), writes.clone(), &addresses, &proxies);
-    let machines = control_plane(
-        &mut sim,
-        plan,
-        random,
-        &writes,
-        &Accounts::default(),
-        record,
-    )?;
+    let control_plane = ControlPlane::default();
+    let objects = Objects::new(plan, &control_plane.writes);
+    control_plane.start(&mut sim, plan, random, record)?;
 
     let running = Running::default();
-    let numbers = Arc::new(AtomicU64::new(1));
+    let last_id = Rc::default();
     let phase = watch::Sender::new(Phase::Wait);
     let mut nodes = Vec::new();
     let mut clients = Vec::new();
     for (id, role) in (1..).zip(&plan.roles) {
-        let node = proxy::node_of(&proxy_name(id), "default", *role, proxies[id as usize - 1]);
-        let mut servers: Vec<String> = (1..=SERVERS)
-            .map(|server| format!("{}:{API_PORT}", name(server)))
-            .collect();
+        let name = proxy_name(id);
+        let node = proxy::node_of(&name, "default", *role, sim.lookup(&name));
+        let mut servers = server::addresses();
         servers.shuffle(random);
 
         let proxy = Proxy {
@@ -349,11 +321,11 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
             workers: plan.workers,
             node: node.clone(),
             servers,
-            starts: Arc::default(),
+            starts: Rc::default(),
             running: running.clone(),
             record: record.clone(),
         };
-        sim.host(proxy_name(id), move || proxy::run(proxy.clone()));
+        sim.host(name, move || proxy::run(proxy.clone()));
         nodes.push(node);
         clients.extend((0..plan.clients).map(|number| Client {
             proxy: id,
@@ -361,31 +333,30 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
             http2: number < plan.clients_http2,
             seed: random.random(),
             think_ms: plan.think_ms,
-            numbers: numbers.clone(),
+            last_id: Rc::clone(&last_id),
             record: record.clone(),
             phase: phase.subscribe(),
         }));
     }
 
-    let observers: Vec<Observer> = [Protocol::Delta, Protocol::StateOfTheWorld]
-        .map(|protocol| Observer {
-            protocol,
-            node: nodes[0].clone(),
-            resources: Rc::default(),
-            record: record.clone(),
-        })
-        .into();
+    let observers = [Protocol::Delta, Protocol::StateOfTheWorld].map(|protocol| Observer {
+        protocol,
+        node: nodes[0].clone(),
+        resources: Rc::default(),
+        record: record.clone(),
+    });
     sim.client(CLIENTS, run_clients(clients, observers.clone()));
 
-    let faults = Faults::new(
-        ChaCha8Rng::seed_from_u64(random.random()),
+    let faults = Faults {
+        random: ChaCha8Rng::seed_from_u64(random.random()),
+        plan: plan.clone(),
         upstreams,
         objects,
-        machines.clone(),
-        running.clone(),
-        CLIENTS,
-        (plan.clone(), record.clone()),
-    );
+        control_plane: control_plane.clone(),
+        running: running.clone(),
+        record: record.clone(),
+        state: FaultState::default(),
+    };
     Ok(World {
         sim,
         faults,
@@ -393,118 +364,56 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
         running,
         names,
         record: record.clone(),
-        machines,
-        writes,
+        control_plane,
         nodes,
         observers,
         phase,
     })
 }
 
-/// Starts the servers and the client that writes objects to them.
-fn control_plane(
-    sim: &mut Sim<'_>,
-    plan: &Plan,
-    random: &mut ChaCha8Rng,
-    writes: &WriteQueue,
-    accounts: &Accounts,
-    record: &Record,
-) -> anyhow::Result<Machines> {
-    let machines = Machines::default();
-    for machine in 1..=SERVERS {
-        machines.install(machine, machine, Disk::new(random.random(), plan.disk));
-    }
-    let token_key_pem = rcgen::KeyPair::generate()?.serialize_pem();
-    for machine in 1..=SERVERS {
-        let server = Server {
-            machine,
-            machines: machines.clone(),
-            timing: plan.timing.clone(),
-            history: plan.history,
-            token_key_pem: token_key_pem.clone(),
-            record: record.servers(),
-        };
-        let accounts = accounts.clone();
-        sim.host(name(machine), move || {
-            server::run(server.clone(), accounts.clone())
-        });
-    }
-
-    let writer = Writer {
-        seed: random.random(),
-        writes: writes.clone(),
-        record: record.clone(),
-    };
-    sim.client(writer::HOST, writer::run(writer));
-    Ok(machines)
-}
-
-fn verdict(world: World<'_>, plan: &Plan, outage: ControlPlaneOutage) -> Outcome {
+fn verdict(world: World, plan: &Plan, outage: ControlPlaneOutage) -> Outcome {
     let record = &world.record;
-    for violation in traffic::check_idle(world.sampler.last(), now_ms()) {
-        record.violation(violation);
-    }
-    for leak in world.sampler.leaked_counts() {
-        record.violation(leak);
-    }
-
-    let traffic = std::mem::take(&mut record.lock().traffic);
-    let versions = std::mem::take(&mut record.lock().versions);
-    for violation in traffic::check(&traffic, &plan.bounds()) {
-        record.violation(violation);
-    }
-
-    if let Some(violation) =
-        configuration::check_route_versions(&versions, &traffic.requests, &traffic.arrivals)
-    {
-        record.violation(violation);
-    }
-
-    for violation in configuration::check_outage(outage, plan.proxies(), &traffic.requests) {
-        record.violation(violation);
-    }
-    let instances = world.running.lock();
-    let rejected = instances
-        .values()
-        .map(|instance| instance.shared.control_plane().rejected)
-        .sum();
-    drop(instances);
-    verdict::check_consensus(&record.servers());
+    record.violations(traffic::check_idle(world.sampler.last(), now_ms()));
+    record.violations(world.sampler.leaked_counts());
 
     let recorded = std::mem::take(&mut *record.lock());
-    let servers = std::mem::take(&mut *recorded.servers.lock());
-    Outcome {
-        trace: servers.trace,
-        simulated_ms: now_ms(),
-        counts: vec![
-            ("proxies", plan.proxies()),
-            ("faults", recorded.faults),
-            ("terms", servers.leaders.len() as u64),
-            ("versions", versions.len() as u64),
-            ("rejected", rejected),
-            ("requests", traffic.requests.len() as u64),
-            ("cancelled", recorded.cancelled),
-            ("arrivals", traffic.arrivals.len() as u64),
-        ],
-        violations: servers.violations,
-    }
+    let requests = &recorded.traffic.requests;
+    let arrivals = &recorded.traffic.arrivals;
+    record.violations(traffic::check(&recorded.traffic, &plan.bounds()));
+    let wrong_version = configuration::check_route_versions(&recorded.versions, requests, arrivals);
+    record.violations(wrong_version);
+    let outage_failures = configuration::check_outage(outage, plan.proxies(), requests);
+    record.violations(outage_failures);
+    verdict::check_consensus(&record.servers);
+
+    let instances = world.running.borrow();
+    let rejected = instances
+        .values()
+        .map(|instance| instance.shared.control_plane().rejected);
+    let terms = record.servers.lock().leaders.len();
+    record.outcome(vec![
+        ("proxies", plan.proxies()),
+        ("faults", recorded.faults),
+        ("terms", terms as u64),
+        ("versions", recorded.versions.len() as u64),
+        ("rejected", rejected.sum()),
+        ("requests", requests.len() as u64),
+        ("cancelled", recorded.cancelled),
+        ("arrivals", arrivals.len() as u64),
+    ])
 }
 
 /// Returns the number of requests that received status 200.
 fn successful_requests(record: &Record) -> usize {
     let recorded = record.lock();
+    let is_success = |outcome: &_| matches!(outcome, RequestOutcome::Responded { status: 200, .. });
     let requests = recorded.traffic.requests.iter();
     requests
-        .filter(|request| {
-            matches!(
-                request.outcome,
-                RequestOutcome::Responded { status: 200, .. }
-            )
-        })
+        .filter(|request| is_success(&request.outcome))
         .count()
 }
 
-async fn run_clients(clients: Vec<Client>, observers: Vec<Observer>) -> Exit {
+async fn run_clients(clients: Vec<Client>, observers: [Observer; 2]) -> Exit {
     let mut tasks = tokio::task::JoinSet::new();
     for client in clients {
         tasks.spawn_local(client::run(client));

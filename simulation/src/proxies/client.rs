@@ -1,17 +1,17 @@
 //! Simulated HTTP clients that send requests sequentially. Some reuse connections, some cancel requests, and some use
 //! HTTP/2.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::cell::Cell;
+use std::io::ErrorKind;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
-use hyper::client::conn::http2::SendRequest;
+use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use trireme_check::traffic::{Request, RequestOutcome};
 
@@ -19,7 +19,7 @@ use super::objects::host;
 use super::plan::ROUTE_TIMEOUT_MS;
 use super::record::{Record, now_ms};
 use super::topology::{MAIN, SWITCH, VERSION_HEADER, proxy_name};
-use super::wire::Reader;
+use super::wire::Http1Connection;
 use crate::sim::{Exit, TcpStream};
 
 /// Client timeout. It exceeds the route timeout to allow for connecting to a proxy that is restarting, and for the
@@ -28,14 +28,14 @@ const CLIENT_TIMEOUT: Duration = Duration::from_millis(ROUTE_TIMEOUT_MS + 4_000)
 /// How long to check an idle connection for unsolicited bytes before reusing it.
 const IDLE_CHECK_TIMEOUT: Duration = Duration::from_millis(1);
 
-#[derive(Clone)]
 pub struct Client {
     pub proxy: u64,
     pub port: u16,
     pub http2: bool,
     pub seed: u64,
     pub think_ms: u64,
-    pub numbers: Arc<AtomicU64>,
+    /// The ID of the latest request of any client.
+    pub last_id: Rc<Cell<u64>>,
     pub record: Record,
     pub phase: watch::Receiver<Phase>,
 }
@@ -49,13 +49,14 @@ pub enum Phase {
 }
 
 enum Connection {
-    Http1(Reader<TcpStream>),
+    Http1(Http1Connection<TcpStream>),
     Http2(SendRequest<Full<Bytes>>),
 }
 
 /// The parameters of one request.
 struct RequestSpec {
     id: u64,
+    proxy: u64,
     service: &'static str,
     body: &'static str,
 }
@@ -82,45 +83,33 @@ pub async fn run(mut client: Client) -> Exit {
         let think = Duration::from_millis(random.random_range(0..=2 * client.think_ms));
         tokio::time::sleep(think).await;
         pooled = still_open(&client, pooled).await;
-        let id = client.numbers.fetch_add(1, Ordering::Relaxed);
+        client.last_id.update(|id| id + 1);
+        let id = client.last_id.get();
+        let is_main = random.random_bool(0.8);
         let spec = RequestSpec {
             id,
-            service: if random.random_bool(0.8) {
-                MAIN
-            } else {
-                SWITCH
-            },
+            proxy: client.proxy,
+            service: if is_main { MAIN } else { SWITCH },
             body: match id.is_multiple_of(3) {
                 true => "a body to keep for retries",
                 false => "",
             },
         };
 
-        let cancel_after = match random.random_bool(0.1) {
-            true => Some(Duration::from_millis(random.random_range(1..=150))),
-            false => None,
+        let cancels = random.random_bool(0.1);
+        let timeout = match cancels {
+            true => Duration::from_millis(random.random_range(1..=150)),
+            false => CLIENT_TIMEOUT,
         };
         let began_ms = now_ms();
-        let sending = send(&client, &mut pooled, &spec);
-        let result = tokio::time::timeout(cancel_after.unwrap_or(CLIENT_TIMEOUT), sending).await;
-        let (outcome, configuration) = match result {
-            Ok(result) => result,
-            Err(_) => {
-                if !matches!(pooled, Some(Connection::Http2(_))) {
-                    pooled = None;
-                }
-                if cancel_after.is_some() {
-                    let mut recorded = client.record.lock();
-                    recorded.cancelled += 1;
-                    recorded.note(
-                        format_args!("client of {}", proxy_name(client.proxy)),
-                        format_args!("request {id} cancelled"),
-                    );
-                    continue;
-                }
-                (RequestOutcome::TimedOut, None)
-            }
-        };
+        let result = tokio::time::timeout(timeout, send(&client, &mut pooled, &spec)).await;
+        if cancels && result.is_err() {
+            // Only an HTTP/2 connection survives the cancellation of a request.
+            pooled = pooled.filter(|_| client.http2);
+            client.record.cancelled(client.proxy, id);
+            continue;
+        }
+        let (outcome, configuration) = result.unwrap_or((RequestOutcome::TimedOut, None));
         if !matches!(outcome, RequestOutcome::Responded { .. }) || random.random_bool(0.2) {
             pooled = None;
         }
@@ -128,10 +117,7 @@ pub async fn run(mut client: Client) -> Exit {
         client.record.ended(Request {
             id,
             proxy: client.proxy,
-            cluster: match spec.service {
-                MAIN => MAIN.to_owned(),
-                _ => String::new(),
-            },
+            cluster: if is_main { MAIN } else { "" }.to_owned(),
             began_ms,
             ended_ms: now_ms(),
             outcome,
@@ -149,10 +135,8 @@ async fn still_open(client: &Client, pooled: Option<Connection>) -> Option<Conne
             match tokio::time::timeout(IDLE_CHECK_TIMEOUT, connection.fill()).await {
                 Err(_) => Some(Connection::Http1(connection)),
                 Ok(Ok(true)) => {
-                    let proxy = proxy_name(client.proxy);
-                    client
-                        .record
-                        .violation(format_args!("{proxy} sent unsolicited bytes"));
+                    let message = format!("{} sent unsolicited bytes", proxy_name(client.proxy));
+                    client.record.violation(message);
                     None
                 }
                 Ok(_) => None,
@@ -169,12 +153,10 @@ async fn connect(client: &Client) -> Option<Connection> {
     let stream = TcpStream::connect((proxy_name(client.proxy), client.port)).await;
     let stream = stream.ok()?;
     if !client.http2 {
-        return Some(Connection::Http1(Reader::new(stream)));
+        return Some(Connection::Http1(Http1Connection::new(stream)));
     }
     let io = TokioIo::new(stream);
-    let (sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io)
-        .await
-        .ok()?;
+    let (sender, connection) = handshake(TokioExecutor::new(), io).await.ok()?;
     tokio::task::spawn_local(async move { connection.await.ok() });
     Some(Connection::Http2(sender))
 }
@@ -190,21 +172,19 @@ async fn send(
     match pooled {
         None => (RequestOutcome::Closed, None),
         Some(Connection::Http1(connection)) => {
-            let result = send_http1(client, connection, spec).await;
-            let (outcome, configuration, close) = result;
+            let (outcome, configuration, close) = send_http1(connection, spec).await;
             if close {
                 *pooled = None;
             }
             (outcome, configuration)
         }
-        Some(Connection::Http2(sender)) => send_http2(client, sender, spec).await,
+        Some(Connection::Http2(sender)) => send_http2(sender, spec).await,
     }
 }
 
 /// Sends an HTTP/1.1 request. Returns the outcome, the route version, and whether the connection must be closed.
 async fn send_http1(
-    client: &Client,
-    connection: &mut Reader<TcpStream>,
+    connection: &mut Http1Connection<TcpStream>,
     spec: &RequestSpec,
 ) -> (RequestOutcome, Option<u64>, bool) {
     let request = format!(
@@ -213,34 +193,24 @@ async fn send_http1(
         spec.path(),
         host(spec.service),
         spec.id,
-        client.proxy,
+        spec.proxy,
         spec.body.len(),
         spec.body,
     );
-    if connection
-        .stream
-        .write_all(request.as_bytes())
-        .await
-        .is_err()
-    {
+    if connection.write(&request).await.is_err() {
         return (RequestOutcome::Closed, None, true);
     }
 
     let head = match connection.head().await {
         Ok(Some(head)) => head,
         Ok(None) => return (RequestOutcome::Closed, None, true),
-        Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => {
+        Err(error) if error.kind() == ErrorKind::ConnectionReset => {
             return (RequestOutcome::Closed, None, true);
         }
         Err(_) => return (RequestOutcome::Truncated, None, true),
     };
     let configuration = head.number(VERSION_HEADER);
-    let status = head
-        .first_line
-        .split(' ')
-        .nth(1)
-        .and_then(|status| status.parse().ok());
-    let Some(status) = status else {
+    let Some(status) = head.status() else {
         return (RequestOutcome::Surplus, None, true);
     };
 
@@ -252,23 +222,16 @@ async fn send_http1(
     }
 
     let close = head.get("connection") == Some("close");
-    (
-        RequestOutcome::Responded { status, body },
-        configuration,
-        close,
-    )
+    let outcome = RequestOutcome::Responded { status, body };
+    (outcome, configuration, close)
 }
 
-async fn send_http2(
-    client: &Client,
-    sender: &mut SendRequest<Full<Bytes>>,
-    spec: &RequestSpec,
-) -> RequestResult {
+async fn send_http2(sender: &mut SendRequest<Full<Bytes>>, spec: &RequestSpec) -> RequestResult {
     let request = http::Request::builder()
         .method(spec.method())
         .uri(format!("http://{}{}", host(spec.service), spec.path()))
         .header("x-request-number", spec.id)
-        .header("x-proxy", client.proxy)
+        .header("x-proxy", spec.proxy)
         .body(Full::new(Bytes::from_static(spec.body.as_bytes())));
     let Ok(request) = request else {
         return (RequestOutcome::Surplus, None);

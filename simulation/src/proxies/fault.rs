@@ -13,14 +13,15 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
 
-use super::objects::{Invalid, Objects};
-use super::plan::{MAX_HOLD_MS, Plan, SERVERS};
+use super::objects::{EndpointState, Objects};
+use super::plan::{Plan, SERVERS};
 use super::proxy::Running;
 use super::record::Record;
+use super::server::ControlPlane;
 use super::topology::{proxy_name, upstream_name};
 use super::upstream::{Behavior, Upstream};
-use super::writer;
-use crate::machine::{self, Machines};
+use super::{CLIENTS, writer};
+use crate::machine;
 use crate::sim::Sim;
 
 /// Number of configuration versions that the burst fault writes in quick succession.
@@ -30,18 +31,26 @@ const MAX_DOWN_MS: u64 = 1_500;
 /// Probability per message that a lossy link starts dropping messages.
 const LOSS_RATE: f64 = 0.05;
 
-/// A simulated network link, identified by the proxy number and the index of the upstream host.
-type Link = (u64, usize);
+/// The network link between a proxy and an upstream.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Link {
+    proxy: u64,
+    upstream: usize,
+}
+
+impl Link {
+    fn hosts(self) -> (String, String) {
+        (proxy_name(self.proxy), upstream_name(self.upstream))
+    }
+}
 
 /// An action that runs some time after a fault is injected, usually to undo the fault.
 enum Scheduled {
-    HealUpstream { upstream: usize },
+    HealUpstream(usize),
     ReleaseLink(Link),
     RepairLink(Link),
-    Remove { host: usize },
-    Add { host: usize },
-    StartServer(u64),
-    StartProxy(u64),
+    SetEndpoint(usize, EndpointState),
+    StartHost(String),
     StartUpstream(usize),
     RepairServerLink { host: String, server: u64 },
     Rejoin(u64),
@@ -52,19 +61,21 @@ pub struct Faults {
     pub plan: Plan,
     pub upstreams: Vec<Upstream>,
     pub objects: Objects,
-    pub machines: Machines,
+    pub control_plane: ControlPlane,
     pub running: Running,
     pub record: Record,
-    /// Name of the simulated host that runs the observers (xDS clients that only store the resources they receive).
-    pub observers: &'static str,
+    pub state: FaultState,
+}
+
+/// The faults that are active, and the time of the next one.
+#[derive(Default)]
+pub struct FaultState {
     next_ms: u64,
-    scheduled: BTreeMap<(u64, u64), Scheduled>,
-    number: u64,
+    /// The scheduled actions, by the time at which they are due.
+    scheduled: BTreeMap<u64, Vec<Scheduled>>,
     /// The links that currently have a fault.
     links: BTreeSet<Link>,
-    servers_down: BTreeSet<u64>,
-    proxies_down: BTreeSet<u64>,
-    upstreams_down: BTreeSet<usize>,
+    hosts_down: BTreeSet<String>,
 }
 
 fn random_behavior(random: &mut ChaCha8Rng) -> Behavior {
@@ -84,58 +95,29 @@ fn random_behavior(random: &mut ChaCha8Rng) -> Behavior {
     }
 }
 
-fn link_hosts((proxy, upstream): Link) -> (String, String) {
-    (proxy_name(proxy), upstream_name(upstream))
-}
-
 impl Faults {
-    pub fn new(
-        random: ChaCha8Rng,
-        upstreams: Vec<Upstream>,
-        objects: Objects,
-        machines: Machines,
-        running: Running,
-        observers: &'static str,
-        (plan, record): (Plan, Record),
-    ) -> Faults {
-        Faults {
-            random,
-            plan,
-            upstreams,
-            objects,
-            machines,
-            running,
-            record,
-            observers,
-            next_ms: 0,
-            scheduled: BTreeMap::new(),
-            number: 0,
-            links: BTreeSet::new(),
-            servers_down: BTreeSet::new(),
-            proxies_down: BTreeSet::new(),
-            upstreams_down: BTreeSet::new(),
-        }
-    }
-
     fn schedule(&mut self, at_ms: u64, action: Scheduled) {
-        self.number += 1;
-        self.scheduled.insert((at_ms, self.number), action);
+        self.state.scheduled.entry(at_ms).or_default().push(action);
     }
 
     /// Runs the scheduled actions and injects the faults that are due. Call it once per simulation step.
     pub fn step(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
-        while let Some(entry) = self.scheduled.first_entry()
-            && entry.key().0 <= now_ms
-        {
-            let action = entry.remove();
-            self.run_scheduled(action, sim);
-        }
-        if now_ms >= self.next_ms {
-            if self.next_ms > 0 {
+        self.run_due(now_ms, sim);
+        if now_ms >= self.state.next_ms {
+            if self.state.next_ms > 0 {
                 self.inject(now_ms, sim);
             }
-            let pause = self.plan.pause_ms;
-            self.next_ms = now_ms + self.random.random_range(1..=2 * pause);
+            self.state.next_ms = now_ms + self.random.random_range(1..=2 * self.plan.pause_ms);
+        }
+    }
+
+    fn run_due(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
+        while let Some(entry) = self.state.scheduled.first_entry()
+            && *entry.key() <= now_ms
+        {
+            for action in entry.remove() {
+                self.run_scheduled(action, sim);
+            }
         }
     }
 
@@ -172,16 +154,9 @@ impl Faults {
             15 | 16 => self.partition_server(now_ms + duration_ms, sim),
             17 => self.stall(now_ms + duration_ms / 2),
             18 | 19 => self.partition_client(now_ms + duration_ms, sim),
-            20 => {
-                let proxy = self.random.random_range(1..=self.plan.proxies());
-                let down_ms = duration_ms.min(MAX_DOWN_MS);
-                self.crash_proxy(proxy, now_ms + down_ms, sim);
-            }
-            21 => {
-                let upstream = self.random.random_range(0..self.upstreams.len());
-                self.crash_upstream(upstream, now_ms + duration_ms, sim);
-            }
-            22 | 23 => self.hold(now_ms, duration_ms, sim),
+            20 => self.crash_proxy(now_ms + duration_ms.min(MAX_DOWN_MS), sim),
+            21 => self.crash_upstream(now_ms + duration_ms, sim),
+            22 | 23 => self.hold(now_ms, duration_ms / 4, sim),
             _ => self.cut(now_ms + duration_ms, sim),
         }
     }
@@ -201,57 +176,54 @@ impl Faults {
             .fault(format_args!("{behavior:?} at {all:?} until {until_ms} ms"));
         for upstream in all {
             self.upstreams[upstream].set(behavior);
-            self.schedule(until_ms, Scheduled::HealUpstream { upstream });
+            self.schedule(until_ms, Scheduled::HealUpstream(upstream));
         }
     }
 
     /// Drains an endpoint, removes it, and later adds it again.
     fn churn(&mut self, now_ms: u64, duration_ms: u64) {
         let host = self.random.random_range(0..self.upstreams.len());
-        if self.objects.drain(host) {
+        if self.objects.can_drain(host) {
+            self.objects.set_endpoint(host, EndpointState::Draining);
             let name = upstream_name(host);
             self.record.fault(format_args!("{name} drains"));
             let remove_at_ms = now_ms + self.random.random_range(0..=500);
-            self.schedule(remove_at_ms, Scheduled::Remove { host });
-            self.schedule(remove_at_ms + duration_ms, Scheduled::Add { host });
+            let set = |state| Scheduled::SetEndpoint(host, state);
+            self.schedule(remove_at_ms, set(EndpointState::Removed));
+            self.schedule(remove_at_ms + duration_ms, set(EndpointState::Ready));
         }
     }
 
     fn write_invalid_config(&mut self) {
-        let invalid = match self.random.random_bool(0.5) {
-            true => Invalid::Route,
-            false => Invalid::Cluster,
-        };
-        self.record
-            .fault(format_args!("writes an invalid {invalid:?}"));
-        self.objects.write_invalid(invalid);
+        if self.random.random_bool(0.5) {
+            self.record.fault("writes an invalid Route");
+            self.objects.write_invalid_route();
+        } else {
+            self.record.fault("writes an invalid Cluster");
+            self.objects.write_invalid_cluster();
+        }
     }
 
     /// Picks the server to inject a fault into: the Raft leader with probability 0.5, and otherwise a random server.
     fn server(&mut self) -> u64 {
         let target_leader = self.random.random_bool(0.5);
         let any = self.random.random_range(1..=SERVERS);
-        let leader = self.machines.leader().filter(|_| target_leader);
-        leader.unwrap_or(any)
+        let leader = self.control_plane.machines.leader();
+        leader.filter(|_| target_leader).unwrap_or(any)
     }
 
     /// Crashes a server, which loses some of its unsynced writes.
     fn stop_server(&mut self, server: u64, detail: &str, sim: &mut Sim<'_>) {
         let name = machine::name(server);
-        sim.crash(name.as_str());
-        self.machines.stopped(server);
-        if let Some(disk) = self.machines.disk(server) {
-            let lost = disk.crash().lost;
-            self.record.fault(format_args!(
-                "{name} is down {detail}, {lost} unsynced batches are lost"
-            ));
-        }
+        let lost = self.control_plane.crash(sim, server);
+        let message = format!("{name} is down {detail}, {lost} unsynced batches are lost");
+        self.record.fault(message);
     }
 
     fn crash_server(&mut self, server: u64, until_ms: u64, sim: &mut Sim<'_>) {
-        if self.servers_down.insert(server) {
+        if self.state.hosts_down.insert(machine::name(server)) {
             self.stop_server(server, &format!("until {until_ms} ms"), sim);
-            self.schedule(until_ms, Scheduled::StartServer(server));
+            self.schedule(until_ms, Scheduled::StartHost(machine::name(server)));
         }
     }
 
@@ -267,10 +239,10 @@ impl Faults {
         ));
         for other in (1..=SERVERS).filter(|other| *other != server) {
             if out {
-                sim.partition_oneway(name.as_str(), machine::name(other));
+                sim.partition_oneway(&name, machine::name(other));
             }
             if back {
-                sim.partition_oneway(machine::name(other), name.as_str());
+                sim.partition_oneway(machine::name(other), &name);
             }
         }
         self.schedule(until_ms, Scheduled::Rejoin(server));
@@ -278,7 +250,7 @@ impl Faults {
 
     fn stall(&mut self, until_ms: u64) {
         let server = self.server();
-        if let Some(disk) = self.machines.disk(server) {
+        if let Some(disk) = self.control_plane.machines.disk(server) {
             let name = machine::name(server);
             self.record.fault(format_args!(
                 "the disk of {name} stalls until {until_ms} ms"
@@ -292,181 +264,165 @@ impl Faults {
     fn partition_client(&mut self, until_ms: u64, sim: &mut Sim<'_>) {
         let server = self.server();
         let host = match self.random.random_range(0..=self.plan.proxies() + 1) {
-            0 => self.observers.to_owned(),
+            0 => CLIENTS.to_owned(),
             proxy if proxy <= self.plan.proxies() => proxy_name(proxy),
             _ => writer::HOST.to_owned(),
         };
-        let name = machine::name(server);
-        self.cut_link(host.clone(), name, until_ms, sim);
+        self.cut_link(&host, &machine::name(server), until_ms, sim);
         self.schedule(until_ms, Scheduled::RepairServerLink { host, server });
     }
 
-    fn cut_link(&mut self, one: String, other: String, until_ms: u64, sim: &mut Sim<'_>) {
-        let describe = |effect: &str| format!("{one} and {other}: {effect} until {until_ms} ms");
-        match self.random.random_range(0..4) {
+    fn cut_link(&mut self, one: &str, other: &str, until_ms: u64, sim: &mut Sim<'_>) {
+        let effect = match self.random.random_range(0..4) {
             0 => {
-                self.record.fault(describe("partitioned"));
                 sim.partition(one, other);
+                "partitioned"
             }
             1 => {
-                self.record
-                    .fault(describe("partitioned towards the second host"));
                 sim.partition_oneway(one, other);
+                "partitioned towards the second host"
             }
             2 => {
-                self.record
-                    .fault(describe("partitioned towards the first host"));
                 sim.partition_oneway(other, one);
+                "partitioned towards the first host"
             }
             _ => {
-                self.record.fault(describe("packet loss"));
                 sim.set_link_fail_rate(one, other, LOSS_RATE);
+                "packet loss"
             }
+        };
+        let message = format!("{one} and {other}: {effect} until {until_ms} ms");
+        self.record.fault(message);
+    }
+
+    /// Crashes a proxy or an upstream. Returns false if the host is already down.
+    fn crash_host(&mut self, name: &str, until_ms: u64, sim: &mut Sim<'_>) -> bool {
+        let was_up = self.state.hosts_down.insert(name.to_owned());
+        if was_up {
+            self.record
+                .fault(format_args!("{name} is down until {until_ms} ms"));
+            sim.crash(name);
+        }
+        was_up
+    }
+
+    fn crash_proxy(&mut self, until_ms: u64, sim: &mut Sim<'_>) {
+        let proxy = self.random.random_range(1..=self.plan.proxies());
+        let is_cut = self.state.links.iter().any(|link| link.proxy == proxy);
+        if !is_cut && self.crash_host(&proxy_name(proxy), until_ms, sim) {
+            self.record.outage(proxy);
+            self.running.borrow_mut().remove(&proxy);
+            self.schedule(until_ms, Scheduled::StartHost(proxy_name(proxy)));
         }
     }
 
-    fn crash_proxy(&mut self, proxy: u64, until_ms: u64, sim: &mut Sim<'_>) {
-        if self.links.iter().any(|(of, _)| *of == proxy) || !self.proxies_down.insert(proxy) {
-            return;
+    fn crash_upstream(&mut self, until_ms: u64, sim: &mut Sim<'_>) {
+        let upstream = self.random.random_range(0..self.upstreams.len());
+        let links = &self.state.links;
+        let is_cut = links.iter().any(|link| link.upstream == upstream);
+        if !is_cut && self.crash_host(&upstream_name(upstream), until_ms, sim) {
+            self.record.upstream_failed(upstream, None);
+            self.schedule(until_ms, Scheduled::StartUpstream(upstream));
         }
-        let name = proxy_name(proxy);
-        self.record
-            .fault(format_args!("{name} is down until {until_ms} ms"));
-        self.record.outage(proxy);
-        sim.crash(name);
-        self.running.lock().remove(&proxy);
-        self.schedule(until_ms, Scheduled::StartProxy(proxy));
     }
 
-    fn crash_upstream(&mut self, upstream: usize, until_ms: u64, sim: &mut Sim<'_>) {
-        let cut = self.links.iter().any(|(_, of)| *of == upstream);
-        if cut || !self.upstreams_down.insert(upstream) {
-            return;
-        }
-        let name = upstream_name(upstream);
-        self.record
-            .fault(format_args!("{name} is down until {until_ms} ms"));
-        self.record.upstream_failed(upstream, None);
-        sim.crash(name);
-        self.schedule(until_ms, Scheduled::StartUpstream(upstream));
-    }
-
-    /// Picks a random link. If the link has no fault and both of its ends are up, marks the link as faulty and returns
-    /// it.
-    fn healthy_link(&mut self) -> Option<Link> {
+    /// Picks a random link. If the link has no fault and both of its ends are up, records the link as faulty and
+    /// returns it.
+    fn fail_link(&mut self) -> Option<Link> {
         let proxy = self.random.random_range(1..=self.plan.proxies());
         let upstream = self.random.random_range(0..self.upstreams.len());
-        let down = self.proxies_down.contains(&proxy) || self.upstreams_down.contains(&upstream);
-        let fresh = !down && self.links.insert((proxy, upstream));
-        fresh.then_some((proxy, upstream))
+        let link = Link { proxy, upstream };
+        let (one, other) = link.hosts();
+        let down = &self.state.hosts_down;
+        if down.contains(&one) || down.contains(&other) || !self.state.links.insert(link) {
+            return None;
+        }
+        self.record.upstream_failed(upstream, Some(proxy));
+        Some(link)
     }
 
     fn hold(&mut self, now_ms: u64, duration_ms: u64, sim: &mut Sim<'_>) {
-        let Some(link) = self.healthy_link() else {
-            return;
-        };
-        let duration_ms = (duration_ms / 4).min(MAX_HOLD_MS);
-        let (one, other) = link_hosts(link);
-        self.record
-            .fault(format_args!("hold {one} and {other} for {duration_ms} ms"));
-        self.record.upstream_failed(link.1, Some(link.0));
-        self.record.delayed(link.0, link.1);
-        sim.partition(one, other);
-        self.schedule(now_ms + duration_ms, Scheduled::ReleaseLink(link));
+        if let Some(link) = self.fail_link() {
+            let (one, other) = link.hosts();
+            self.record
+                .fault(format_args!("hold {one} and {other} for {duration_ms} ms"));
+            sim.partition(one, other);
+            self.schedule(now_ms + duration_ms, Scheduled::ReleaseLink(link));
+        }
     }
 
     fn cut(&mut self, until_ms: u64, sim: &mut Sim<'_>) {
-        let Some(link) = self.healthy_link() else {
-            return;
-        };
-        let (one, other) = link_hosts(link);
-        self.record.upstream_failed(link.1, Some(link.0));
-        self.record.delayed(link.0, link.1);
-        self.cut_link(one, other, until_ms, sim);
-        self.schedule(until_ms, Scheduled::RepairLink(link));
+        if let Some(link) = self.fail_link() {
+            let (one, other) = link.hosts();
+            self.cut_link(&one, &other, until_ms, sim);
+            self.schedule(until_ms, Scheduled::RepairLink(link));
+        }
     }
 
-    fn repair(one: String, other: String, sim: &mut Sim<'_>) {
-        sim.set_link_fail_rate(one.clone(), other.clone(), 0.0);
+    fn repair(&self, one: &str, other: &str, sim: &mut Sim<'_>) {
+        let message = format!("repair the link between {one} and {other}");
+        self.record.note("fault", message);
+        sim.set_link_fail_rate(one, other, 0.0);
         sim.repair(one, other);
+    }
+
+    fn link_recovered(&mut self, link: Link) {
+        self.record
+            .upstream_recovered(link.upstream, Some(link.proxy));
+        self.state.links.remove(&link);
+    }
+
+    fn start_host(&mut self, name: &str, sim: &mut Sim<'_>) {
+        self.state.hosts_down.remove(name);
+        sim.bounce(name);
     }
 
     fn run_scheduled(&mut self, action: Scheduled, sim: &mut Sim<'_>) {
         match action {
-            Scheduled::HealUpstream { upstream } => {
+            Scheduled::HealUpstream(upstream) => {
                 self.record.note(upstream_name(upstream), "is healthy");
                 self.upstreams[upstream].set(Behavior::Healthy);
             }
             Scheduled::ReleaseLink(link) => {
-                let (one, other) = link_hosts(link);
+                let (one, other) = link.hosts();
                 self.record
                     .note("fault", format_args!("release {one} and {other}"));
                 sim.repair(one, other);
-                self.record.released(link.0, link.1);
-                self.record.upstream_recovered(link.1, Some(link.0));
-                self.links.remove(&link);
+                self.link_recovered(link);
             }
             Scheduled::RepairLink(link) => {
-                let (one, other) = link_hosts(link);
-                self.record.note(
-                    "fault",
-                    format_args!("repair the link between {one} and {other}"),
-                );
-                Self::repair(one, other, sim);
-                self.record.released(link.0, link.1);
-                self.record.upstream_recovered(link.1, Some(link.0));
-                self.links.remove(&link);
+                let (one, other) = link.hosts();
+                self.repair(&one, &other, sim);
+                self.link_recovered(link);
             }
             Scheduled::RepairServerLink { host, server } => {
-                let name = machine::name(server);
-                self.record.note(
-                    "fault",
-                    format_args!("repair the link between {host} and {name}"),
-                );
-                Self::repair(host, name, sim);
+                self.repair(&host, &machine::name(server), sim);
             }
             Scheduled::Rejoin(server) => {
                 let name = machine::name(server);
-                self.record.note(
-                    "fault",
-                    format_args!("{name} is reconnected to the other servers"),
-                );
+                let message = format!("{name} is reconnected to the other servers");
+                self.record.note("fault", message);
                 for other in (1..=SERVERS).filter(|other| *other != server) {
-                    sim.repair(name.as_str(), machine::name(other));
+                    sim.repair(&name, machine::name(other));
                 }
             }
-            Scheduled::Remove { host } => self.objects.remove(host),
-            Scheduled::Add { host } => self.objects.add(host),
-            Scheduled::StartServer(server) => {
-                self.servers_down.remove(&server);
-                sim.bounce(machine::name(server));
-            }
-            Scheduled::StartProxy(proxy) => {
-                self.proxies_down.remove(&proxy);
-                sim.bounce(proxy_name(proxy));
-            }
+            Scheduled::SetEndpoint(host, state) => self.objects.set_endpoint(host, state),
+            Scheduled::StartHost(name) => self.start_host(&name, sim),
             Scheduled::StartUpstream(upstream) => {
                 self.record.note(upstream_name(upstream), "starts");
-                self.upstreams_down.remove(&upstream);
                 self.record.upstream_recovered(upstream, None);
-                sim.bounce(upstream_name(upstream));
+                self.start_host(&upstream_name(upstream), sim);
             }
         }
     }
 
-    /// Heals all faults.
+    /// Heals all faults. Each fault except a disk stall has scheduled the action that ends it.
     pub fn heal(&mut self, sim: &mut Sim<'_>) {
         self.record.note("fault", "heal all faults");
-        for (_, action) in std::mem::take(&mut self.scheduled) {
-            self.run_scheduled(action, sim);
-        }
-        for upstream in &self.upstreams {
-            upstream.set(Behavior::Healthy);
-        }
-        for (_, disk) in self.machines.disks() {
+        self.run_due(u64::MAX, sim);
+        for (_, disk) in self.control_plane.machines.disks() {
             disk.heal();
         }
-        self.objects.restore_all();
     }
 
     /// Stops the whole control plane.

@@ -8,7 +8,6 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use rand::Rng;
@@ -17,17 +16,17 @@ use serde_json::{Value, json};
 use trireme_mesh::{CA_IN_USE_ANNOTATION, SELF_SIGNED_CA_SECRET};
 use trireme_proxy_core::planted::Bug;
 
-use super::objects::{self, istio, object};
+use super::objects::{self, object, with_spec};
 use super::plan::{Plan, SERVERS};
 use super::record::{Record, now_ms};
-use super::server::Accounts;
+use super::server::ControlPlane;
 use super::sidecar::{self, ACCOUNTS, APPLICATION_PORT, Monitor, Pod};
-use super::topology::{NAMESPACE, PORT, SERVICE_ADDRESS};
-use super::writer::{PendingWrite, WriteQueue};
-use super::{CONVERGENCE_TIMEOUT_MS, WRITE_TIMEOUT_MS, control_plane};
-use crate::machine::{self, Machines};
+use super::topology::{NAMESPACE, PORT};
+use super::writer::Operation;
+use super::{CONVERGENCE_TIMEOUT_MS, WRITE_TIMEOUT_MS};
+use crate::machine;
 use crate::outcome::Outcome;
-use crate::sim::{self, Sim};
+use crate::sim::Sim;
 use crate::verdict;
 
 /// The deliberately injected (planted) proxy bugs that only the mTLS identity simulation can detect.
@@ -47,12 +46,11 @@ const FAULTS: u32 = 6;
 /// Maximum duration of one stage of an injected fault. Each fault runs in three stages.
 const STAGE_MS: u64 = 4_000;
 
-struct World<'a> {
-    sim: Sim<'a>,
+struct World {
+    sim: Sim<'static>,
     random: ChaCha8Rng,
-    writes: WriteQueue,
-    accounts: Accounts,
-    machines: Machines,
+    control_plane: ControlPlane,
+    record: Record,
     monitor: Rc<Monitor>,
     pods: Rc<RefCell<Vec<Pod>>>,
 }
@@ -61,8 +59,8 @@ fn slot_name(slot: usize) -> String {
     format!("place-{slot}")
 }
 
-fn mesh_object(kind: &str, api_version: &str, name: &str, rest: Value) -> Value {
-    let mut manifest = object(kind, api_version, name, rest);
+fn mesh_object(kind: &str, name: &str, fields: Value) -> Value {
+    let mut manifest = object(kind, name, fields);
     manifest["metadata"]["namespace"] = json!(MESH_NAMESPACE);
     manifest
 }
@@ -75,22 +73,12 @@ fn ca_secret(name: &str) -> Result<Value> {
         .push(rcgen::DnType::CommonName, name);
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let data = json!({ "ca-cert.pem": params.self_signed(&key)?.pem(), "ca-key.pem": key.serialize_pem() });
-    Ok(mesh_object(
-        "Secret",
-        "v1",
-        name,
-        json!({ "stringData": data }),
-    ))
+    Ok(mesh_object("Secret", name, json!({ "stringData": data })))
 }
 
 fn peer_authentication(mode: &str) -> Value {
-    let rest = json!({ "spec": { "mtls": { "mode": mode } } });
-    mesh_object(
-        "PeerAuthentication",
-        "security.istio.io/v1",
-        "default",
-        rest,
-    )
+    let fields = json!({ "spec": { "mtls": { "mode": mode } } });
+    mesh_object("PeerAuthentication", "default", fields)
 }
 
 /// Returns a copy of the CA Secret with the annotation that marks the CA as in use. In a real cluster, the leader sets
@@ -101,16 +89,13 @@ fn in_use(ca: &Value) -> Value {
     marked
 }
 
-impl World<'_> {
+impl World {
     fn put(&self, object: Value) {
-        self.writes.push(object.into());
+        self.control_plane.writes.put(object);
     }
 
     fn delete(&self, object: Value) {
-        self.writes.push(PendingWrite {
-            delete: true,
-            ..object.into()
-        });
+        self.control_plane.writes.push(Operation::Delete, object);
     }
 
     fn run(&mut self, time_ms: u64) -> Result<()> {
@@ -130,7 +115,7 @@ impl World<'_> {
 
     fn wait_for_writes(&mut self) -> Result<()> {
         let end_ms = now_ms() + WRITE_TIMEOUT_MS;
-        while self.writes.waiting() > 0 {
+        while self.control_plane.writes.waiting() > 0 {
             ensure!(
                 now_ms() < end_ms,
                 "not all objects were written within {WRITE_TIMEOUT_MS} ms"
@@ -141,38 +126,30 @@ impl World<'_> {
     }
 
     fn set_up(&mut self, ca: &Value) -> Result<()> {
-        for name in [MESH_NAMESPACE, NAMESPACE] {
-            self.put(
-                json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } }),
-            );
-        }
+        self.put(objects::namespace(MESH_NAMESPACE));
+        self.put(objects::namespace(NAMESPACE));
 
-        let options = json!({ "defaultConfig": { "proxyMetadata": { "SECRET_TTL": format!("{}s", CERTIFICATE_TTL_MS / 1_000) } } });
-        self.put(mesh_object(
-            "ConfigMap",
-            "v1",
-            "istio",
-            json!({ "data": { "mesh": options.to_string() } }),
-        ));
+        let ttl = format!("{}s", CERTIFICATE_TTL_MS / 1_000);
+        let mesh_config = json!({ "defaultConfig": { "proxyMetadata": { "SECRET_TTL": ttl } } });
+        let fields = json!({ "data": { "mesh": mesh_config.to_string() } });
+        self.put(mesh_object("ConfigMap", "istio", fields));
         self.put(in_use(ca));
         self.put(peer_authentication(match self.monitor.permissive.get() {
             true => "PERMISSIVE",
             false => "STRICT",
         }));
 
-        let [a, b, c, first] = SERVICE_ADDRESS;
-        for (name, d) in ACCOUNTS.into_iter().zip(first..) {
-            self.put(object("ServiceAccount", "v1", name, json!({})));
-            let port = json!({ "name": "http", "port": PORT, "targetPort": APPLICATION_PORT });
-            self.put(object("Service", "v1", name, json!({ "spec": { "clusterIP": format!("{a}.{b}.{c}.{d}"), "selector": { "app": name }, "ports": [port] } })));
+        for (index, name) in ACCOUNTS.into_iter().enumerate() {
+            self.put(object("ServiceAccount", name, json!({})));
+            let service = json!({
+                "clusterIP": objects::cluster_ip(index), "selector": { "app": name },
+                "ports": [{ "name": "http", "port": PORT, "targetPort": APPLICATION_PORT }],
+            });
+            self.put(with_spec("Service", name, service));
             // Keep connections short, because certificates are verified only during the handshake.
-            let short_connections =
-                json!({ "connectionPool": { "http": { "maxRequestsPerConnection": 2 } } });
-            self.put(istio(
-                "DestinationRule",
-                name,
-                json!({ "host": objects::host(name), "trafficPolicy": short_connections }),
-            ));
+            let policy = json!({ "connectionPool": { "http": { "maxRequestsPerConnection": 2 } } });
+            let rule = json!({ "host": objects::host(name), "trafficPolicy": policy });
+            self.put(with_spec("DestinationRule", name, rule));
         }
 
         for slot in 0..SLOTS {
@@ -197,14 +174,13 @@ impl World<'_> {
         let address = self.sim.lookup(slot_name(slot));
         let seed = self.random.random::<u64>();
         let name = format!("{account}-{:x}", seed >> 32);
-        for mut write in objects::pod(&name, address, json!({ "app": account })) {
-            let containers =
-                ["application", "istio-proxy"].map(|name| json!({ "name": name, "image": name }));
-            write.object["spec"] =
-                json!({ "serviceAccountName": account, "containers": containers });
-            self.writes.push(write);
-        }
-        self.accounts.borrow_mut().insert(address, account);
+        let containers =
+            ["application", "istio-proxy"].map(|name| json!({ "name": name, "image": name }));
+        let spec = json!({ "serviceAccountName": account, "containers": containers });
+        let labels = json!({ "app": account });
+        objects::put_pod(&self.control_plane.writes, &name, address, labels, spec);
+        let accounts = &self.control_plane.accounts;
+        accounts.borrow_mut().insert(address, account);
         Pod {
             name,
             account,
@@ -217,21 +193,13 @@ impl World<'_> {
     fn put_endpoints(&self) {
         for service in ACCOUNTS {
             let pods = self.pods.borrow();
-            let endpoints = pods.iter().filter(|pod| pod.account == service).map(|pod| {
-                json!({ "addresses": [pod.address.to_string()], "conditions": { "ready": true },
-                    "targetRef": { "kind": "Pod", "name": pod.name, "namespace": NAMESPACE } })
-            });
-            let slice = json!({
-                "metadata": { "labels": { "kubernetes.io/service-name": service } },
-                "addressType": "IPv4", "endpoints": endpoints.collect::<Value>(),
-                "ports": [{ "name": "http", "port": APPLICATION_PORT, "protocol": "TCP" }],
-            });
-            self.put(object(
-                "EndpointSlice",
-                "discovery.k8s.io/v1",
-                service,
-                slice,
-            ));
+            let endpoints = pods
+                .iter()
+                .filter(|pod| pod.account == service)
+                .map(|pod| objects::endpoint(&pod.name, pod.address, json!({ "ready": true })))
+                .collect();
+            let slice = objects::endpoint_slice(service, service, APPLICATION_PORT, endpoints);
+            self.put(slice);
         }
     }
 
@@ -243,17 +211,15 @@ impl World<'_> {
         let other = ACCOUNTS[usize::from(old.account == ACCOUNTS[0])];
         self.sim.crash(slot_name(slot));
         let new = self.new_pod(slot, ACCOUNTS.get(slot).copied().unwrap_or(other));
-        self.monitor.record.fault(format_args!(
-            "{} takes the address of {}",
-            new.name, old.name
-        ));
+        let message = format!("{} takes the address of {}", new.name, old.name);
+        self.record.fault(message);
         self.pods.borrow_mut()[slot] = new;
         self.sim.bounce(slot_name(slot));
         let object_first = self.random.random_bool(0.5);
         for is_object in [object_first, !object_first] {
             self.run_random_time()?;
             match is_object {
-                true => self.delete(object("Pod", "v1", &old.name, json!({}))),
+                true => self.delete(object("Pod", &old.name, json!({}))),
                 false => self.put_endpoints(),
             }
         }
@@ -269,8 +235,7 @@ impl World<'_> {
             1 => machine::name(server),
             _ => slot_name(self.random.random_range(0..SLOTS)),
         };
-        self.monitor
-            .record
+        self.record
             .fault(format_args!("{victim} is partitioned from the servers"));
         let others = || {
             (1..=SERVERS)
@@ -285,12 +250,8 @@ impl World<'_> {
 
     fn replace_pod_without_server(&mut self, server: u64) -> Result<()> {
         let name = machine::name(server);
-        self.monitor.record.fault(format_args!("{name} is down"));
-        self.sim.crash(&name);
-        self.machines.stopped(server);
-        if let Some(disk) = self.machines.disk(server) {
-            disk.crash();
-        }
+        self.record.fault(format_args!("{name} is down"));
+        self.control_plane.crash(&mut self.sim, server);
         self.replace_pod()?;
         self.sim.bounce(&name);
         self.wait_for_writes()
@@ -313,9 +274,7 @@ impl World<'_> {
             "no plaintext request succeeded in PERMISSIVE mode"
         );
         self.fault()?;
-        self.monitor
-            .record
-            .fault(format_args!("the mesh switches to STRICT"));
+        self.record.fault("the mesh switches to STRICT");
         self.put(peer_authentication("STRICT"));
         self.fault()?;
         self.run(CONVERGENCE_TIMEOUT_MS)?;
@@ -337,10 +296,9 @@ impl World<'_> {
         let signs_early = self.random.random_bool(0.3);
         for number in 0..FAULTS {
             if number == rotation_at {
-                self.put(if signs_early {
-                    in_use(&new)
-                } else {
-                    new.clone()
+                self.put(match signs_early {
+                    true => in_use(&new),
+                    false => new.clone(),
                 });
             }
             self.fault()?;
@@ -370,13 +328,9 @@ pub fn run(
     record: Record,
     begins_permissive: bool,
 ) -> Result<Outcome> {
-    let mut sim = Sim::new(sim::NetworkConfig {
-        seed: random.random(),
-        latency: Duration::from_millis(plan.latency_ms),
-    });
-    let writes = WriteQueue::default();
-    let accounts = Accounts::default();
-    let machines = control_plane(&mut sim, plan, &mut random, &writes, &accounts, &record)?;
+    let mut sim = plan.new_sim(&mut random);
+    let control_plane = ControlPlane::default();
+    control_plane.start(&mut sim, plan, &mut random, &record)?;
     let monitor = Rc::new(Monitor {
         record: record.clone(),
         permissive: begins_permissive.into(),
@@ -385,9 +339,8 @@ pub fn run(
     let mut world = World {
         sim,
         random,
-        writes,
-        accounts,
-        machines,
+        control_plane,
+        record: record.clone(),
         monitor,
         pods: Rc::default(),
     };
@@ -395,19 +348,13 @@ pub fn run(
         record.violation(error);
     }
 
-    verdict::check_consensus(&record.servers());
+    verdict::check_consensus(&record.servers);
     let faults = record.lock().faults;
-    let servers = std::mem::take(&mut *record.servers().lock());
-    Ok(Outcome {
-        trace: servers.trace,
-        simulated_ms: now_ms(),
-        counts: vec![
-            ("proxies", SLOTS as u64),
-            ("faults", faults),
-            ("requests", world.monitor.succeeded.get()),
-            ("plaintext requests", world.monitor.plaintext.get()),
-            ("handshakes", world.monitor.handshakes.get()),
-        ],
-        violations: servers.violations,
-    })
+    Ok(record.outcome(vec![
+        ("proxies", SLOTS as u64),
+        ("faults", faults),
+        ("requests", world.monitor.succeeded.get()),
+        ("plaintext requests", world.monitor.plaintext.get()),
+        ("handshakes", world.monitor.handshakes.get()),
+    ]))
 }

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
 
 use rand::{Rng, SeedableRng};
@@ -34,6 +34,31 @@ impl Ports {
             original,
         })
     }
+
+    /// Returns the network of one worker.
+    pub fn net(self: &Rc<Self>, worker: usize) -> SimulatedNet {
+        let ports = self.clone();
+        SimulatedNet { ports, worker }
+    }
+
+    /// Returns the port that listens on `address`, and binds it if no worker has done so yet.
+    fn bind(self: &Rc<Self>, address: SocketAddr, redirected: bool) -> io::Result<Rc<Port>> {
+        if let Some(port) = self.open.borrow().get(&address).and_then(Weak::upgrade) {
+            return Ok(port);
+        }
+        let listener = TcpListener::bind(address.port())?;
+        let closed = CancellationToken::new();
+        let port = Rc::new(Port {
+            local: address,
+            queues: RefCell::default(),
+            arrived: Notify::new(),
+            _open: closed.clone().drop_guard(),
+        });
+        let weak = Rc::downgrade(&port);
+        self.open.borrow_mut().insert(address, weak.clone());
+        tokio::task::spawn_local(distribute(self.clone(), weak, listener, redirected, closed));
+        Ok(port)
+    }
 }
 
 /// A listening port, with an accept queue for each listening worker.
@@ -52,8 +77,8 @@ impl Port {
 
 /// The simulated network as seen by one proxy worker.
 pub struct SimulatedNet {
-    pub ports: Rc<Ports>,
-    pub worker: usize,
+    ports: Rc<Ports>,
+    worker: usize,
 }
 
 struct WorkerListener {
@@ -121,37 +146,6 @@ async fn distribute(
     }
 }
 
-impl SimulatedNet {
-    async fn open(&self, address: SocketAddr, redirected: bool) -> io::Result<WorkerListener> {
-        let known = self.ports.open.borrow().get(&address).cloned();
-        let port = match known.and_then(|known| known.upgrade()) {
-            Some(port) => port,
-            None => {
-                let listener = TcpListener::bind(address.port())?;
-                let closed = CancellationToken::new();
-                let port = Rc::new(Port {
-                    local: address,
-                    queues: RefCell::default(),
-                    arrived: Notify::new(),
-                    _open: closed.clone().drop_guard(),
-                });
-                let weak = Rc::downgrade(&port);
-                self.ports.open.borrow_mut().insert(address, weak.clone());
-                let ports = self.ports.clone();
-                tokio::task::spawn_local(distribute(ports, weak, listener, redirected, closed));
-                port
-            }
-        };
-        port.queues
-            .borrow_mut()
-            .insert(self.worker, VecDeque::new());
-        Ok(WorkerListener {
-            port,
-            worker: self.worker,
-        })
-    }
-}
-
 impl Net for SimulatedNet {
     fn listen(
         &self,
@@ -159,8 +153,10 @@ impl Net for SimulatedNet {
         options: ListenOptions,
     ) -> Local<'_, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
-            let bound = self.open(address, options.original_destination).await?;
-            Ok(Box::new(bound) as Box<dyn Listener>)
+            let port = self.ports.bind(address, options.original_destination)?;
+            let worker = self.worker;
+            port.queues.borrow_mut().insert(worker, VecDeque::new());
+            Ok(Box::new(WorkerListener { port, worker }) as Box<dyn Listener>)
         })
     }
 
@@ -177,9 +173,8 @@ impl Net for SimulatedNet {
 
     fn resolve<'a>(&'a self, name: &'a str) -> Local<'a, io::Result<Resolved>> {
         Box::pin(async move {
-            let address: IpAddr = sim::lookup(name);
             Ok(Resolved {
-                addresses: vec![address],
+                addresses: vec![sim::lookup(name)],
                 ttl: None,
             })
         })

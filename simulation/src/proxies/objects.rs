@@ -7,17 +7,20 @@
 //! into a request header and a response header.
 
 use std::net::IpAddr;
+use std::rc::Rc;
 
 use serde_json::{Value, json};
 use trireme_check::configuration::Version;
+use trireme_model::meta;
 use trireme_proxy_xds::NodeType;
 
 use super::plan::{Balancing, CONNECT_TIMEOUT_MS, PER_TRY_TIMEOUT_MS, Plan, ROUTE_TIMEOUT_MS};
 use super::topology::{
     BLUE, GREEN, HTTP1_PORT, HTTP2_PORT, MAIN, NAMESPACE, PORT, SERVICE_ADDRESS, SWITCH,
-    VERSION_HEADER, color_of, upstream_name,
+    VERSION_HEADER, color_of, proxy_name, upstream_name,
 };
-use super::writer::{PendingWrite, WriteQueue};
+use super::writer::{Operation, WriteQueue};
+use crate::sim;
 
 /// Minimum number of upstream hosts that stay ready while the simulation drains and removes endpoints.
 const MIN_READY_HOSTS: usize = 4;
@@ -36,7 +39,7 @@ pub fn cluster(short: &str) -> String {
 
 /// The state of an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum EndpointState {
+pub enum EndpointState {
     Ready,
     /// The endpoint is terminating: it still serves, but receives no new requests.
     Draining,
@@ -48,71 +51,70 @@ const UNKNOWN_FORMAT: &str = "%NOBODY_KNOWS%";
 /// A ring hash size that a proxy would reject. The limit is eight million entries.
 const OVERSIZED_RING: u64 = 9_000_000;
 
-/// The kinds of Istio configuration that proxies would NACK, and that the API server must therefore reject.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Invalid {
-    Route,
-    Cluster,
-}
-
 pub struct Objects {
     plan: Plan,
-    writes: WriteQueue,
-    upstreams: Vec<IpAddr>,
+    writes: Rc<WriteQueue>,
+    /// The endpoint state of each upstream.
     endpoint_states: Vec<EndpointState>,
     color: &'static str,
     /// The version number of the most recently written route. All routes share this counter.
     version: u64,
 }
 
-pub fn object(kind: &str, api_version: &str, name: &str, rest: Value) -> Value {
-    let mut object = json!({
-        "apiVersion": api_version, "kind": kind,
-        "metadata": { "name": name, "namespace": NAMESPACE },
+/// Returns an object in the simulation's namespace. `fields` contains everything except its type and name.
+pub fn object(kind: &str, name: &str, mut fields: Value) -> Value {
+    fields["apiVersion"] = json!(match kind {
+        "EndpointSlice" => "discovery.k8s.io/v1",
+        "DestinationRule" | "Gateway" | "VirtualService" => "networking.istio.io/v1",
+        "PeerAuthentication" => "security.istio.io/v1",
+        _ => "v1",
     });
-    if let Some(object) = object.as_object_mut()
-        && let Value::Object(rest) = rest
-    {
-        for (name, value) in rest {
-            match (object.get_mut(&name), value) {
-                (Some(Value::Object(existing)), Value::Object(more)) => existing.extend(more),
-                (_, value) => drop(object.insert(name, value)),
-            }
-        }
-    }
-    object
+    fields["kind"] = json!(kind);
+    meta::set_name(&mut fields, name);
+    meta::set_namespace(&mut fields, NAMESPACE);
+    fields
 }
 
-pub fn istio(kind: &str, name: &str, spec: Value) -> Value {
-    object(
-        kind,
-        "networking.istio.io/v1",
-        name,
-        json!({ "spec": spec }),
-    )
+pub fn with_spec(kind: &str, name: &str, spec: Value) -> Value {
+    object(kind, name, json!({ "spec": spec }))
 }
 
-/// Returns the writes that create a pod and then set its status, as its node would.
-pub fn pod(name: &str, address: IpAddr, labels: Value) -> [PendingWrite; 2] {
-    let pod = object(
-        "Pod",
-        "v1",
-        name,
-        json!({
-            "metadata": { "labels": labels },
-            "spec": { "containers": [{ "name": "application", "image": "application" }] },
-        }),
-    );
-    let mut running = pod.clone();
-    running["status"] = json!({
+pub fn namespace(name: &str) -> Value {
+    json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } })
+}
+
+/// Returns the cluster IP of the Service with this index.
+pub fn cluster_ip(index: usize) -> String {
+    let [a, b, c, d] = SERVICE_ADDRESS;
+    format!("{a}.{b}.{c}.{}", usize::from(d) + index)
+}
+
+pub fn endpoint(pod: &str, address: IpAddr, conditions: Value) -> Value {
+    json!({
+        "addresses": [address.to_string()], "conditions": conditions,
+        "targetRef": { "kind": "Pod", "name": pod, "namespace": NAMESPACE },
+    })
+}
+
+pub fn endpoint_slice(name: &str, service: &str, port: u16, endpoints: Vec<Value>) -> Value {
+    let fields = json!({
+        "metadata": { "labels": { "kubernetes.io/service-name": service } },
+        "addressType": "IPv4", "endpoints": endpoints,
+        "ports": [{ "name": "http", "port": port, "protocol": "TCP" }],
+    });
+    object("EndpointSlice", name, fields)
+}
+
+/// Creates a pod and then sets its status, as its node would.
+pub fn put_pod(writes: &WriteQueue, name: &str, address: IpAddr, labels: Value, spec: Value) {
+    let mut pod = with_spec("Pod", name, spec);
+    pod["metadata"]["labels"] = labels;
+    writes.put(pod.clone());
+    pod["status"] = json!({
         "phase": "Running", "podIP": address.to_string(), "podIPs": [{ "ip": address.to_string() }],
         "conditions": [{ "type": "Ready", "status": "True" }],
     });
-    let running = PendingWrite {
-        status: true,
-        ..PendingWrite::from(running)
-    };
-    [pod.into(), running]
+    writes.push(Operation::PutStatus, pod);
 }
 
 fn milliseconds(count: u64) -> String {
@@ -120,65 +122,49 @@ fn milliseconds(count: u64) -> String {
 }
 
 impl Objects {
-    /// Creates the Kubernetes and Istio objects with which the simulation starts. `proxies` contains the IP address of
-    /// each simulated proxy.
-    pub fn new(
-        plan: Plan,
-        writes: WriteQueue,
-        upstreams: &[IpAddr],
-        proxies: &[IpAddr],
-    ) -> Objects {
+    /// Writes the Kubernetes and Istio objects with which the simulation starts.
+    pub fn new(plan: &Plan, writes: &Rc<WriteQueue>) -> Objects {
         let mut objects = Objects {
-            endpoint_states: vec![EndpointState::Ready; upstreams.len()],
-            upstreams: upstreams.to_vec(),
+            plan: plan.clone(),
+            writes: writes.clone(),
+            endpoint_states: vec![EndpointState::Ready; plan.upstreams],
             color: BLUE,
             version: 0,
-            plan,
-            writes,
         };
-        let namespace =
-            json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": NAMESPACE } });
-        let mut all: Vec<PendingWrite> = vec![namespace.into()];
-        for (number, address) in upstreams.iter().enumerate() {
-            let labels = json!({ "app": "upstream", "color": color_of(number) });
-            all.extend(pod(&upstream_name(number), *address, labels));
-        }
+        writes.put(namespace(NAMESPACE));
 
-        for (number, address) in proxies.iter().enumerate() {
-            let labels = match objects.plan.roles[number] {
+        let put_host_pod = |name: String, labels| {
+            let spec = json!({ "containers": [{ "name": "application", "image": "application" }] });
+            put_pod(writes, &name, sim::lookup(&name), labels, spec);
+        };
+        for number in 0..plan.upstreams {
+            let labels = json!({ "app": "upstream", "color": color_of(number) });
+            put_host_pod(upstream_name(number), labels);
+        }
+        for (id, role) in (1..).zip(&plan.roles) {
+            let labels = match role {
                 NodeType::Sidecar => json!({ "app": "client" }),
                 NodeType::Router => json!({ "istio": "gate" }),
             };
-            all.extend(pod(&format!("proxy-{}", number + 1), *address, labels));
+            put_host_pod(proxy_name(id), labels);
         }
 
-        let gateway = istio(
-            "Gateway",
-            "gate",
-            json!({
-                "selector": { "istio": "gate" },
-                "servers": [{ "port": { "number": PORT, "name": "http", "protocol": "HTTP" }, "hosts": ["*"] }],
-            }),
-        );
-        all.push(gateway.into());
-        for (number, name) in [MAIN, SWITCH].into_iter().enumerate() {
-            let [a, b, c, d] = SERVICE_ADDRESS;
-            let address = format!("{a}.{b}.{c}.{}", usize::from(d) + number);
-            let service = object(
-                "Service",
-                "v1",
-                name,
-                json!({ "spec": {
-                    "clusterIP": address, "clusterIPs": [address], "selector": { "app": "upstream" },
-                    "ports": [{ "name": "http", "port": PORT, "protocol": "TCP", "targetPort": objects.upstream_port(name) }],
-                }}),
-            );
-            all.push(service.into());
-            all.push(objects.slice(name).into());
-            all.push(objects.rule(name, &[BLUE]).into());
-            all.push(objects.route(name));
+        let gateway = json!({
+            "selector": { "istio": "gate" },
+            "servers": [{ "port": { "number": PORT, "name": "http", "protocol": "HTTP" }, "hosts": ["*"] }],
+        });
+        writes.put(with_spec("Gateway", "gate", gateway));
+        for (index, name) in [MAIN, SWITCH].into_iter().enumerate() {
+            let address = cluster_ip(index);
+            let service = json!({
+                "clusterIP": address, "clusterIPs": [address], "selector": { "app": "upstream" },
+                "ports": [{ "name": "http", "port": PORT, "protocol": "TCP", "targetPort": objects.upstream_port(name) }],
+            });
+            writes.put(with_spec("Service", name, service));
+            writes.put(objects.slice(name));
+            writes.put(objects.rule(name, &[BLUE]));
+            objects.put_route(name);
         }
-        objects.put(all);
         objects
     }
 
@@ -191,45 +177,27 @@ impl Objects {
 
     fn slice(&self, service: &str) -> Value {
         let mut endpoints = Vec::new();
-        for (number, address) in self.upstreams.iter().enumerate() {
-            let ready = match self.endpoint_states[number] {
+        for (number, state) in self.endpoint_states.iter().enumerate() {
+            let ready = match state {
                 EndpointState::Ready => true,
                 EndpointState::Draining => false,
                 EndpointState::Removed => continue,
             };
-            endpoints.push(json!({
-                "addresses": [address.to_string()],
-                "conditions": { "ready": ready, "serving": true, "terminating": !ready },
-                "targetRef": { "kind": "Pod", "name": upstream_name(number), "namespace": NAMESPACE },
-            }));
+            let pod = upstream_name(number);
+            let conditions = json!({ "ready": ready, "serving": true, "terminating": !ready });
+            endpoints.push(endpoint(&pod, sim::lookup(&pod), conditions));
         }
-        object(
-            "EndpointSlice",
-            "discovery.k8s.io/v1",
-            &format!("{service}-x"),
-            json!({
-                "metadata": { "labels": { "kubernetes.io/service-name": service } },
-                "addressType": "IPv4", "endpoints": endpoints,
-                "ports": [{ "name": "http", "port": self.upstream_port(service), "protocol": "TCP" }],
-            }),
-        )
+        let port = self.upstream_port(service);
+        endpoint_slice(&format!("{service}-x"), service, port, endpoints)
     }
 
     fn rule(&self, service: &str, colors: &[&str]) -> Value {
         let Plan {
-            limits,
-            outlier,
-            upstream_http2,
-            ..
+            limits, outlier, ..
         } = &self.plan;
-        let hash = |table: Value| {
-            let mut hash = json!({ "httpHeaderName": "x-request-number" });
-            if let Some(hash) = hash.as_object_mut()
-                && let Value::Object(table) = table
-            {
-                hash.extend(table);
-            }
-            json!({ "consistentHash": hash })
+        let hash = |mut table: Value| {
+            table["httpHeaderName"] = json!("x-request-number");
+            json!({ "consistentHash": table })
         };
 
         let balancing = match self.plan.balancing {
@@ -263,7 +231,7 @@ impl Objects {
                 "minHealthPercent": self.plan.panic_percent,
             },
         });
-        if upstream_http2[usize::from(service == SWITCH)] {
+        if self.upstream_port(service) == HTTP2_PORT {
             let http = &mut policy["connectionPool"]["http"];
             http["h2UpgradePolicy"] = json!("UPGRADE");
             http["http2KeepAlive"] = json!({ "interval": "0.500s", "timeout": "0.500s" });
@@ -282,21 +250,17 @@ impl Objects {
                 .collect(),
             _ => Vec::new(),
         };
-        istio(
-            "DestinationRule",
-            service,
-            json!({ "host": host(service), "trafficPolicy": policy, "subsets": subsets }),
-        )
+        let spec = json!({ "host": host(service), "trafficPolicy": policy, "subsets": subsets });
+        with_spec("DestinationRule", service, spec)
     }
 
-    /// Returns a pending API write that updates the route of `service` and gives the route a new version number.
-    fn route(&mut self, service: &str) -> PendingWrite {
+    /// Returns the VirtualService of `service` with a new version number, and the meaning of that version.
+    fn next_route(&mut self, service: &str) -> (Value, Version) {
         self.version += 1;
-        let number = self.version;
-        let all = 0..self.upstreams.len();
+        let all = 0..self.plan.upstreams;
         let is_target = |upstream: &usize| service == MAIN || color_of(*upstream) == self.color;
         let version = Version {
-            number,
+            number: self.version,
             route: service.to_owned(),
             began_ms: 0,
             hosts: all.filter(is_target).map(upstream_name).collect(),
@@ -307,7 +271,7 @@ impl Objects {
         if service == SWITCH {
             destination["subset"] = json!(self.color);
         }
-        let set = json!({ "set": { (VERSION_HEADER): number.to_string() } });
+        let set = json!({ "set": { (VERSION_HEADER): self.version.to_string() } });
         let mut route = json!({
             "route": [{ "destination": destination }],
             "timeout": milliseconds(ROUTE_TIMEOUT_MS),
@@ -323,109 +287,62 @@ impl Objects {
             });
         }
 
-        let object = istio(
-            "VirtualService",
-            service,
-            json!({ "hosts": [host(service)], "gateways": ["mesh", "gate"], "http": [route] }),
-        );
-        PendingWrite {
-            version: Some(version),
-            ..PendingWrite::from(object)
-        }
+        let spec =
+            json!({ "hosts": [host(service)], "gateways": ["mesh", "gate"], "http": [route] });
+        (with_spec("VirtualService", service, spec), version)
     }
 
-    fn put(&self, writes: impl IntoIterator<Item = PendingWrite>) {
-        for write in writes {
-            self.writes.push(write);
-        }
+    fn put_route(&mut self, service: &str) {
+        let (route, version) = self.next_route(service);
+        self.writes.push(Operation::PutRoute(version), route);
     }
 
     /// Switches the route of the `switch` Service between the blue and green subsets, and returns the new color. The
     /// order is make-before-break: add the new subset, update the route, then remove the old subset.
     pub fn switch(&mut self) -> &'static str {
-        let before = self.color;
-        self.color = if before == BLUE { GREEN } else { BLUE };
-        let both = self.rule(SWITCH, &[BLUE, GREEN]);
-        let route = self.route(SWITCH);
-        let one = self.rule(SWITCH, &[self.color]);
-        self.put([both.into(), route, one.into()]);
+        self.color = if self.color == BLUE { GREEN } else { BLUE };
+        self.writes.put(self.rule(SWITCH, &[BLUE, GREEN]));
+        self.put_route(SWITCH);
+        self.writes.put(self.rule(SWITCH, &[self.color]));
         self.color
     }
 
     /// Writes a new version of the route and the DestinationRule of the `main` and `switch` Services.
     pub fn touch(&mut self) {
         for service in [MAIN, SWITCH] {
-            let route = self.route(service);
-            let rule = self.rule(service, &[self.color]);
-            self.put([rule.into(), route]);
+            let (route, version) = self.next_route(service);
+            self.writes.put(self.rule(service, &[self.color]));
+            self.writes.push(Operation::PutRoute(version), route);
         }
     }
 
-    fn slices(&mut self) {
-        let slices = [MAIN, SWITCH].map(|service| self.slice(service));
-        self.put(slices.map(PendingWrite::from));
+    /// Returns true if a host is ready, and enough ready hosts would remain without it.
+    pub fn can_drain(&self, host: usize) -> bool {
+        let states = self.endpoint_states.iter();
+        let ready = states.filter(|state| **state == EndpointState::Ready);
+        self.endpoint_states[host] == EndpointState::Ready && ready.count() > MIN_READY_HOSTS
     }
 
-    /// Marks a host as terminating. Returns false if it is not ready or too few ready hosts would remain.
-    pub fn drain(&mut self, host: usize) -> bool {
-        let ready = self
-            .endpoint_states
-            .iter()
-            .filter(|state| **state == EndpointState::Ready)
-            .count();
-        if self.endpoint_states[host] != EndpointState::Ready || ready <= MIN_READY_HOSTS {
-            return false;
-        }
-        self.endpoint_states[host] = EndpointState::Draining;
-        self.slices();
-        true
-    }
-
-    /// Removes a drained host.
-    pub fn remove(&mut self, host: usize) {
-        if self.endpoint_states[host] == EndpointState::Draining {
-            self.endpoint_states[host] = EndpointState::Removed;
-            self.slices();
+    pub fn set_endpoint(&mut self, host: usize, state: EndpointState) {
+        self.endpoint_states[host] = state;
+        for service in [MAIN, SWITCH] {
+            self.writes.put(self.slice(service));
         }
     }
 
-    /// Makes a host ready again.
-    pub fn add(&mut self, host: usize) {
-        if self.endpoint_states[host] != EndpointState::Ready {
-            self.endpoint_states[host] = EndpointState::Ready;
-            self.slices();
-        }
+    /// Writes a route that proxies would NACK, and that the API server must therefore reject.
+    pub fn write_invalid_route(&mut self) {
+        let (mut route, _) = self.next_route(MAIN);
+        route["spec"]["http"][0]["headers"]["request"]["set"]["x-odd"] = json!(UNKNOWN_FORMAT);
+        self.writes.push(Operation::PutInvalid, route);
     }
 
-    pub fn write_invalid(&mut self, invalid: Invalid) {
-        let object = match invalid {
-            Invalid::Route => {
-                let mut service = self.route(MAIN).object;
-                service["spec"]["http"][0]["headers"]["request"]["set"]["x-odd"] =
-                    UNKNOWN_FORMAT.into();
-                service
-            }
-            Invalid::Cluster => {
-                let mut rule = self.rule(MAIN, &[]);
-                let hash = json!({ "useSourceIp": true, "ringHash": { "minimumRingSize": OVERSIZED_RING } });
-                rule["spec"]["trafficPolicy"]["loadBalancer"] = json!({ "consistentHash": hash });
-                rule
-            }
-        };
-        self.put([PendingWrite {
-            is_invalid: true,
-            ..PendingWrite::from(object)
-        }]);
-    }
-
-    pub fn restore_all(&mut self) {
-        if self
-            .endpoint_states
-            .iter()
-            .any(|state| *state != EndpointState::Ready)
-        {
-            self.endpoint_states.fill(EndpointState::Ready);
-            self.slices();
-        }
+    /// Writes a DestinationRule whose cluster proxies would NACK, and that the API server must therefore reject.
+    pub fn write_invalid_cluster(&self) {
+        let mut rule = self.rule(MAIN, &[]);
+        let hash =
+            json!({ "useSourceIp": true, "ringHash": { "minimumRingSize": OVERSIZED_RING } });
+        rule["spec"]["trafficPolicy"]["loadBalancer"] = json!({ "consistentHash": hash });
+        self.writes.push(Operation::PutInvalid, rule);
     }
 }

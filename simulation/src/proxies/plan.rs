@@ -11,14 +11,13 @@ use trireme_raft::Timing;
 
 use super::topology::CLUSTERS;
 use crate::disk::DiskProfile;
+use crate::sim::{NetworkConfig, Sim};
 
 pub const ROUTE_TIMEOUT_MS: u64 = 1_000;
 pub const PER_TRY_TIMEOUT_MS: u64 = 300;
 pub const CONNECT_TIMEOUT_MS: u64 = 200;
 /// Number of control plane servers.
 pub const SERVERS: u64 = 3;
-/// Maximum duration of the injected fault that delays messages between a proxy and an upstream.
-pub const MAX_HOLD_MS: u64 = 1_000;
 /// Maximum delay of an outlier detection sweep. A sweep can be late because it does not run until the proxy checks the
 /// clock and finds that the sweep is due.
 const SWEEP_LATE_MS: u64 = 3;
@@ -160,6 +159,14 @@ impl Plan {
         }
     }
 
+    /// Returns a simulator without hosts.
+    pub fn new_sim(&self, random: &mut ChaCha8Rng) -> Sim<'static> {
+        Sim::new(NetworkConfig {
+            seed: random.random(),
+            latency: Duration::from_millis(self.latency_ms),
+        })
+    }
+
     pub fn proxies(&self) -> u64 {
         self.roles.len() as u64
     }
@@ -174,16 +181,12 @@ impl Plan {
     /// consecutive ejection lasts n times the base ejection time. The duration of the fault phase limits how large n
     /// can get.
     pub fn max_ejection_ms(&self) -> u64 {
-        let Outlier {
-            base_ms,
-            interval_ms,
-            ..
-        } = self.outlier;
+        let base_ms = self.outlier.base_ms;
         let mut times = 1;
         while base_ms * times * (times - 1) / 2 <= self.fault_ms + ROUTE_TIMEOUT_MS {
             times += 1;
         }
-        base_ms * times + interval_ms
+        base_ms * times + self.outlier.interval_ms
     }
 
     pub fn bounds(&self) -> BTreeMap<String, Bounds> {

@@ -1,24 +1,25 @@
 //! A proxy host: runs the real workers and xDS client on the simulated network until the host crashes.
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use trireme_proxy::net::Net;
 use trireme_proxy::telemetry::istio::Peer;
 use trireme_proxy::{Drain, Shared, Worker, xds};
 use trireme_proxy_xds::node::NodeMetadata;
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 use trireme_proxy_xds::{NodeId, NodeType};
 
-use super::net::{Ports, SimulatedNet};
+use super::net::Ports;
 use super::record::{Record, now_ms};
 use super::topology::{NAMESPACE, PORT, SERVICE_ADDRESS, proxy_name};
 use crate::sim::Exit;
 
 /// Start of simulated time, 2026-01-01T00:00:00Z, in Unix nanoseconds.
-pub const EPOCH_UNIX_NANOS: u64 = 1_767_225_600_000_000_000;
+const EPOCH_UNIX_NANOS: u64 = 1_767_225_600_000_000_000;
 /// The port at which a sidecar receives redirected outbound connections.
 pub const OUTBOUND_PORT: u16 = 15_001;
 
@@ -42,12 +43,10 @@ pub fn node_of(pod: &str, account: &str, role: NodeType, address: std::net::IpAd
     let metadata = NodeMetadata {
         name: pod.to_owned(),
         namespace: NAMESPACE.to_owned(),
-        labels: BTreeMap::new(),
         service_account: account.to_owned(),
-        node_name: String::new(),
         cluster_id: "Kubernetes".to_owned(),
         workload_name: pod.to_owned(),
-        generator: String::new(),
+        ..NodeMetadata::default()
     };
     trireme_proxy_xds::node::node(&id, &metadata, "simulation", None)
 }
@@ -63,16 +62,7 @@ pub struct Instance {
 }
 
 /// The running proxies, by ID.
-#[derive(Clone, Default)]
-pub struct Running(Arc<Mutex<BTreeMap<u64, Instance>>>);
-
-impl Running {
-    pub fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Instance>> {
-        self.0
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-}
+pub type Running = Rc<RefCell<BTreeMap<u64, Instance>>>;
 
 /// The configuration that a proxy needs to start and restart.
 #[derive(Clone)]
@@ -83,50 +73,56 @@ pub struct Proxy {
     pub node: Node,
     /// The control plane servers, in order of preference.
     pub servers: Vec<String>,
-    pub starts: Arc<AtomicU64>,
+    pub starts: Rc<Cell<u64>>,
     pub running: Running,
     pub record: Record,
 }
 
-pub async fn run(proxy: Proxy) -> Exit {
-    let number = 1 + proxy.starts.fetch_add(1, Ordering::Relaxed);
-    let seed = proxy.seed.wrapping_add(number);
-    let began_ms = now_ms();
-    proxy.record.note(proxy_name(proxy.id), "starts");
-    let unix_nanos = EPOCH_UNIX_NANOS + began_ms * 1_000_000;
-    let shared = Shared::new(Peer::default(), seed, unix_nanos);
-    let ports = Ports::new(seed, SocketAddr::from((SERVICE_ADDRESS, PORT)));
-    let net = |worker| -> Rc<dyn trireme_proxy::net::Net> {
-        let ports = ports.clone();
-        Rc::new(SimulatedNet { ports, worker })
-    };
-    trireme_proxy::spawn_background(&shared, &net(0));
+/// Returns the shared state of a proxy process that starts now.
+pub fn new_shared(seed: u64) -> Arc<Shared> {
+    let unix_nanos = EPOCH_UNIX_NANOS + now_ms() * 1_000_000;
+    Shared::new(Peer::default(), seed, unix_nanos)
+}
 
+/// Starts an xDS client that connects to `servers` without TLS.
+pub fn spawn_xds_client(shared: &Arc<Shared>, net: Rc<dyn Net>, servers: Vec<String>, node: Node) {
     let options = xds::Options {
-        servers: proxy.servers,
+        servers,
         ca_file: None,
         server_name: None,
         token: None,
-        node: proxy.node,
+        node,
     };
-    tokio::task::spawn_local(xds::run(shared.clone(), net(0), options));
+    tokio::task::spawn_local(xds::run(shared.clone(), net, options));
+}
+
+/// Starts a worker that runs until its host crashes.
+pub fn spawn_worker(shared: &Arc<Shared>, net: Rc<dyn Net>) {
+    let worker = Worker::new(shared.clone(), net, Drain::new());
+    tokio::task::spawn_local(async move { worker.run(std::future::pending()).await });
+}
+
+pub async fn run(proxy: Proxy) -> Exit {
+    proxy.starts.update(|starts| starts + 1);
+    let number = proxy.starts.get();
+    let seed = proxy.seed.wrapping_add(number);
+    proxy.record.note(proxy_name(proxy.id), "starts");
+
+    let shared = new_shared(seed);
+    let ports = Ports::new(seed, SocketAddr::from((SERVICE_ADDRESS, PORT)));
+    let net = |worker| -> Rc<dyn Net> { Rc::new(ports.net(worker)) };
+    trireme_proxy::spawn_background(&shared, &net(0));
+    spawn_xds_client(&shared, net(0), proxy.servers, proxy.node);
+    for worker in 0..proxy.workers {
+        spawn_worker(&shared, net(worker));
+    }
 
     let instance = Instance {
         number,
-        began_ms,
+        began_ms: now_ms(),
         workers: proxy.workers as u32,
-        shared: shared.clone(),
+        shared,
     };
-    proxy.running.lock().insert(proxy.id, instance);
-
-    let mut workers = tokio::task::JoinSet::new();
-    for number in 0..proxy.workers {
-        let worker = Worker::new(shared.clone(), net(number), Drain::new());
-        workers.spawn_local(async move { worker.run(std::future::pending()).await });
-    }
-
-    while let Some(ended) = workers.join_next().await {
-        ended?;
-    }
-    Ok(())
+    proxy.running.borrow_mut().insert(proxy.id, instance);
+    std::future::pending().await
 }

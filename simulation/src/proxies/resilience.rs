@@ -17,10 +17,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::Context;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
+use super::find_planted;
 use super::record::{Record, now_ms};
 use crate::determinism;
 use crate::outcome::Outcome;
@@ -82,22 +82,21 @@ struct Scenarios<'a> {
 
 impl Scenarios<'_> {
     /// Starts a scenario on its own simulated host. An error that the scenario returns is a violation.
-    fn start(
-        &mut self,
-        name: String,
-        run: impl AsyncFnOnce(Scenario) -> anyhow::Result<Counts> + 'static,
-    ) {
-        let scenario = Scenario {
+    fn start<F>(&mut self, name: String, run: impl FnOnce(Scenario) -> F)
+    where
+        F: Future<Output = anyhow::Result<Counts>> + 'static,
+    {
+        let running = run(Scenario {
             name: name.clone(),
             random: ChaCha8Rng::seed_from_u64(self.random.random()),
             bug: self.bug,
             record: self.record.clone(),
-        };
+        });
         let record = self.record.clone();
         let results = self.results.clone();
         results.borrow_mut().insert(name.clone(), None);
         self.sim.client(name.clone(), async move {
-            let counts = run(scenario).await.unwrap_or_else(|error| {
+            let counts = running.await.unwrap_or_else(|error| {
                 record.violation(format_args!("{name}: {error:#}"));
                 Counts::new()
             });
@@ -129,10 +128,6 @@ impl Scenarios<'_> {
 /// Runs the simulation for one seed. Call it on a new thread of a process that runs nothing else.
 pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     determinism::begin(seed);
-    let find = |name| {
-        let known = BUGS.iter().find(|(_, known)| *known == name);
-        known.with_context(|| format!("unknown planted bug {name}"))
-    };
     let record = Record::default();
     let mut scenarios = Scenarios {
         sim: Sim::new(NetworkConfig {
@@ -140,27 +135,16 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
             latency: LATENCY,
         }),
         random: ChaCha8Rng::seed_from_u64(seed),
-        bug: bug.map(find).transpose()?.map(|(bug, _)| *bug),
+        bug: find_planted(&BUGS, bug)?,
         record: record.clone(),
         results: Rc::default(),
     };
     for (name, reason) in outlier::cases() {
-        scenarios.start(name, async move |scenario| {
-            outlier::run(scenario, reason).await
-        });
+        scenarios.start(name, |scenario| outlier::run(scenario, reason));
     }
     for (name, case) in breaker::cases() {
-        scenarios.start(name, async move |scenario| {
-            breaker::run(scenario, case).await
-        });
+        scenarios.start(name, |scenario| breaker::run(scenario, case));
     }
 
-    let counts = scenarios.finish()?;
-    let recorded = std::mem::take(&mut *record.servers().lock());
-    Ok(Outcome {
-        trace: recorded.trace,
-        simulated_ms: now_ms(),
-        counts,
-        violations: recorded.violations,
-    })
+    Ok(record.outcome(scenarios.finish()?))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use trireme_check::traffic::{BreakerCounts, Host, Outage, Sample};
+use trireme_check::traffic::{BreakerCounts, Host, Sample};
 use trireme_proxy_core::circuit_breaker::Resource;
 use trireme_proxy_core::config::{Cluster, ClusterSpecifier, Priority, RouteAction, Snapshot};
 use trireme_proxy_core::upstream::{ClusterState, LiveConfig};
@@ -16,35 +16,27 @@ use super::record::{Record, now_ms};
 use super::topology::{CLUSTERS, proxy_name};
 
 /// Upstream names by IP address.
-#[derive(Clone, Default)]
-pub struct Names(BTreeMap<IpAddr, String>);
-
-impl Names {
-    pub fn insert(&mut self, address: IpAddr, name: String) {
-        self.0.insert(address, name);
-    }
-
-    fn of(&self, address: IpAddr) -> String {
-        let known = self.0.get(&address).cloned();
-        known.unwrap_or_else(|| address.to_string())
-    }
-
-    fn count(&self) -> u32 {
-        self.0.len() as u32
-    }
-}
+pub type Names = BTreeMap<IpAddr, String>;
 
 #[derive(Default)]
 pub struct Sampler {
-    last: BTreeMap<(u64, &'static str), Sample>,
-    /// The latest runtime state of each Envoy cluster, by proxy and cluster name. The number in the value identifies
-    /// the proxy process that owns the state.
-    states: BTreeMap<(u64, &'static str), (u64, Arc<ClusterState>)>,
-    /// The `ClusterState`s of clusters that were removed, and that may have been recreated since. A request that
-    /// started with an old `ClusterState` keeps using it.
-    removed_states: BTreeMap<(u64, &'static str), Vec<Arc<ClusterState>>>,
-    /// The latest configuration of each cluster, and the times at which it changed.
-    changes: BTreeMap<(u64, &'static str), (Arc<Cluster>, Vec<u64>)>,
+    /// The history of each Envoy cluster, by proxy and cluster name.
+    clusters: BTreeMap<(u64, &'static str), ClusterHistory>,
+}
+
+/// The part of an Envoy cluster's past that its next sample depends on.
+#[derive(Default)]
+struct ClusterHistory {
+    last: Option<Sample>,
+    /// The latest runtime state, and the number of the proxy process that owns it.
+    state: Option<(u64, Arc<ClusterState>)>,
+    /// The states of the cluster from before it was removed, and possibly recreated. A request that started with an old
+    /// state keeps using it.
+    removed_states: Vec<Arc<ClusterState>>,
+    /// The latest configuration.
+    config: Option<Arc<Cluster>>,
+    /// The times at which the configuration changed.
+    changes_ms: Vec<u64>,
 }
 
 /// How long a connection can outlive its pool after a configuration change. The connection may still be connecting on
@@ -63,7 +55,7 @@ fn breaker_usage(state: &ClusterState) -> BreakerCounts {
 
 impl Sampler {
     pub fn sample_all(&mut self, running: &Running, names: &Names, record: &Record) {
-        for (id, instance) in running.lock().iter() {
+        for (id, instance) in running.borrow().iter() {
             if instance.shared.is_ready() {
                 end_outage(*id, record);
             }
@@ -75,98 +67,25 @@ impl Sampler {
                 let state = live.in_use().find(|state| *state.config.name == *full_name);
                 let mut sample = sample(*id, instance, name, &full_name, state, &received, names);
                 sample.dangling.clone_from(&dangling);
-                let key = (*id, name);
-                sample.waiting += self.removed_states(key, instance.number, state);
-                sample.pools = names.count() * instance.workers * (1 + self.changes(key, state));
-                self.record_if_changed(key, sample, record);
+                let history = self.clusters.entry((*id, name)).or_default();
+                sample.waiting += history.pending_on_removed_states(instance.number, state);
+                let pools = names.len() as u32 * instance.workers;
+                sample.pools = pools * (1 + history.recent_changes(state));
+                history.record_if_changed(sample, record);
             }
         }
-    }
-
-    fn record_if_changed(&mut self, key: (u64, &'static str), sample: Sample, record: &Record) {
-        let before = self.last.get(&key);
-        let same = before.is_some_and(|before| {
-            Sample {
-                at_ms: before.at_ms,
-                ..sample.clone()
-            } == *before
-        });
-        if same {
-            return;
-        }
-        let mut recorded = record.lock();
-        let ejected = |sample: &Sample| -> Vec<String> {
-            let ejected = sample.hosts.iter().filter(|host| host.ejected);
-            ejected.map(|host| host.name.clone()).collect()
-        };
-        let seen = |sample: &Sample| (sample.hosts.len(), ejected(sample));
-        if before.map(seen) != Some(seen(&sample)) {
-            let name = key.1;
-            let hosts = sample.hosts.len();
-            let line = format!("{name} has {hosts} hosts, ejected {:?}", ejected(&sample));
-            recorded.note(proxy_name(key.0), line);
-        }
-        recorded.traffic.samples.push(sample.clone());
-        self.last.insert(key, sample);
-    }
-
-    /// Returns the number of requests that are still pending on the `ClusterState`s of a removed cluster.
-    fn removed_states(
-        &mut self,
-        key: (u64, &'static str),
-        instance: u64,
-        state: Option<&Arc<ClusterState>>,
-    ) -> u32 {
-        let removed = self.removed_states.entry(key).or_default();
-        if let Some((old_instance, old)) = self.states.get(&key) {
-            let counts = |state: &ClusterState| Arc::as_ptr(state.breaker.counts());
-            let same = state.is_some_and(|state| counts(state) == counts(old));
-            if *old_instance != instance {
-                removed.clear();
-                self.states.remove(&key);
-            } else if !same {
-                removed.push(old.clone());
-                self.states.remove(&key);
-            }
-        }
-        if let Some(state) = state {
-            self.states.insert(key, (instance, state.clone()));
-        }
-        removed.retain(|state| breaker_usage(state) != BreakerCounts::default());
-        removed
-            .iter()
-            .map(|state| breaker_usage(state).pending)
-            .sum()
-    }
-
-    /// Returns the number of recent changes to a cluster's configuration. A change counts as recent while connections
-    /// that were opened before the change may still be open.
-    fn changes(&mut self, key: (u64, &'static str), state: Option<&Arc<ClusterState>>) -> u32 {
-        if let Some(state) = state {
-            let first = || (state.config.clone(), Vec::new());
-            let (newest, changes) = self.changes.entry(key).or_insert_with(first);
-            if !Arc::ptr_eq(newest, &state.config) {
-                *newest = state.config.clone();
-                changes.push(now_ms());
-            }
-        }
-        let Some((_, changes)) = self.changes.get_mut(&key) else {
-            return 0;
-        };
-        changes.retain(|at_ms| at_ms + CONNECTION_LINGER_MS >= now_ms());
-        changes.len() as u32
     }
 
     /// Returns the latest sample of each cluster at each proxy.
     pub fn last(&self) -> impl Iterator<Item = &Sample> {
-        self.last.values()
+        self.clusters.values().flat_map(|history| &history.last)
     }
 
     /// Returns a message for each removed Envoy cluster whose circuit breaker counters are not zero. The connection
     /// counter is ignored, because idle connections may remain open.
     pub fn leaked_counts(&self) -> impl Iterator<Item = String> {
-        self.removed_states.iter().flat_map(|((proxy, name), removed)| {
-            let usages = removed.iter().map(|state| BreakerCounts {
+        self.clusters.iter().flat_map(|((proxy, name), history)| {
+            let usages = history.removed_states.iter().map(|state| BreakerCounts {
                 connections: 0,
                 ..breaker_usage(state)
             });
@@ -178,14 +97,73 @@ impl Sampler {
     }
 }
 
+impl ClusterHistory {
+    fn record_if_changed(&mut self, sample: Sample, record: &Record) {
+        let at_same_time = |last: &Sample| Sample {
+            at_ms: sample.at_ms,
+            ..last.clone()
+        };
+        if self.last.as_ref().map(at_same_time).as_ref() == Some(&sample) {
+            return;
+        }
+        let summary = describe_hosts(&sample);
+        if self.last.as_ref().map(describe_hosts).as_ref() != Some(&summary) {
+            record.note(proxy_name(sample.proxy), summary);
+        }
+        record.lock().traffic.samples.push(sample.clone());
+        self.last = Some(sample);
+    }
+
+    /// Returns the number of requests that are still pending on the states of the removed cluster.
+    fn pending_on_removed_states(
+        &mut self,
+        instance: u64,
+        state: Option<&Arc<ClusterState>>,
+    ) -> u32 {
+        let removed = &mut self.removed_states;
+        if let Some((old_instance, old)) = self.state.take() {
+            let counts = |state: &ClusterState| Arc::as_ptr(state.breaker.counts());
+            if old_instance != instance {
+                removed.clear();
+            } else if state.is_none_or(|state| counts(state) != counts(&old)) {
+                removed.push(old);
+            }
+        }
+        self.state = state.map(|state| (instance, state.clone()));
+        removed.retain(|state| breaker_usage(state) != BreakerCounts::default());
+        let pending = removed.iter().map(|state| breaker_usage(state).pending);
+        pending.sum()
+    }
+
+    /// Returns the number of recent changes to the cluster's configuration. A change counts as recent while connections
+    /// that were opened before the change may still be open.
+    fn recent_changes(&mut self, state: Option<&Arc<ClusterState>>) -> u32 {
+        if let Some(state) = state
+            && let Some(previous) = self.config.replace(state.config.clone())
+            && !Arc::ptr_eq(&previous, &state.config)
+        {
+            self.changes_ms.push(now_ms());
+        }
+        self.changes_ms
+            .retain(|at_ms| at_ms + CONNECTION_LINGER_MS >= now_ms());
+        self.changes_ms.len() as u32
+    }
+}
+
+fn describe_hosts(Sample { cluster, hosts, .. }: &Sample) -> String {
+    let ejected = hosts.iter().filter(|host| host.ejected);
+    let ejected: Vec<&String> = ejected.map(|host| &host.name).collect();
+    format!("{cluster} has {} hosts, ejected {ejected:?}", hosts.len())
+}
+
 /// Records that a proxy that was down is ready again.
 fn end_outage(proxy: u64, record: &Record) {
     let mut recorded = record.lock();
     let mut outages = recorded.traffic.outages.iter_mut();
     let open = outages.find(|outage| outage.proxy == proxy && outage.to_ms == u64::MAX);
-    if let Some(Outage { to_ms, .. }) = open {
-        *to_ms = now_ms();
-        recorded.note(proxy_name(proxy), "is ready again");
+    if let Some(outage) = open {
+        outage.to_ms = now_ms();
+        record.note(proxy_name(proxy), "is ready again");
     }
 }
 
@@ -245,8 +223,9 @@ pub fn sample(
             state.and_then(|state| state.members.iter().find(|host| host.address == address));
         let outlier = state.and_then(|state| state.config.outlier);
         let ejected = member.filter(|host| host.is_ejected()).zip(outlier);
+        let known = names.get(&address.ip()).cloned();
         hosts.push(Host {
-            name: names.of(address.ip()),
+            name: known.unwrap_or_else(|| address.ip().to_string()),
             ejected: ejected.is_some(),
             due_ms: ejected.map_or(0, |(host, outlier)| {
                 instance.began_ms + host.monitor.ejection_expiry(&outlier).0 / 1_000_000

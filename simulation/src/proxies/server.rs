@@ -1,5 +1,5 @@
-//! A complete control plane server, assembled by the product's own code: the Raft replica on its disk, the API server,
-//! the mesh configuration controller and the xDS service.
+//! The control plane: complete servers, assembled by the product's own code. Each has the Raft replica on its disk, the
+//! API server, the mesh configuration controller and the xDS service.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -7,23 +7,81 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
 use tokio_util::sync::CancellationToken;
 use trireme_api::{Identity, MASTERS, Port};
 use trireme_daemon::assembly::{AssemblyInputs, assemble};
 use trireme_raft::Replica;
 use trireme_server_xds::{MeshSource, Registry};
 
+use super::plan::{Plan, SERVERS};
+use super::record::Record;
 use super::topology::NAMESPACE;
-use super::writer;
-use crate::machine::{API_PORT, name};
+use super::writer::{self, WriteQueue};
+use crate::disk::Disk;
+use crate::machine::{API_PORT, Machines, name};
 use crate::server::{Server, api_config, bootstrap, open, supervise};
-use crate::sim;
-use crate::sim::{Exit, TcpListener};
+use crate::sim::{self, Exit, Sim, TcpListener};
 
 /// The service accounts by pod IP, for pods that do not use `default`.
-pub type Accounts = Rc<RefCell<BTreeMap<IpAddr, &'static str>>>;
+type Accounts = Rc<RefCell<BTreeMap<IpAddr, &'static str>>>;
 
-pub async fn run(server: Server, accounts: Accounts) -> Exit {
+/// Returns the xDS address of each server.
+pub fn addresses() -> Vec<String> {
+    let address = |server| format!("{}:{API_PORT}", name(server));
+    (1..=SERVERS).map(address).collect()
+}
+
+/// A shared handle to the servers, and to the client that writes objects to them.
+#[derive(Clone, Default)]
+pub struct ControlPlane {
+    pub machines: Machines,
+    pub writes: Rc<WriteQueue>,
+    pub accounts: Accounts,
+}
+
+impl ControlPlane {
+    pub fn start(
+        &self,
+        sim: &mut Sim<'_>,
+        plan: &Plan,
+        random: &mut ChaCha8Rng,
+        record: &Record,
+    ) -> anyhow::Result<()> {
+        for machine in 1..=SERVERS {
+            let disk = Disk::new(random.random(), plan.disk);
+            self.machines.install(machine, machine, disk);
+        }
+        let token_key_pem = rcgen::KeyPair::generate()?.serialize_pem();
+        for machine in 1..=SERVERS {
+            let server = Server {
+                machine,
+                machines: self.machines.clone(),
+                timing: plan.timing.clone(),
+                history: plan.history,
+                token_key_pem: token_key_pem.clone(),
+                record: record.servers.clone(),
+            };
+            let accounts = self.accounts.clone();
+            sim.host(name(machine), move || run(server.clone(), accounts.clone()));
+        }
+
+        let writer = writer::run(random.random(), self.writes.clone(), record.clone());
+        sim.client(writer::HOST, writer);
+        Ok(())
+    }
+
+    /// Crashes a server, and returns the number of unsynced batches that its disk loses.
+    pub fn crash(&self, sim: &mut Sim<'_>, server: u64) -> usize {
+        sim.crash(name(server));
+        self.machines.stopped(server);
+        let disk = self.machines.disk(server);
+        disk.map_or(0, |disk| disk.crash().lost)
+    }
+}
+
+async fn run(server: Server, accounts: Accounts) -> Exit {
     supervise(&server, serve(&server, accounts)).await
 }
 

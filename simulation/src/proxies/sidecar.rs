@@ -18,19 +18,16 @@ use trireme_proxy::identity::Identity;
 use trireme_proxy::net::{
     Accepted, ConnectOptions, ListenOptions, Listener, Local, Net, Resolved, Stream,
 };
-use trireme_proxy::telemetry::istio::Peer;
-use trireme_proxy::{Drain, Shared, Worker, xds};
 use trireme_proxy_xds::NodeType;
 
 use super::net::{Ports, SimulatedNet};
 use super::objects::host;
 use super::plan::SERVERS;
-use super::proxy::{EPOCH_UNIX_NANOS, OUTBOUND_PORT, node_of};
-use super::record::{Record, now_ms};
+use super::proxy::{self, OUTBOUND_PORT};
+use super::record::Record;
+use super::server;
 use super::topology::{NAMESPACE, PORT, SERVICE_ADDRESS};
-use super::wire::Reader;
-use crate::machine;
-use crate::machine::API_PORT;
+use super::wire::Http1Connection;
 use crate::sim::{Exit, TcpStream};
 
 /// The names of the simulation's service accounts. Each has a Service of the same name. Both accounts are in one
@@ -89,7 +86,7 @@ fn identity(account: &str) -> String {
 /// Sends a request and returns the response's status line and body. Every request carries a forged
 /// `x-forwarded-client-cert` header.
 async fn call(
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
     caller: Option<&str>,
     service: &str,
 ) -> io::Result<String> {
@@ -102,10 +99,13 @@ async fn call(
     let request = format!(
         "GET / HTTP/1.1\r\nhost: {host}\r\n{caller}x-for: {target}\r\nx-forwarded-client-cert: URI={forged}\r\n\r\n"
     );
-    stream.write_all(request.as_bytes()).await?;
-    let mut reader = Reader::new(stream);
-    let head = reader.head().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-    let body = reader.body(&head).await?;
+    let mut connection = Http1Connection::new(stream);
+    connection.write(&request).await?;
+    let head = connection
+        .head()
+        .await?
+        .ok_or(io::ErrorKind::UnexpectedEof)?;
+    let body = connection.body(&head).await?;
     Ok(format!("{} {body}", head.first_line))
 }
 
@@ -140,82 +140,61 @@ pub async fn persistent_plaintext_client(pod: IpAddr) -> Exit {
 
 impl Pod {
     pub async fn run(self) -> Exit {
-        let shared = Shared::new(
-            Peer::default(),
-            self.seed,
-            EPOCH_UNIX_NANOS + now_ms() * 1_000_000,
-        );
+        let shared = proxy::new_shared(self.seed);
         let ports = Ports::new(self.seed, SocketAddr::new(self.address, APPLICATION_PORT));
-        let net: Rc<dyn Net> = Rc::new(Intercepted {
+        let net = Rc::new(Intercepted {
             pod: self.clone(),
-            outside: SimulatedNet { ports, worker: 0 },
+            outside: ports.net(0),
         });
-        let mut servers: Vec<String> = (1..=SERVERS)
-            .map(|server| format!("{}:{API_PORT}", machine::name(server)))
-            .collect();
+        let mut servers = server::addresses();
         servers.rotate_left((self.seed % SERVERS) as usize);
+        let node = proxy::node_of(&self.name, self.account, NodeType::Sidecar, self.address);
+        proxy::spawn_xds_client(&shared, net.clone(), servers, node);
+        proxy::spawn_worker(&shared, net);
 
-        let node = node_of(&self.name, self.account, NodeType::Sidecar, self.address);
-        let options = xds::Options {
-            servers,
-            ca_file: None,
-            server_name: None,
-            token: None,
-            node,
-        };
-        spawn_local(xds::run(shared.clone(), net.clone(), options));
-
-        let worker = Worker::new(shared.clone(), net, Drain::new());
-        spawn_local(async move { worker.run(std::future::pending()).await });
-        let holder = identity(self.account);
+        let Pod { name, monitor, .. } = &self;
         loop {
             sleep(POLL_INTERVAL).await;
+            let fault_free = monitor.fault_free.get();
             match Identity::current(&shared) {
-                Some(local)
-                    if self.monitor.fault_free.get()
-                        && local.remaining_lifetime < MIN_REMAINING_LIFETIME =>
-                {
-                    self.monitor.record.violation(format_args!(
-                        "the certificate of {} was not renewed in time",
-                        self.name
-                    ));
+                Some(local) if fault_free && local.remaining_lifetime < MIN_REMAINING_LIFETIME => {
+                    let message = format!("the certificate of {name} was not renewed in time");
+                    monitor.record.violation(message);
                 }
-                Some(local) => self.monitor.check(Observation::Certificate {
-                    holder: &holder,
+                Some(local) => monitor.check(Observation::Certificate {
+                    holder: &identity(self.account),
                     names: &local.name,
                     left_ms: local.remaining_lifetime.as_millis(),
                 }),
-                None if self.monitor.fault_free.get() => self
-                    .monitor
+                None if fault_free => monitor
                     .record
-                    .violation(format_args!("{} has no certificate", self.name)),
+                    .violation(format_args!("{name} has no certificate")),
                 None => {}
             }
         }
     }
 
     async fn call_service(self, stream: DuplexStream, service: &str) {
-        let monitor = &self.monitor;
-        let was_fault_free = self.monitor.fault_free.get();
+        let Pod { name, monitor, .. } = &self;
+        let was_fault_free = monitor.fault_free.get();
         match timeout(CALL_TIMEOUT, call(stream, Some(self.account), service)).await {
             Ok(Ok(response)) if response.starts_with("HTTP/1.1 200") => {
-                monitor.succeeded.set(monitor.succeeded.get() + 1)
+                monitor.succeeded.update(|count| count + 1);
             }
             other if was_fault_free && monitor.fault_free.get() => {
                 monitor.record.violation(format_args!(
-                    "a call from {} to {service} failed without any fault: {other:?}",
-                    self.name
+                    "a call from {name} to {service} failed without any fault: {other:?}"
                 ));
             }
             other => monitor
                 .record
-                .note(&self.name, format_args!("{service}: {other:?}")),
+                .note(name, format_args!("{service}: {other:?}")),
         }
     }
 
     async fn serve_application(self, stream: DuplexStream) -> io::Result<()> {
-        let mut reader = Reader::new(stream);
-        while let Some(head) = reader.head().await? {
+        let mut connection = Http1Connection::new(stream);
+        while let Some(head) = connection.head().await? {
             let forwarded = head
                 .get("x-forwarded-client-cert")
                 .and_then(|value| value.rsplit_once("URI="));
@@ -227,12 +206,10 @@ impl Pod {
                 permissive: self.monitor.permissive.get(),
             });
             if head.get("x-caller").is_none() {
-                self.monitor.plaintext.set(self.monitor.plaintext.get() + 1);
+                self.monitor.plaintext.update(|count| count + 1);
             }
-            reader
-                .stream
-                .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")
-                .await?;
+            let response = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
+            connection.write(response).await?;
         }
         Ok(())
     }
@@ -243,13 +220,10 @@ impl Pod {
             from: &self.name,
             first_byte,
         });
-        self.monitor
-            .handshakes
-            .set(self.monitor.handshakes.get() + 1);
+        self.monitor.handshakes.update(|count| count + 1);
         far.write_u8(first_byte).await?;
-        tokio::io::copy_bidirectional(&mut near, &mut far)
-            .await
-            .map(drop)
+        tokio::io::copy_bidirectional(&mut near, &mut far).await?;
+        Ok(())
     }
 }
 
@@ -315,11 +289,9 @@ impl Listener for Calls {
     }
 
     fn accept(&self) -> Local<'_, io::Result<Accepted>> {
-        let think_ms = self.random.borrow_mut().random_range(1..=THINK_MS);
-        let service = ACCOUNTS
-            .choose(&mut *self.random.borrow_mut())
-            .copied()
-            .unwrap_or_default();
+        let mut random = self.random.borrow_mut();
+        let think_ms = random.random_range(1..=THINK_MS);
+        let service = ACCOUNTS.choose(&mut *random).copied().unwrap_or_default();
         Box::pin(async move {
             sleep(Duration::from_millis(think_ms)).await;
             let (local, other) = tokio::io::duplex(PIPE_BYTES);

@@ -1,9 +1,9 @@
-//! A minimal HTTP/1.1 reader for the simulated clients and upstreams. The reader is handwritten so that the clients and
+//! A minimal HTTP/1.1 connection for the simulated clients and upstreams. It is handwritten so that the clients and
 //! upstreams can misbehave in ways that an HTTP library would prevent.
 
 use std::io;
 
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Maximum size of a message head. No legitimate message in the simulation is larger.
 const MAX_HEAD_BYTES: usize = 16 << 10;
@@ -23,24 +23,29 @@ impl Head {
     pub fn number(&self, name: &str) -> Option<u64> {
         self.get(name)?.parse().ok()
     }
+
+    /// Returns the status code of a response.
+    pub fn status(&self) -> Option<u16> {
+        self.first_line.split(' ').nth(1)?.parse().ok()
+    }
 }
 
-/// Reads messages from a connection.
-pub struct Reader<S> {
-    pub stream: S,
+/// An HTTP/1.1 connection, with the bytes that have been read from it but not parsed yet.
+pub struct Http1Connection<S> {
+    stream: S,
     buffer: Vec<u8>,
 }
 
-fn end_of(buffer: &[u8]) -> Option<usize> {
-    buffer.windows(4).position(|four| four == b"\r\n\r\n")
-}
-
-impl<S: AsyncRead + Unpin> Reader<S> {
-    pub fn new(stream: S) -> Reader<S> {
-        Reader {
+impl<S: AsyncRead + AsyncWrite + Unpin> Http1Connection<S> {
+    pub fn new(stream: S) -> Http1Connection<S> {
+        Http1Connection {
             stream,
             buffer: Vec::new(),
         }
+    }
+
+    pub async fn write(&mut self, text: &str) -> io::Result<()> {
+        self.stream.write_all(text.as_bytes()).await
     }
 
     /// Returns the number of buffered bytes that have not been consumed by a message.
@@ -61,7 +66,7 @@ impl<S: AsyncRead + Unpin> Reader<S> {
     /// Reads the next message head. Returns `None` if the stream ends before the first byte of a head arrives.
     pub async fn head(&mut self) -> io::Result<Option<Head>> {
         let end = loop {
-            if let Some(end) = end_of(&self.buffer) {
+            if let Some(end) = self.buffer.windows(4).position(|four| four == b"\r\n\r\n") {
                 break end;
             }
             if self.buffer.len() > MAX_HEAD_BYTES {

@@ -6,8 +6,9 @@
 //! attempt can no longer take effect. If the retry conflicts, the first attempt took effect, so the object must already
 //! have the desired content.
 
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::rc::Rc;
 use std::time::Duration;
 
 use rand::{Rng, SeedableRng};
@@ -31,150 +32,103 @@ const RETRY_BACKOFF_MS: u64 = 20;
 /// Annotation that holds a sequence number, so that successive writes of the same object have different content.
 const SEQUENCE_ANNOTATION: &str = "simulation/write";
 
-/// A queued write: the desired state of an object.
-#[derive(Clone)]
-pub struct PendingWrite {
-    pub object: Value,
-    /// The route configuration version that this write introduces, if any. The time at which the write is first sent is
-    /// recorded as the version's start time.
-    pub version: Option<Version>,
-    /// If true, only the status subresource is written.
-    pub status: bool,
-    /// If true, the object is deleted. It is never written again.
-    pub delete: bool,
-    /// If true, the API server must reject the write.
-    pub is_invalid: bool,
-}
-
-impl From<Value> for PendingWrite {
-    fn from(object: Value) -> PendingWrite {
-        PendingWrite {
-            object,
-            version: None,
-            status: false,
-            delete: false,
-            is_invalid: false,
-        }
-    }
+/// The way in which an object is written.
+#[derive(Clone, PartialEq)]
+pub enum Operation {
+    /// Creates or replaces the object.
+    Put,
+    /// Creates or replaces a VirtualService that introduces this route version. The time at which the write is first
+    /// sent is recorded as the version's start time.
+    PutRoute(Version),
+    /// Writes only the status subresource.
+    PutStatus,
+    /// Writes an object that the API server must reject.
+    PutInvalid,
+    /// Deletes the object. It is never written again.
+    Delete,
 }
 
 /// The queue of writes, shared between the simulation driver and the writer.
-#[derive(Clone, Default)]
-pub struct WriteQueue {
-    inner: Arc<Mutex<Inner>>,
-    enqueued: Arc<Notify>,
-}
-
 #[derive(Default)]
-struct Inner {
-    waiting: VecDeque<PendingWrite>,
-    sequence: u64,
+pub struct WriteQueue {
+    /// The writes that are not acknowledged yet. The first one is in progress.
+    waiting: RefCell<VecDeque<(Operation, Value)>>,
+    sequence: Cell<u64>,
+    enqueued: Notify,
     /// The revision of each object's latest acknowledged write, by storage key.
-    written: BTreeMap<String, u64>,
+    pub written: RefCell<BTreeMap<String, u64>>,
 }
 
 impl WriteQueue {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
+    pub fn push(&self, operation: Operation, mut object: Value) {
+        self.sequence.update(|sequence| sequence + 1);
+        let mark = json!(self.sequence.get().to_string());
+        match operation {
+            Operation::PutStatus => object["status"]["message"] = mark,
+            _ => object["metadata"]["annotations"][SEQUENCE_ANNOTATION] = mark,
+        }
+        self.waiting.borrow_mut().push_back((operation, object));
+        self.enqueued.notify_one();
     }
 
-    pub fn push(&self, mut pending: PendingWrite) {
-        let mut inner = self.lock();
-        inner.sequence += 1;
-        let mark = inner.sequence.to_string();
-        match pending.status {
-            true => pending.object["status"]["message"] = json!(mark),
-            false => pending.object["metadata"]["annotations"][SEQUENCE_ANNOTATION] = json!(mark),
-        }
-        inner.waiting.push_back(pending);
-        self.enqueued.notify_one();
+    pub fn put(&self, object: Value) {
+        self.push(Operation::Put, object);
     }
 
     /// Returns the number of writes that are not acknowledged yet.
     pub fn waiting(&self) -> usize {
-        self.lock().waiting.len()
-    }
-
-    /// Returns the revision of each object's latest acknowledged write, by storage key.
-    pub fn written(&self) -> BTreeMap<String, u64> {
-        self.lock().written.clone()
-    }
-
-    /// Waits until the queue is not empty, and returns the oldest write. The write stays in the queue until it is
-    /// finished.
-    async fn first(&self) -> PendingWrite {
-        loop {
-            let first = self.lock().waiting.front().cloned();
-            match first {
-                Some(pending) => return pending,
-                None => self.enqueued.notified().await,
-            }
-        }
-    }
-
-    fn finish(&self, key: String, revision: Option<u64>) {
-        let mut inner = self.lock();
-        inner.waiting.pop_front();
-        if let Some(revision) = revision {
-            inner.written.insert(key, revision);
-        }
+        self.waiting.borrow().len()
     }
 }
 
-#[derive(Clone)]
-pub struct Writer {
-    pub seed: u64,
-    pub writes: WriteQueue,
-    pub record: Record,
-}
-
-struct WriterState {
-    writer: Writer,
+struct Writer {
+    writes: Rc<WriteQueue>,
+    record: Record,
     random: ChaCha8Rng,
     connection: Connection,
     server: u64,
 }
 
-pub async fn run(writer: Writer) -> Exit {
-    let mut state = WriterState {
-        random: ChaCha8Rng::seed_from_u64(writer.seed),
+pub async fn run(seed: u64, writes: Rc<WriteQueue>, record: Record) -> Exit {
+    let mut writer = Writer {
+        writes: writes.clone(),
+        record,
+        random: ChaCha8Rng::seed_from_u64(seed),
         connection: Connection::default(),
         server: 1,
-        writer,
     };
     loop {
-        let pending = state.writer.writes.first().await;
-        let object = &pending.object;
-        let Some(kind) = Kinds::built_in()
-            .find_kind(meta::api_version(object), meta::kind(object))
-            .cloned()
-        else {
-            return Err(format!("unknown kind {}", meta::kind(object)).into());
+        let Some((operation, object)) = writes.waiting.borrow().front().cloned() else {
+            writes.enqueued.notified().await;
+            continue;
         };
-        let key = kind.key(meta::namespace(object), meta::name(object));
-        let revision = state.write(&pending, &kind, &key).await;
-        state.writer.writes.finish(key, revision);
+        let kinds = Kinds::built_in();
+        let Some(kind) = kinds.find_kind(meta::api_version(&object), meta::kind(&object)) else {
+            return Err(format!("unknown kind {}", meta::kind(&object)).into());
+        };
+        match operation {
+            Operation::Delete => writer.delete(kind, &object).await,
+            _ => writer.put(operation, kind, &object).await,
+        }
+        writes.waiting.borrow_mut().pop_front();
     }
 }
 
-/// Returns the API paths of the object's collection and of the object itself.
-fn paths(kind: &Kind, object: &Value) -> (String, String) {
+/// Returns the API path of the collection that contains the object.
+fn collection_path(kind: &Kind, object: &Value) -> String {
     let group = match kind.group() {
         "" => format!("/api/{}", kind.version()),
         group => format!("/apis/{group}/{}", kind.version()),
     };
-    let collection_path = match kind.is_namespaced() {
-        true => format!(
-            "{group}/namespaces/{}/{}",
-            meta::namespace(object),
-            kind.plural()
-        ),
-        false => format!("{group}/{}", kind.plural()),
-    };
-    let object_path = format!("{collection_path}/{}", meta::name(object));
-    (collection_path, object_path)
+    let plural = kind.plural();
+    match kind.is_namespaced() {
+        true => format!("{group}/namespaces/{}/{plural}", meta::namespace(object)),
+        false => format!("{group}/{plural}"),
+    }
+}
+
+fn object_path(kind: &Kind, object: &Value) -> String {
+    format!("{}/{}", collection_path(kind, object), meta::name(object))
 }
 
 /// Describes the first field of `expected` that is missing or different in `actual`. Additional fields are ignored.
@@ -200,144 +154,102 @@ fn first_mismatch(expected: &Value, actual: &Value, field_path: &str) -> Option<
     }
 }
 
-impl WriterState {
-    /// Performs a write and returns the object's new revision, or `None` if the write was rejected or was a deletion.
-    async fn write(&mut self, pending: &PendingWrite, kind: &Kind, key: &str) -> Option<u64> {
-        let record = self.writer.record.clone();
-        if let Some(version) = &pending.version {
-            record.version(Version {
-                began_ms: now_ms(),
-                ..version.clone()
-            });
+impl Writer {
+    /// Writes an object, checks the result, and records the object's new revision unless the write was rejected.
+    async fn put(&mut self, operation: Operation, kind: &Kind, desired: &Value) {
+        let record = self.record.clone();
+        let began_ms = now_ms();
+        if let Operation::PutRoute(mut version) = operation.clone() {
+            version.began_ms = began_ms;
+            record.version(version);
         }
 
-        let (collection_path, object_path) = paths(kind, &pending.object);
-        if pending.delete {
-            self.delete(&object_path).await;
-            return None;
-        }
-
-        let last_revision = self.writer.writes.lock().written.get(key).copied();
-        let mut object = pending.object.clone();
-        let (method, path) = match &last_revision {
-            None => ("POST", collection_path),
-            Some(_) if pending.status => ("PUT", format!("{object_path}/status")),
+        let key = kind.key(meta::namespace(desired), meta::name(desired));
+        let last_revision = self.writes.written.borrow().get(&key).copied();
+        let object_path = object_path(kind, desired);
+        let (method, path) = match last_revision {
+            None => ("POST", collection_path(kind, desired)),
+            Some(_) if operation == Operation::PutStatus => {
+                ("PUT", format!("{object_path}/status"))
+            }
             Some(_) => ("PUT", object_path.clone()),
         };
+        let mut object = desired.clone();
         if let Some(revision) = last_revision {
             meta::set_resource_version(&mut object, &revision.to_string());
         }
 
-        let began_ms = now_ms();
-        loop {
-            let Some((code, response)) = self.send(method, &path, Some(&object)).await else {
-                continue;
-            };
-            let actual = match code {
-                422 if pending.is_invalid => return None,
-                200 | 201 if pending.is_invalid => {
-                    record.violation(format_args!("{method} {path} accepted an invalid object"));
-                    return None;
-                }
-                200 | 201 => response,
-                409 => self.read(&object_path).await,
-                _ => {
-                    let reason = &response["message"];
-                    record.violation(format_args!(
-                        "{method} {path} was rejected: {code} {reason}"
-                    ));
-                    return None;
-                }
-            };
-
-            let mismatch = match pending.status {
-                true => first_mismatch(&pending.object["status"], &actual["status"], "status"),
-                false => first_mismatch(&pending.object, &actual, kind.kind()),
-            };
-            if let Some(mismatch) = mismatch {
-                record.violation(format_args!("{method} {path} returned {code}: {mismatch}"));
+        let violation = |problem: &str| record.violation(format_args!("{method} {path} {problem}"));
+        let is_invalid = operation == Operation::PutInvalid;
+        let (code, response) = self.send(method, &path, Some(&object)).await;
+        let (actual, outcome) = match code {
+            422 if is_invalid => return,
+            200 | 201 if is_invalid => return violation("accepted an invalid object"),
+            200 | 201 => (response, "was acknowledged"),
+            409 => {
+                let (_, current) = self.send("GET", &object_path, None).await;
+                (current, "had already taken effect")
             }
-
-            let revision = meta::resource_version(&actual);
-            let Ok(revision) = revision.parse::<u64>() else {
-                record.violation(format_args!(
-                    "{method} {path} returned the invalid resource version {revision:?}"
-                ));
-                return None;
-            };
-            let outcome = match code {
-                409 => "had already taken effect",
-                _ => "was acknowledged",
-            };
-            record.note(
-                HOST,
-                format_args!(
-                    "{method} {path} {outcome} as {revision}, sent at {began_ms} ms, by {}",
-                    name(self.server)
-                ),
-            );
-            return Some(revision);
-        }
-    }
-
-    async fn delete(&mut self, path: &str) {
-        let record = self.writer.record.clone();
-        loop {
-            match self.send("DELETE", path, None).await {
-                None => {}
-                Some((200 | 404, _)) => {
-                    return record.note(HOST, format_args!("{path} is deleted"));
-                }
-                Some((code, reason)) => {
-                    return record
-                        .violation(format_args!("DELETE {path} was rejected: {code} {reason}"));
-                }
-            }
-        }
-    }
-
-    /// Returns the current state of an object.
-    async fn read(&mut self, path: &str) -> Value {
-        loop {
-            if let Some((_, response)) = self.send("GET", path, None).await {
-                return response;
-            }
-        }
-    }
-
-    /// Sends a request, and returns the response if it gives a definite outcome. If there is no such response, fails
-    /// over to the next server and returns `None`.
-    async fn send(
-        &mut self,
-        method: &str,
-        path: &str,
-        body: Option<&Value>,
-    ) -> Option<(u16, Value)> {
-        let sending =
-            self.connection
-                .send(self.server, request(method, path, body), REQUEST_TIMEOUT);
-        let reason = match sending.await {
-            Ok((code, response)) => {
-                let response: Value = serde_json::from_slice(&response).unwrap_or_default();
-                if code != 429 && code < 500 {
-                    return Some((code, response));
-                }
-                format!("{code} {}", response["message"])
-            }
-            Err(failure) => format!("{failure:?}"),
+            _ => return violation(&format!("was rejected: {code} {}", response["message"])),
         };
 
-        let server = name(self.server);
-        self.writer.record.note(
-            HOST,
-            format_args!("{method} {path} on {server} failed: {reason}"),
-        );
-        self.server = 1 + self.server % SERVERS;
+        let mismatch = match operation {
+            Operation::PutStatus => first_mismatch(&desired["status"], &actual["status"], "status"),
+            _ => first_mismatch(desired, &actual, kind.kind()),
+        };
+        if let Some(mismatch) = mismatch {
+            violation(&format!("returned {code}: {mismatch}"));
+        }
 
-        let pause_ms = self
-            .random
-            .random_range(RETRY_BACKOFF_MS / 2..=RETRY_BACKOFF_MS);
-        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-        None
+        let revision = meta::resource_version(&actual);
+        let Ok(revision) = revision.parse::<u64>() else {
+            return violation(&format!(
+                "returned the invalid resource version {revision:?}"
+            ));
+        };
+        let server = name(self.server);
+        let message =
+            format!("{method} {path} {outcome} as {revision}, sent at {began_ms} ms, by {server}");
+        record.note(HOST, message);
+        self.writes.written.borrow_mut().insert(key, revision);
+    }
+
+    async fn delete(&mut self, kind: &Kind, object: &Value) {
+        let path = object_path(kind, object);
+        match self.send("DELETE", &path, None).await {
+            (200 | 404, _) => self.record.note(HOST, format_args!("{path} is deleted")),
+            (code, reason) => {
+                let message = format!("DELETE {path} was rejected: {code} {reason}");
+                self.record.violation(message);
+            }
+        }
+    }
+
+    /// Sends a request until a response gives a definite outcome, and returns that response. Fails over to the next
+    /// server after each attempt.
+    async fn send(&mut self, method: &str, path: &str, body: Option<&Value>) -> (u16, Value) {
+        loop {
+            let request = request(method, path, body);
+            let sending = self.connection.send(self.server, request, REQUEST_TIMEOUT);
+            let reason = match sending.await {
+                Ok((code, response)) => {
+                    let response: Value = serde_json::from_slice(&response).unwrap_or_default();
+                    if code != 429 && code < 500 {
+                        return (code, response);
+                    }
+                    format!("{code} {}", response["message"])
+                }
+                Err(failure) => format!("{failure:?}"),
+            };
+
+            let message = format!("{method} {path} on {} failed: {reason}", name(self.server));
+            self.record.note(HOST, message);
+            self.server = 1 + self.server % SERVERS;
+
+            let pause_ms = self
+                .random
+                .random_range(RETRY_BACKOFF_MS / 2..=RETRY_BACKOFF_MS);
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+        }
     }
 }

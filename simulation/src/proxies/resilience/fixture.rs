@@ -7,10 +7,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use rand::Rng;
-use tokio::io::AsyncWriteExt;
+use trireme_proxy::Shared;
 use trireme_proxy::net::Net;
-use trireme_proxy::telemetry::istio::Peer;
-use trireme_proxy::{Drain, Shared, Worker};
 use trireme_proxy_core::config::{
     Cluster, ClusterKind, ClusterSpecifier, Endpoint, Endpoints, Filter, FilterChain,
     FilterChainMatch, HttpConnectionManager, HttpProtocol, Listener, ListenerFilters,
@@ -21,9 +19,9 @@ use trireme_proxy_core::upstream::ClusterState;
 
 use super::Scenario;
 use super::upstreams::{FIRST_PORT, RefusingNet, Upstreams};
-use crate::proxies::net::{Ports, SimulatedNet};
-use crate::proxies::proxy::EPOCH_UNIX_NANOS;
-use crate::proxies::wire::Reader;
+use crate::proxies::net::Ports;
+use crate::proxies::proxy;
+use crate::proxies::wire::Http1Connection;
 use crate::sim::{self, TcpStream};
 
 const CLUSTER: &str = "upstream";
@@ -139,7 +137,7 @@ impl Fixture {
         cluster.endpoints = Some(Arc::new(endpoints));
 
         let address = SocketAddr::new(machine, LISTENER_PORT);
-        let shared = Shared::new(Peer::default(), scenario.random.random(), EPOCH_UNIX_NANOS);
+        let shared = proxy::new_shared(scenario.random.random());
         let snapshot = Snapshot::default().with_listener(listener(address, filter));
         shared.replace(snapshot.with_cluster(cluster));
 
@@ -147,16 +145,14 @@ impl Fixture {
         let cluster = shared.live().cluster(CLUSTER, shared.now()).cloned();
         let ports = Ports::new(scenario.random.random(), address);
         for worker in 0..workers {
-            let ports = ports.clone();
             let net: Rc<dyn Net> = Rc::new(RefusingNet {
-                net: SimulatedNet { ports, worker },
+                net: ports.net(worker),
                 upstreams: upstreams.clone(),
             });
             if worker == 0 {
                 trireme_proxy::spawn_background(&shared, &net);
             }
-            let worker = Worker::new(shared.clone(), net, Drain::new());
-            tokio::task::spawn_local(async move { worker.run(std::future::pending()).await });
+            proxy::spawn_worker(&shared, net);
         }
 
         tokio::time::sleep(STARTUP_TIME).await;
@@ -187,12 +183,12 @@ pub enum Response {
 /// Sends the request with this ID to the proxy at `address`, on a new connection.
 pub async fn send(address: SocketAddr, id: u64) -> Response {
     let exchange = async {
-        let mut reader = Reader::new(TcpStream::connect(address).await.ok()?);
+        let mut connection = Http1Connection::new(TcpStream::connect(address).await.ok()?);
         let request = format!("GET /{id} HTTP/1.1\r\nhost: {CLUSTER}\r\n\r\n");
-        reader.stream.write_all(request.as_bytes()).await.ok()?;
-        let head = reader.head().await.ok()??;
-        reader.body(&head).await.ok()?;
-        Some(match head.first_line.split(' ').nth(1)?.parse().ok()? {
+        connection.write(&request).await.ok()?;
+        let head = connection.head().await.ok()??;
+        connection.body(&head).await.ok()?;
+        Some(match head.status()? {
             503 if head.get("x-envoy-overloaded").is_some() => Response::Overloaded,
             status => Response::Status(status),
         })
