@@ -22,14 +22,18 @@ use trireme_controllers::{
     scheduler,
 };
 use trireme_model::cidr::Ipv6;
+use trireme_model::json::items;
 use trireme_model::kinds::{self, Kind};
+use trireme_model::meta;
 
 use crate::golden_script;
 
-pub(crate) use api::merge;
 pub use machines::{Machines, RunningPod, Task};
 
 pub type Id = (Kind, ObjectKey);
+
+/// An entry of the work queue: the index of a controller, and the object that it must reconcile.
+type WorkItem = (usize, ObjectKey);
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Rejection {
@@ -52,11 +56,11 @@ pub struct World {
     /// Watch events that have not been delivered to the controllers' cache (`view`) yet. Each kind has its own queue,
     /// and each event is paired with its revision.
     pending: BTreeMap<Kind, VecDeque<(u64, Change)>>,
-    queue: BTreeSet<(usize, ObjectKey)>,
+    queue: BTreeSet<WorkItem>,
     /// Objects whose next reconcile must wait until the controllers' cache has caught up with the controller's own
-    /// writes. The key is the controller's index and the object. The value is the revision that the cache must reach.
-    blocked_until: BTreeMap<(usize, ObjectKey), u64>,
-    timers: BTreeMap<(usize, ObjectKey), Timestamp>,
+    /// writes. The value is the revision that the cache must reach.
+    blocked_until: BTreeMap<WorkItem, u64>,
+    timers: BTreeMap<WorkItem, Timestamp>,
     schedule_due: bool,
     schedule_at: Option<Timestamp>,
     /// The revision that the cache (`view`) must reach before the scheduler runs again, so that the scheduler sees its
@@ -104,9 +108,6 @@ pub struct World {
     pub log: Vec<(&'static str, String)>,
     /// Number of writes by each controller.
     pub writes_by_controller: BTreeMap<&'static str, u64>,
-    /// The error message, if the simulated API server rejected one of the writes from the most recent reconcile as
-    /// forbidden.
-    forbidden: Option<String>,
     /// The simulated time of the last node heartbeat.
     last_heartbeat: Timestamp,
     /// The objects that are currently in the controllers' cache (`view`), according to the watch events that have been
@@ -120,19 +121,30 @@ pub fn at(object: &Value, path: &str) -> Value {
     object.pointer(path).cloned().unwrap_or(Value::Null)
 }
 
+fn configured_controllers(ipv6: Option<Ipv6>) -> Vec<Box<dyn Controller>> {
+    controllers(&Configuration {
+        ca_pem: "CA".to_owned(),
+        ipv6,
+        ..Configuration::default()
+    })
+}
+
+/// Returns the writes of a plan in the order in which they are executed.
+fn in_wave_order(plan: &Plan) -> Vec<&Intent> {
+    let mut intents: Vec<&Intent> = plan.intents.iter().collect();
+    intents.sort_by_key(|intent| intent.wave);
+    intents
+}
+
 impl World {
     pub fn new(seed: u64) -> World {
         let now: Timestamp = "2030-01-01T00:00:00Z".parse().unwrap();
-        let configuration = Configuration {
-            ca_pem: "CA".to_owned(),
-            ..Configuration::default()
-        };
         World {
             objects: BTreeMap::new(),
             revision: 100,
             now,
             random: seed,
-            controllers: controllers(&configuration),
+            controllers: configured_controllers(None),
             view: View::new(now),
             pending: BTreeMap::new(),
             queue: BTreeSet::new(),
@@ -164,7 +176,6 @@ impl World {
             machines: None,
             log: Vec::new(),
             writes_by_controller: BTreeMap::new(),
-            forbidden: None,
             last_heartbeat: now,
         }
     }
@@ -180,22 +191,46 @@ impl World {
         (z ^ (z >> 31)) % upper_bound.max(1)
     }
 
+    /// Returns one of the candidates at random, or `None` if there are none.
+    fn choose<T>(&mut self, mut candidates: Vec<T>) -> Option<T> {
+        if candidates.is_empty() {
+            return None;
+        }
+        let index = self.random(candidates.len() as u64) as usize;
+        Some(candidates.swap_remove(index))
+    }
+
+    /// Returns true at the given rate.
+    fn chance(&mut self, per_mille: u64) -> bool {
+        per_mille > 0 && self.random(1000) < per_mille
+    }
+
     // The following methods deliver watch events to the controllers' cache, and execute the writes that the controllers
     // plan.
+
+    /// Delivers the next watch event of a randomly chosen kind. Returns false if no event is pending.
+    fn deliver_any(&mut self) -> bool {
+        self.pending.retain(|_, changes| !changes.is_empty());
+        let Some(kind) = self.choose(self.pending.keys().cloned().collect()) else {
+            return false;
+        };
+        self.deliver(&kind);
+        true
+    }
 
     /// Delivers the next pending watch event of `kind` to the controllers' cache, if there is one. Watch faults are
     /// injected here at the configured rates.
     fn deliver(&mut self, kind: &Kind) {
-        if self.lost_per_mille > 0 && self.random(1000) < self.lost_per_mille {
+        if self.chance(self.lost_per_mille) {
             self.relist(kind);
         }
-        if self.merged_per_mille > 0 && self.random(1000) < self.merged_per_mille {
+        if self.chance(self.merged_per_mille) {
             self.merge_first(kind);
         }
         let Some((_, change)) = self.pending.get_mut(kind).and_then(VecDeque::pop_front) else {
             return;
         };
-        if self.repeated_per_mille > 0 && self.random(1000) < self.repeated_per_mille {
+        if self.chance(self.repeated_per_mille) {
             self.apply_to_view(kind, change.clone());
         }
         self.apply_to_view(kind, change);
@@ -204,28 +239,18 @@ impl World {
     /// Simulates a broken watch: drops the pending events and relists the kind. Like an informer, it delivers the
     /// deletions first, and then the existing objects in the order of their last change.
     fn relist(&mut self, kind: &Kind) {
-        let mut existing: Vec<(u64, ObjectKey, Value)> = self
-            .objects
-            .iter()
-            .filter(|((other, _), _)| other == kind)
-            .map(|((_, key), object)| {
-                let version = at(object, "/metadata/resourceVersion");
-                let version = version.as_str().and_then(|text| text.parse().ok());
-                (version.unwrap_or(0), key.clone(), object.clone())
-            })
-            .collect();
-        existing.sort_by_key(|(version, ..)| *version);
-        let deleted = self.delivered.iter().filter(|(other, key)| {
-            other == kind
-                && !existing
-                    .iter()
-                    .any(|(_, existing_key, _)| existing_key == key)
-        });
+        let version = |object: &Value| meta::resource_version(object).parse().unwrap_or(0);
+        let is_deleted = |id: &&Id| id.0 == *kind && !self.objects.contains_key(id);
+        let deleted = self.delivered.iter().filter(is_deleted);
         let mut changes: VecDeque<(u64, Change)> = deleted
             .map(|(_, key)| (1, Change::Delete(key.clone())))
             .collect();
-        let existing = existing.into_iter();
-        changes.extend(existing.map(|(version, _, object)| (version, Change::Upsert(object))));
+
+        let mut existing = self.all(kind);
+        existing.sort_by_key(|object| version(object));
+        for object in existing {
+            changes.push_back((version(object), Change::Upsert(object.clone())));
+        }
         self.pending.insert(kind.clone(), changes);
     }
 
@@ -293,12 +318,11 @@ impl World {
     }
 
     /// Executes the first `limit` of the writes that a controller has planned. A limit below the number of writes
-    /// simulates a crash. Returns the revision that the controllers' cache must reach before the controller may
-    /// reconcile the same object again.
-    fn execute_plan(&mut self, plan: &Plan, limit: usize) -> u64 {
+    /// simulates a crash. Returns the error message if the API server rejected a write as forbidden.
+    fn execute_plan(&mut self, plan: &Plan, limit: usize) -> Option<String> {
+        let mut forbidden = None;
         let mut failed_wave = None;
-        let mut intents: Vec<&Intent> = plan.intents.iter().collect();
-        intents.sort_by_key(|intent| intent.wave);
+        let mut intents = in_wave_order(plan);
         intents.truncate(limit);
         for (position, intent) in intents.iter().copied().enumerate() {
             if failed_wave.is_some_and(|wave| intent.wave > wave) {
@@ -310,10 +334,9 @@ impl World {
             }
 
             let before = self.revision;
-            let written = if self.deterministic {
-                golden_script::describe(intent, self.subject(intent))
-            } else {
-                None
+            let written = match self.deterministic {
+                true => golden_script::describe(intent, self),
+                false => None,
             };
             match self.execute(intent) {
                 Ok(()) => {
@@ -326,42 +349,18 @@ impl World {
                             || self.is_superseded(intent),
                         "the controller made a no-op write: {intent:?}"
                     );
-                    self.count_writes(intent.controller, u64::from(changed));
-                    if let Some(event) = &intent.event {
-                        self.events
-                            .push((event.reason.to_owned(), event.message.clone()));
-                    }
+                    self.record_success(intent, changed);
                 }
                 Err(rejection) => {
                     self.rejected += 1;
                     failed_wave = Some(intent.wave);
                     if let Rejection::Forbidden(reason) = rejection {
-                        self.forbidden = Some(reason);
+                        forbidden = Some(reason);
                     }
                 }
             }
         }
-        self.revision
-    }
-
-    /// Returns the stored object that a controller's planned write (intent) would patch or delete. Returns `None` for
-    /// other kinds of writes.
-    fn subject(&self, intent: &Intent) -> Option<&Value> {
-        match &intent.action {
-            Action::Patch {
-                kind,
-                namespace,
-                name,
-                ..
-            }
-            | Action::Delete {
-                kind,
-                namespace,
-                name,
-                ..
-            } => self.get(kind, namespace, name),
-            _ => None,
-        }
+        forbidden
     }
 
     /// Returns true if there is a legitimate reason why a controller's planned write (intent) changed nothing. There
@@ -377,8 +376,7 @@ impl World {
                 name,
                 ..
             } => {
-                let key = ObjectKey::new(namespace.clone(), name.clone());
-                let cached = self.view.get(kind, &key);
+                let cached = self.view.get(kind, &ObjectKey::new(namespace, name));
                 cached.is_some_and(|object| object.metadata().deletion_timestamp.is_none())
             }
             Action::UpdateStatus { kind, object } => {
@@ -395,18 +393,38 @@ impl World {
         }
     }
 
-    fn count_writes(&mut self, controller: &'static str, writes: u64) {
-        if writes == 0 {
-            return;
+    /// Records the event of a successful write, and counts the write if it changed an object.
+    fn record_success(&mut self, intent: &Intent, changed: bool) {
+        if let Some(event) = &intent.event {
+            let reason = event.reason.to_owned();
+            self.events.push((reason, event.message.clone()));
         }
-        self.writes += writes;
-        *self.writes_by_controller.entry(controller).or_default() += writes;
-        if let Some(left) = &mut self.crash_after {
-            *left = left.saturating_sub(writes);
+        if changed {
+            self.writes += 1;
+            let by_controller = self.writes_by_controller.entry(intent.controller);
+            *by_controller.or_default() += 1;
+            self.crash_after = self.crash_after.map(|left| left.saturating_sub(1));
         }
     }
 
-    fn reconcile(&mut self, index: usize, key: ObjectKey, limit: usize) {
+    /// Reconciles one randomly chosen object from the work queue. Returns false if there is none that may be
+    /// reconciled now.
+    fn reconcile_any(&mut self) -> bool {
+        let Some(item) = self.choose(self.unblocked_work()) else {
+            return false;
+        };
+        self.queue.remove(&item);
+        self.reconcile(item, usize::MAX);
+        true
+    }
+
+    /// Returns the entries of the work queue that do not wait for the controllers' cache.
+    fn unblocked_work(&self) -> Vec<WorkItem> {
+        let is_unblocked = |item: &&WorkItem| !self.blocked_until.contains_key(item);
+        self.queue.iter().filter(is_unblocked).cloned().collect()
+    }
+
+    fn reconcile(&mut self, (index, key): WorkItem, limit: usize) {
         self.view.set_now(self.now);
         let seed = self.random(u64::MAX);
         let plan = self.controllers[index].reconcile(&self.view, &key, seed);
@@ -426,20 +444,20 @@ impl World {
         self.view.record_recommendations(&key, &plan.recommended);
         let rejected = self.rejected;
         let writes = self.writes;
-        let reached = self.execute_plan(&plan, limit);
+        let forbidden = self.execute_plan(&plan, limit);
         self.timers.remove(&(index, key.clone()));
         if let Some(after) = plan.requeue_after {
             self.timers.insert((index, key.clone()), self.now + after);
         }
 
-        let forbidden = self.forbidden.take();
         if forbidden.is_some() || self.writes > writes {
             let name = self.controllers[index].name();
             self.view.record_failure(name, &key, forbidden.clone());
         }
 
         if !plan.is_empty() {
-            self.blocked_until.insert((index, key.clone()), reached);
+            self.blocked_until
+                .insert((index, key.clone()), self.revision);
         }
         if forbidden.is_some() {
             self.requeue_with_backoff((index, key));
@@ -456,9 +474,7 @@ impl World {
         self.decisions += 1;
 
         let mut failed_wave = None;
-        let mut intents: Vec<&Intent> = plan.intents.iter().collect();
-        intents.sort_by_key(|intent| intent.wave);
-        for intent in intents {
+        for intent in in_wave_order(&plan) {
             let blocked = failed_wave.is_some_and(|wave| intent.wave > wave);
             if self.crash_after == Some(0) {
                 self.crash_in_flight(&[]);
@@ -474,19 +490,15 @@ impl World {
                     uid,
                     node,
                 } => {
-                    let key = ObjectKey::new(namespace.clone(), name.clone());
+                    let key = ObjectKey::new(namespace, name);
                     self.view.assume(&key, uid, node);
                     Some(key)
                 }
                 _ => None,
             };
             if self.execute(intent).is_ok() {
-                self.count_writes(intent.controller, 1);
+                self.record_success(intent, true);
                 self.schedule_after = self.revision;
-                if let Some(event) = &intent.event {
-                    self.events
-                        .push((event.reason.to_owned(), event.message.clone()));
-                }
                 continue;
             }
 
@@ -509,11 +521,7 @@ impl World {
 
     /// Converts the cluster to dual-stack by starting a new leader that is configured with the IPv6 CIDRs.
     pub fn add_ipv6(&mut self, cidrs: Ipv6) {
-        self.controllers = controllers(&Configuration {
-            ca_pem: "CA".to_owned(),
-            ipv6: Some(cidrs),
-            ..Configuration::default()
-        });
+        self.controllers = configured_controllers(Some(cidrs));
         self.restart();
     }
 
@@ -525,19 +533,8 @@ impl World {
         self.queue.clear();
         self.blocked_until.clear();
         self.timers.clear();
-        let all: Vec<(Id, Value)> = self
-            .objects
-            .iter()
-            .map(|(id, object)| (id.clone(), object.clone()))
-            .collect();
-        for (id, object) in all {
-            self.publish(&id.0, Change::Upsert(object));
-        }
-        let kinds: Vec<Kind> = self.pending.keys().cloned().collect();
-        for kind in kinds {
-            for (_, change) in self.pending.remove(&kind).unwrap_or_default() {
-                self.apply_to_view(&kind, change);
-            }
+        for ((kind, _), object) in self.objects.clone() {
+            self.apply_to_view(&kind, Change::Upsert(object));
         }
         self.measure();
     }
@@ -557,59 +554,32 @@ impl World {
         if !self.in_flight_writes.is_empty() && self.random(32) == 0 {
             return self.deliver_late_write();
         }
-        let kinds: Vec<Kind> = self
-            .pending
-            .iter()
-            .filter(|(_, changes)| !changes.is_empty())
-            .map(|(kind, _)| kind.clone())
-            .collect();
         let seen = self.view_revision();
         self.blocked_until.retain(|_, revision| *revision > seen);
 
         let now = self.now;
-        let due: Vec<(usize, ObjectKey)> = self
-            .timers
-            .iter()
-            .filter(|(_, at)| **at <= now)
-            .map(|(key, _)| key.clone())
-            .collect();
-        for key in due {
-            self.timers.remove(&key);
-            self.queue.insert(key);
-        }
-
+        self.timers.retain(|item, due| {
+            if *due <= now {
+                self.queue.insert(item.clone());
+            }
+            *due > now
+        });
         self.schedule_due |= self.schedule_at.take_if(|at| *at <= now).is_some();
-        let ready: Vec<(usize, ObjectKey)> = self
-            .queue
-            .iter()
-            .filter(|key| !self.blocked_until.contains_key(key))
-            .cloned()
-            .collect();
-        let schedules = self.schedule_due && seen >= self.schedule_after;
-        let choices = [!kinds.is_empty(), !ready.is_empty(), schedules];
+
         let first = self.random(4);
         for offset in 0..4 {
-            match (first + offset) % 4 {
-                0 if choices[0] => {
-                    let index = self.random(kinds.len() as u64) as usize;
-                    self.deliver(&kinds[index]);
-                    return true;
-                }
-                1 if choices[1] => {
-                    let index = self.random(ready.len() as u64) as usize;
-                    let key = ready[index].clone();
-                    self.queue.remove(&key);
-                    self.reconcile(key.0, key.1, usize::MAX);
-                    return true;
-                }
-                2 if choices[2] => {
+            let has_acted = match (first + offset) % 4 {
+                0 => self.deliver_any(),
+                1 => self.reconcile_any(),
+                2 if self.schedule_due && seen >= self.schedule_after => {
                     self.schedule();
-                    return true;
+                    true
                 }
-                3 if self.run_pods() || self.remove_directories() || self.step_attachments() => {
-                    return true;
-                }
-                _ => {}
+                3 => self.run_pods() || self.remove_directories() || self.step_attachments(),
+                _ => false,
+            };
+            if has_acted {
+                return true;
             }
         }
         self.deliver_late_write()
@@ -618,17 +588,9 @@ impl World {
     /// Simulates a leader crash in the middle of a reconcile. Only the first few of the controller's planned writes are
     /// executed, and then a new leader starts.
     pub fn crash(&mut self) {
-        let ready: Vec<(usize, ObjectKey)> = self
-            .queue
-            .iter()
-            .filter(|key| !self.blocked_until.contains_key(key))
-            .cloned()
-            .collect();
-        if !ready.is_empty() {
-            let index = self.random(ready.len() as u64) as usize;
-            let key = ready[index].clone();
+        if let Some(item) = self.choose(self.unblocked_work()) {
             let limit = self.random(4) as usize;
-            self.reconcile(key.0, key.1, limit);
+            self.reconcile(item, limit);
         }
         self.crashes += 1;
         self.restart();
@@ -678,11 +640,21 @@ impl World {
     }
 }
 
+/// Returns true if the object has a status condition of this type that is `True`.
+pub fn has_condition(object: &Value, type_: &str) -> bool {
+    let mut conditions = items(&object["status"]["conditions"]).iter();
+    conditions.any(|condition| condition["type"] == type_ && condition["status"] == "True")
+}
+
 pub fn is_ready(pod: &Value) -> bool {
-    let conditions = pod["status"]["conditions"].as_array();
-    conditions.is_some_and(|conditions| {
-        conditions
-            .iter()
-            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
-    })
+    has_condition(pod, "Ready")
+}
+
+/// Returns true if a pod is in a terminal phase.
+pub fn is_terminated(pod: &Value) -> bool {
+    pod["status"]["phase"] == "Succeeded" || pod["status"]["phase"] == "Failed"
+}
+
+fn is_terminating(object: &Value) -> bool {
+    meta::deletion_timestamp(object).is_some()
 }

@@ -23,16 +23,19 @@
 //! a leader change after each write, and reports any run that ends in a different state.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use jiff::SignedDuration;
+use json_patch::merge;
 use serde_json::Value;
-use trireme_controllers::{Action, Intent};
+use trireme_controllers::{Action, Intent, ObjectKey};
 use trireme_model::cidr::Ipv6;
+use trireme_model::json::text;
 use trireme_model::kinds::{Kind, Kinds};
 use trireme_model::quantity::Quantity;
 use trireme_model::{meta, schema};
 
-use crate::cluster::{Rejection, World, merge};
+use crate::cluster::{Rejection, World};
 
 /// Separator between a step and its expected output.
 const SEPARATOR: &str = "----";
@@ -48,10 +51,9 @@ pub enum ScriptError {
         line: String,
         expected: &'static str,
     },
+    /// The CIDRs or the YAML body of a step cannot be parsed.
     #[error("{line}: {cause}")]
-    InvalidCidrs { line: String, cause: String },
-    #[error("{line}: {cause}")]
-    InvalidYaml { line: String, cause: String },
+    Syntax { line: String, cause: String },
     #[error("unknown kind {kind:?} in {api_version:?}")]
     UnknownKind { kind: String, api_version: String },
     #[error("unknown resource {0:?}")]
@@ -138,15 +140,16 @@ impl Runner {
         let mut outcome = None;
         while let Some(line) = lines.next() {
             let words: Vec<&str> = line.split_whitespace().collect();
+            let syntax_error = |cause: &dyn Display| ScriptError::Syntax {
+                line: line.to_owned(),
+                cause: cause.to_string(),
+            };
             let body = || {
                 let body: Vec<&str> = lines.clone().collect();
-                let parsed = schema::parse_yaml(body.join("\n").as_bytes());
-                parsed
-                    .map(|(value, _)| value)
-                    .map_err(|error| ScriptError::InvalidYaml {
-                        line: line.to_owned(),
-                        cause: error.to_string(),
-                    })
+                match schema::parse_yaml(body.join("\n").as_bytes()) {
+                    Ok((value, _)) => Ok(value),
+                    Err(error) => Err(syntax_error(&error)),
+                }
             };
             let invalid_argument = |expected| ScriptError::InvalidArgument {
                 line: line.to_owned(),
@@ -187,13 +190,7 @@ impl Runner {
                     Ok(())
                 }
                 ["ipv6", cidrs] => {
-                    let cidrs =
-                        cidrs
-                            .parse::<Ipv6>()
-                            .map_err(|error| ScriptError::InvalidCidrs {
-                                line: line.to_owned(),
-                                cause: error.to_string(),
-                            })?;
+                    let cidrs: Ipv6 = cidrs.parse().map_err(|error| syntax_error(&error))?;
                     self.world.add_ipv6(cidrs);
                     Ok(())
                 }
@@ -222,7 +219,7 @@ impl Runner {
                 ["delete", kind, name] => {
                     let kind = kind_by_resource(kind)?;
                     let object = self.object(&kind, name)?;
-                    let key = trireme_controllers::ObjectKey::new(meta::namespace(&object), *name);
+                    let key = ObjectKey::new(meta::namespace(&object), *name);
                     self.world.delete(&kind, key, None, "Background")
                 }
                 ["wait", seconds] => {
@@ -266,24 +263,17 @@ impl Runner {
 
     /// Returns the controller's writes since the step began. Consecutive identical writes are collapsed with a count.
     fn drain_writes(&mut self) -> String {
-        let mut lines: Vec<(String, usize)> = Vec::new();
-        for (controller, write) in std::mem::take(&mut self.world.log) {
-            if controller != self.controller {
-                continue;
-            }
-            match lines.last_mut() {
-                Some((last, count)) if *last == write => *count += 1,
-                _ => lines.push((write, 1)),
-            }
-        }
-        if lines.is_empty() {
+        let mut log = std::mem::take(&mut self.world.log);
+        log.retain(|(controller, _)| *controller == self.controller);
+        if log.is_empty() {
             return "nothing".to_owned();
         }
-        let line = |(write, count): (String, usize)| match count {
-            1 => write,
-            count => format!("{write} ({count})"),
-        };
-        lines.into_iter().map(line).collect::<Vec<_>>().join("\n")
+        let runs = log.chunk_by(|first, second| first == second);
+        let lines = runs.map(|run| match run.len() {
+            1 => run[0].1.clone(),
+            count => format!("{} ({count})", run[0].1),
+        });
+        lines.collect::<Vec<_>>().join("\n")
     }
 }
 
@@ -311,17 +301,20 @@ fn stable_name(object: &Value) -> String {
     }
 }
 
-/// Formats a controller's planned write (intent) as a line of a script's expected output. `current` is the target
-/// object before the write.
-pub(crate) fn describe(intent: &Intent, current: Option<&Value>) -> Option<String> {
+/// Formats a controller's planned write (intent) as a line of a script's expected output.
+/// `world` is the state before the write.
+pub(crate) fn describe(intent: &Intent, world: &World) -> Option<String> {
     let qualified_name = |namespace: &str, name: &str| match namespace {
         "" => name.to_owned(),
         namespace => format!("{namespace}/{name}"),
     };
     let of = |object: &Value| qualified_name(meta::namespace(object), &stable_name(object));
-    let display_name = |namespace: &str, name: &str| match current {
-        Some(current) => of(current),
-        None => qualified_name(namespace, name),
+    let target = |kind: &Kind, namespace: &str, name: &str| {
+        let name = match world.get(kind, namespace, name) {
+            Some(current) => of(current),
+            None => qualified_name(namespace, name),
+        };
+        format!("{} {name}", kind.kind())
     };
     Some(match &intent.action {
         Action::Create { kind, object, .. } => format!("create {} {}", kind.kind(), of(object)),
@@ -338,45 +331,39 @@ pub(crate) fn describe(intent: &Intent, current: Option<&Value>) -> Option<Strin
             patch,
             ..
         } => {
-            let mut patch = patch.clone();
-            if let Some(metadata) = patch["metadata"].as_object_mut() {
-                metadata.remove("uid");
-                metadata.remove("resourceVersion");
-                for owner in metadata
-                    .get_mut("ownerReferences")
-                    .and_then(Value::as_array_mut)
-                    .into_iter()
-                    .flatten()
-                {
-                    *owner = format!("{}/{}", owner["kind"], owner["name"])
-                        .replace('"', "")
-                        .into();
-                }
-            }
-            if let Some(claim) = patch
-                .pointer_mut("/spec/claimRef")
-                .filter(|claim| claim.is_object())
-            {
-                *claim = format!("{}/{}", claim["namespace"], claim["name"])
-                    .replace('"', "")
-                    .into();
-            }
-            let qualified_name = display_name(namespace, name);
-            format!("patch {} {qualified_name} {patch}", kind.kind())
+            let patch = abbreviate_patch(patch.clone());
+            format!("patch {} {patch}", target(kind, namespace, name))
         }
         Action::Delete {
             kind,
             namespace,
             name,
             ..
-        } => format!("delete {} {}", kind.kind(), display_name(namespace, name)),
+        } => format!("delete {}", target(kind, namespace, name)),
         Action::PopulateTokenSecret {
             namespace, name, ..
-        } => format!("token for {}", display_name(namespace, name)),
+        } => format!("token for {}", qualified_name(namespace, name)),
         Action::FinalizeCrd { name, .. } => format!("finalize {name}"),
         Action::SignCsr { request } => format!("certify {}", of(request)),
         Action::Bind { .. } | Action::FinalizeNamespace { .. } | Action::Record => return None,
     })
+}
+
+/// Removes the preconditions from a patch, and replaces its references, which contain UIDs, with names.
+fn abbreviate_patch(mut patch: Value) -> Value {
+    if let Some(metadata) = patch["metadata"].as_object_mut() {
+        metadata.remove("uid");
+        metadata.remove("resourceVersion");
+    }
+    if let Some(Value::Array(owners)) = patch.pointer_mut("/metadata/ownerReferences") {
+        for owner in owners {
+            *owner = format!("{}/{}", text(owner, "kind"), text(owner, "name")).into();
+        }
+    }
+    if let Some(claim @ Value::Object(_)) = patch.pointer_mut("/spec/claimRef") {
+        *claim = format!("{}/{}", text(claim, "namespace"), text(claim, "name")).into();
+    }
+    patch
 }
 
 fn without_times(value: &mut Value) {
@@ -394,14 +381,12 @@ fn without_times(value: &mut Value) {
 fn summary(world: &World) -> String {
     let mut counts_by_object: BTreeMap<String, usize> = BTreeMap::new();
     for ((kind, _), object) in &world.objects {
-        let mut object = object.clone();
         // Cut the name off at `uid-`, because the name of a provisioned volume contains the UID of its
         // PersistentVolumeClaim. Simulated UIDs depend on the total number of writes, so they differ between runs.
-        let name = stable_name(&object);
+        let name = stable_name(object);
         let name = name.split("uid-").next().unwrap_or_default();
         let line = format!("{} {name}", kind.kind());
-        let status = object["status"].take();
-        let format_field = |field: &str| match &status[field] {
+        let format_field = |field: &str| match &object["status"][field] {
             Value::Null => String::new(),
             value => format!(" {field} {value}"),
         };

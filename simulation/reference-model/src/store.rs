@@ -4,12 +4,18 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use trireme_state::{
-    Command, Compare, EventKind, MemoryView, Operation, RangeError, RangeRequest, Revision,
-    StateError, events, meta, range,
+    Command, Compare, EventKind, KeyValue, MemoryView, Operation, RangeError, RangeRequest,
+    Revision, StateError, events, meta, range,
 };
 
-/// Maps each key to its value, create revision, mod revision and version.
-type State = BTreeMap<Bytes, (Bytes, Revision, Revision, u64)>;
+/// A key's value, create revision, mod revision and version.
+type Entry = (Bytes, Revision, Revision, u64);
+type State = BTreeMap<Bytes, Entry>;
+
+fn to_entry(kv: KeyValue) -> (Bytes, Entry) {
+    let entry = (kv.value, kv.create_revision, kv.mod_revision, kv.version);
+    (kv.key, entry)
+}
 
 /// A store that keeps a full copy of the state at every revision.
 pub struct NaiveStore {
@@ -125,14 +131,7 @@ impl NaiveStore {
                 continue;
             }
 
-            let found: State = found?
-                .kvs
-                .into_iter()
-                .map(|kv| {
-                    let entry = (kv.value, kv.create_revision, kv.mod_revision, kv.version);
-                    (kv.key, entry)
-                })
-                .collect();
+            let found: State = found?.kvs.into_iter().map(to_entry).collect();
             check_equal(&format!("revision {revision}"), &found, state)?;
             for (key, entry) in state {
                 let one = RangeRequest {
@@ -197,16 +196,11 @@ impl NaiveStore {
                     check_equal("an event's previous value", &reported, &previous)?;
                     let revision = event.kv.mod_revision;
                     check_equal("an event's revision", &revision, &revision_events.revision)?;
+                    let (key, entry) = to_entry(event.kv);
                     match event.kind {
-                        EventKind::Delete => {
-                            state.remove(&event.kv.key);
-                        }
-                        EventKind::Put => {
-                            let kv = event.kv;
-                            let entry = (kv.value, kv.create_revision, kv.mod_revision, kv.version);
-                            state.insert(kv.key, entry);
-                        }
-                    }
+                        EventKind::Delete => state.remove(&key),
+                        EventKind::Put => state.insert(key, entry),
+                    };
                 }
                 let then = &self.revisions[revision_events.revision as usize];
                 check_equal("the state after events", &state, then)?;

@@ -43,8 +43,8 @@ impl World {
     /// Adds a new object's usage to the quotas of its namespace, and rejects the object if it would exceed any quota.
     fn charge(&mut self, kind: &Kind, object: &Value) -> Result<(), Rejection> {
         let mut charged: Vec<(Id, Value)> = Vec::new();
-        for (id, stored) in &self.objects {
-            if id.0 != *kinds::RESOURCE_QUOTA || id.1.namespace != meta::namespace(object) {
+        for (id, stored) in self.entries(kinds::RESOURCE_QUOTA) {
+            if id.1.namespace != meta::namespace(object) {
                 continue;
             }
             let current = quota(stored);

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use trireme_controllers::{ObjectKey, PodUsage};
+use trireme_model::json::{items, text};
 use trireme_model::volumes::{LOCAL_PATH, NODE_LABEL};
 use trireme_model::{kinds, meta};
 
-use super::api::is_terminated;
-use super::{World, at, is_ready};
+use super::machines::report_exit;
+use super::{Id, World, at, is_ready, is_terminated, is_terminating};
 
 impl World {
     /// Performs the next action of one node agent for one pod. Returns false if there was nothing to do.
@@ -18,53 +19,39 @@ impl World {
             return self.run_machines();
         }
         let mut due = Vec::new();
-        for ((kind, key), object) in &self.objects {
-            let node = at(object, "/spec/nodeName");
-            if kind != kinds::POD || !node.as_str().is_some_and(|name| self.alive.contains(name)) {
+        for (id, object) in self.entries(kinds::POD) {
+            if !self.is_on_live_node(object) {
                 continue;
             }
-            let terminating = !at(object, "/metadata/deletionTimestamp").is_null();
+            let terminating = is_terminating(object);
             let confirmed = at(object, "/metadata/deletionGracePeriodSeconds") == 0;
             if confirmed || is_terminated(object) && !terminating {
                 continue;
             }
-            let ready = at(object, "/status/podIP").is_string()
-                && object["status"]["conditions"]
-                    .as_array()
-                    .is_some_and(|conditions| {
-                        conditions.iter().any(|condition| {
-                            condition["type"] == "Ready" && condition["status"] == "True"
-                        })
-                    });
+            let ready = object["status"]["podIP"].is_string() && is_ready(object);
             if terminating || (self.pods_get_ready && !ready && self.can_mount_volumes(object)) {
-                due.push((key.clone(), terminating));
+                due.push(id.clone());
             }
         }
 
-        if due.is_empty() {
+        let Some(id) = self.choose(due) else {
             return false;
-        }
-        let index = self.random(due.len() as u64) as usize;
-        let (key, terminating) = due[index].clone();
-        let id = (kinds::POD.clone(), key);
+        };
         let mut object = self.objects[&id].clone();
-        if terminating {
-            let finalizers = at(&object, "/metadata/finalizers");
-            if finalizers.as_array().is_none_or(Vec::is_empty) {
+        if is_terminating(&object) {
+            if meta::finalizers(&object).is_empty() {
                 self.erase(&id);
             } else {
                 object["metadata"]["deletionGracePeriodSeconds"] = json!(0);
                 self.store(id, object);
             }
         } else {
-            let number = self.revision;
             object["status"]["phase"] = json!("Running");
             object["status"]["startTime"] = json!(self.now.to_string());
-            let ip = format!("10.42.{}.{}", number / 250 % 250, number % 250);
-            let node = at(&object, "/spec/nodeName");
-            let node = self.get(kinds::NODE, "", node.as_str().unwrap_or_default());
+            let ip = self.next_pod_ip();
+            let node = self.get(kinds::NODE, "", text(&object["spec"], "nodeName"));
             if node.is_some_and(|node| node.pointer("/spec/podCIDRs/1").is_some()) {
-                let second = format!("fd42::{number:x}");
+                let second = format!("fd42::{:x}", self.revision);
                 object["status"]["podIPs"] = json!([{"ip": ip}, {"ip": second}]);
             }
             object["status"]["podIP"] = json!(ip);
@@ -77,34 +64,27 @@ impl World {
         true
     }
 
+    pub(super) fn is_on_live_node(&self, pod: &Value) -> bool {
+        self.alive.contains(text(&pod["spec"], "nodeName"))
+    }
+
+    /// Returns an IPv4 address for a pod, which is derived from the current revision.
+    pub(super) fn next_pod_ip(&self) -> String {
+        let number = self.revision;
+        format!("10.42.{}.{}", number / 250 % 250, number % 250)
+    }
+
     /// Terminates all running pods that have `restartPolicy: Never`, with the given exit code.
     pub fn terminate_pods(&mut self, exit_code: i32) {
-        let phase = if exit_code == 0 {
-            "Succeeded"
-        } else {
-            "Failed"
-        };
-        let running: Vec<_> = self
-            .objects
-            .iter()
-            .filter(|((kind, _), object)| {
-                kind == kinds::POD
-                    && at(object, "/status/phase") == "Running"
-                    && at(object, "/spec/restartPolicy") == "Never"
-            })
-            .map(|(id, object)| (id.clone(), object.clone()))
-            .collect();
-        for (id, mut object) in running {
-            let terminated_state =
-                json!({"exitCode": exit_code, "finishedAt": self.now.to_string()});
-            object["status"]["phase"] = json!(phase);
+        for (id, mut object) in self.objects.clone() {
+            let is_running = id.0 == *kinds::POD && object["status"]["phase"] == "Running";
+            if !is_running || object["spec"]["restartPolicy"] != "Never" {
+                continue;
+            }
+            report_exit(&mut object, exit_code, &self.now.to_string());
             object["status"]["conditions"] = json!([
                 {"type": "Ready", "status": "False", "lastTransitionTime": self.now.to_string()},
             ]);
-            object["status"]["containerStatuses"] = json!([{
-                "name": at(&object, "/spec/containers/0/name"), "image": "", "imageID": "", "ready": false,
-                "restartCount": 0, "state": {"terminated": terminated_state},
-            }]);
             self.store(id, object);
         }
     }
@@ -118,7 +98,7 @@ impl World {
     }
 
     /// Returns a deleted local volume that only waits for its node to remove the directory.
-    pub fn next_volume_to_remove(&self) -> Option<super::Id> {
+    pub fn next_volume_to_remove(&self) -> Option<Id> {
         let is_due = |object: &Value| {
             let finalizers = meta::finalizers(object);
             let node = meta::label(object, NODE_LABEL);
@@ -126,9 +106,8 @@ impl World {
                 && finalizers == [LOCAL_PATH]
                 && node.is_some_and(|node| self.alive.contains(node))
         };
-        let mut volumes = self.objects.iter();
-        let due =
-            volumes.find(|((kind, _), volume)| kind == kinds::PERSISTENT_VOLUME && is_due(volume));
+        let mut volumes = self.entries(kinds::PERSISTENT_VOLUME);
+        let due = volumes.find(|(_, volume)| is_due(volume));
         due.map(|(id, _)| id.clone())
     }
 
@@ -139,22 +118,17 @@ impl World {
             return;
         }
         let mut measured = BTreeMap::new();
-        for ((kind, key), pod) in &self.objects {
-            if kind != kinds::POD || !is_ready(pod) {
-                continue;
-            }
+        for ((_, key), pod) in self.entries(kinds::POD) {
             let usage = meta::label(pod, "app").and_then(|app| self.usage.get(app));
-            let Some(usage) = usage else {
+            let Some(usage) = usage.filter(|_| is_ready(pod)) else {
                 continue;
             };
-            let containers = pod["spec"]["containers"].as_array().into_iter().flatten();
-            let name =
-                |container: &Value| container["name"].as_str().unwrap_or_default().to_owned();
+            let containers = items(&pod["spec"]["containers"]).iter();
             let usage = PodUsage {
                 until: self.now,
                 window: SignedDuration::from_secs(15),
                 containers: containers
-                    .map(|container| (name(container), usage.clone()))
+                    .map(|container| (text(container, "name").to_owned(), usage.clone()))
                     .collect(),
             };
             measured.insert(key.clone(), usage);
@@ -170,10 +144,8 @@ impl World {
     /// Renews the Lease of every live node, and restores its Ready condition if necessary.
     pub fn heartbeat(&mut self) {
         for node in self.alive.clone() {
-            let lease = (
-                kinds::LEASE.clone(),
-                ObjectKey::new("kube-node-lease", node.clone()),
-            );
+            let key = ObjectKey::new("kube-node-lease", &node);
+            let lease = (kinds::LEASE.clone(), key);
             let renewed = json!({"renewTime": format!("{:.6}", self.now)});
             match self.objects.get(&lease).cloned() {
                 Some(mut object) => {

@@ -4,32 +4,15 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use trireme_controllers::{Action, Change, Intent, ObjectKey, Subresource};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::status::FieldError;
-use trireme_model::{dra, metallb};
+use trireme_model::{dra, meta, metallb};
 use trireme_rules::kinds::KindRules;
 use trireme_rules::{defaults, schema, strategy, validate};
 
-use super::{Id, Rejection, World, at};
-
-pub(crate) fn merge(target: &mut Value, patch: &Value) {
-    let Value::Object(patch) = patch else {
-        *target = patch.clone();
-        return;
-    };
-    if !target.is_object() {
-        *target = Value::Object(Map::new());
-    }
-    for (key, value) in patch {
-        if value.is_null() {
-            target.as_object_mut().unwrap().remove(key);
-        } else {
-            merge(&mut target[key.as_str()], value);
-        }
-    }
-}
+use super::{Id, Rejection, World, at, is_terminated, is_terminating};
 
 /// Checks an object against its schema and applies the defaults, as the API server does before validation.
 fn admit(kind: &Kind, object: &mut Value) -> Result<(), Rejection> {
@@ -37,14 +20,6 @@ fn admit(kind: &Kind, object: &mut Value) -> Result<(), Rejection> {
         .map_err(|status| Rejection::Invalid(vec![status.message]))?;
     defaults::apply(kind, object);
     Ok(())
-}
-
-/// Returns true if the object is a pod in a terminal phase.
-pub(super) fn is_terminated(object: &Value) -> bool {
-    matches!(
-        at(object, "/status/phase").as_str(),
-        Some("Succeeded" | "Failed")
-    )
 }
 
 fn reject_if_invalid(errors: Vec<FieldError>) -> Result<(), Rejection> {
@@ -58,16 +33,11 @@ fn reject_if_invalid(errors: Vec<FieldError>) -> Result<(), Rejection> {
 
 impl World {
     pub(super) fn id(kind: &Kind, object: &Value) -> Id {
-        let namespace = if kind.is_namespaced() {
-            at(object, "/metadata/namespace")
-        } else {
-            json!("")
+        let key = match kind.is_namespaced() {
+            true => ObjectKey::new(meta::namespace(object), meta::name(object)),
+            false => ObjectKey::cluster(meta::name(object)),
         };
-        let text = |value: Value| value.as_str().unwrap_or_default().to_owned();
-        (
-            kind.clone(),
-            ObjectKey::new(text(namespace), text(at(object, "/metadata/name"))),
-        )
+        (kind.clone(), key)
     }
 
     pub(super) fn store(&mut self, id: Id, mut object: Value) {
@@ -83,7 +53,7 @@ impl World {
         self.publish(&id.0, Change::Delete(id.1.clone()));
     }
 
-    pub(super) fn publish(&mut self, kind: &Kind, change: Change) {
+    fn publish(&mut self, kind: &Kind, change: Change) {
         self.pending
             .entry(kind.clone())
             .or_default()
@@ -135,13 +105,10 @@ impl World {
             let generation = current["metadata"]["generation"].as_i64().unwrap_or(1);
             object["metadata"]["generation"] = json!(generation + 1);
         }
-        let terminating = !at(&object, "/metadata/deletionTimestamp").is_null();
-        let has_finalizers = at(&object, "/metadata/finalizers")
-            .as_array()
-            .is_some_and(|finalizers| !finalizers.is_empty());
+        let has_finalizers = !meta::finalizers(&object).is_empty();
         let waits = id.0 == *kinds::NAMESPACE
             || id.0 == *kinds::POD && at(&object, "/metadata/deletionGracePeriodSeconds") != 0;
-        if terminating && !has_finalizers && !waits {
+        if is_terminating(&object) && !has_finalizers && !waits {
             self.erase(&id);
         } else if object != current {
             self.store(id, object);
@@ -179,11 +146,8 @@ impl World {
         }
         if kind == kinds::RESOURCE_CLAIM {
             reject_if_invalid(validate::status_update(kind, &updated, &current))?;
-            if self
-                .all(kind)
-                .iter()
-                .any(|other| dra::allocation_conflict(&updated, other).is_some())
-            {
+            let conflicts = |other| dra::allocation_conflict(&updated, other).is_some();
+            if self.all(kind).into_iter().any(conflicts) {
                 return Err(Rejection::Conflict);
             }
         }
@@ -198,8 +162,9 @@ impl World {
     /// prevents such conflicts by reserving a storage key for each IP in the same transaction as the status update.
     fn has_address_conflict(&self, id: &Id, service: &Value) -> bool {
         let own_ips = metallb::allocated_ips(service);
-        let others = self.objects.iter();
-        let mut others = others.filter(|(other, _)| other.0 == *kinds::SERVICE && *other != id);
+        let mut others = self
+            .entries(kinds::SERVICE)
+            .filter(|(other, _)| *other != id);
         others.any(|(_, other)| {
             let allocated = metallb::allocated_ips(other);
             own_ips.iter().any(|address| allocated.contains(address))
@@ -210,7 +175,7 @@ impl World {
         let id = (kind.clone(), key);
         let current = self.check_preconditions(&id, patch)?;
         let mut updated = current.clone();
-        merge(&mut updated, patch);
+        json_patch::merge(&mut updated, patch);
         self.replace(id, current, updated);
         Ok(())
     }
@@ -224,17 +189,14 @@ impl World {
     ) -> Result<(), Rejection> {
         let id = (kind.clone(), key);
         let mut object = self.objects.get(&id).cloned().ok_or(Rejection::NotFound)?;
-        if at(&object, "/metadata/deletionTimestamp").is_null() {
+        if !is_terminating(&object) {
             kind.rules().prepare_delete(&mut object, self.now);
         }
 
-        let mut finalizers: Vec<Value> = at(&object, "/metadata/finalizers")
-            .as_array()
-            .cloned()
-            .unwrap_or_default();
+        let mut finalizers = meta::finalizers(&object);
         match propagation {
-            "Foreground" => finalizers.push(json!("foregroundDeletion")),
-            "Orphan" => finalizers.push(json!("orphan")),
+            "Foreground" => finalizers.push("foregroundDeletion".to_owned()),
+            "Orphan" => finalizers.push("orphan".to_owned()),
             _ => {}
         }
 
@@ -249,7 +211,7 @@ impl World {
             return Ok(());
         }
 
-        if at(&object, "/metadata/deletionTimestamp").is_null() {
+        if !is_terminating(&object) {
             object["metadata"]["deletionTimestamp"] = json!(self.now.to_string());
             if kind == kinds::POD && immediately {
                 object["metadata"]["deletionGracePeriodSeconds"] = json!(0);
@@ -272,12 +234,8 @@ impl World {
 
     pub(super) fn execute(&mut self, intent: &Intent) -> Result<(), Rejection> {
         for absent in &intent.absent {
-            let id = (
-                absent.kind.clone(),
-                ObjectKey::new(absent.namespace.clone(), absent.name.clone()),
-            );
-            if let Some(found) = self.objects.get(&id)
-                && (absent.uid.is_empty() || at(found, "/metadata/uid") == absent.uid.as_str())
+            if let Some(found) = self.get(&absent.kind, &absent.namespace, &absent.name)
+                && (absent.uid.is_empty() || meta::uid(found) == absent.uid)
             {
                 return Err(Rejection::Conflict);
             }
@@ -300,11 +258,7 @@ impl World {
                 }
                 // A patch of the `scale` subresource needs no special handling. It is applied directly to the object,
                 // where it sets `spec.replicas`.
-                self.patch(
-                    kind,
-                    ObjectKey::new(namespace.clone(), name.clone()),
-                    &patch,
-                )
+                self.patch(kind, ObjectKey::new(namespace, name), &patch)
             }
             Action::Delete {
                 kind,
@@ -315,7 +269,7 @@ impl World {
                 grace_seconds,
                 propagation,
             } => {
-                let key = ObjectKey::new(namespace.clone(), name.clone());
+                let key = ObjectKey::new(namespace, name);
                 let mut request_object = json!({"metadata": {"uid": uid}});
                 if let Some(version) = resource_version {
                     request_object["metadata"]["resourceVersion"] = json!(version);
@@ -329,13 +283,10 @@ impl World {
                 uid,
                 node,
             } => {
-                let id = (
-                    kinds::POD.clone(),
-                    ObjectKey::new(namespace.clone(), name.clone()),
-                );
+                let id = (kinds::POD.clone(), ObjectKey::new(namespace, name));
                 let current = self.check_preconditions(&id, &json!({"metadata": {"uid": uid}}))?;
                 let bound = !at(&current, "/spec/nodeName").is_null();
-                if bound || !at(&current, "/metadata/deletionTimestamp").is_null() {
+                if bound || is_terminating(&current) {
                     return Err(Rejection::Conflict);
                 }
                 let mut object = current;
@@ -379,7 +330,7 @@ impl World {
                 ca_pem,
                 ..
             } => {
-                let key = ObjectKey::new(namespace.clone(), name.clone());
+                let key = ObjectKey::new(namespace, name);
                 let data = [("token", account), ("ca.crt", ca_pem)];
                 let data = data.map(|(entry, text)| (entry, BASE64_STANDARD.encode(text)));
                 let patch = json!({

@@ -1,11 +1,10 @@
 //! Discrete-event time for the model cluster: advances to the next timer, task completion or node heartbeat.
 
 use jiff::SignedDuration;
-use trireme_controllers::ObjectKey;
 use trireme_model::kinds;
 
-use super::World;
 use super::invariants::Violation;
+use super::{Machines, WorkItem, World};
 
 /// Heartbeat interval while some node is down. The interval is short enough that the other nodes still look healthy
 /// when the node lifecycle controller marks the failed node as unresponsive.
@@ -23,14 +22,11 @@ impl World {
     /// Returns the number of changes so far to the API objects and to the containers on the simulated nodes. If two
     /// calls return the same number, nothing changed between them.
     pub fn changes(&self) -> u64 {
-        self.revision
-            + self
-                .machines
-                .as_ref()
-                .map_or(0, |machines| machines.changes())
+        let machines = self.machines.as_ref();
+        self.revision + machines.map_or(0, |machines| machines.changes)
     }
 
-    pub(super) fn requeue_with_backoff(&mut self, item: (usize, ObjectKey)) {
+    pub(super) fn requeue_with_backoff(&mut self, item: WorkItem) {
         let due = self.now + FORBIDDEN_BACKOFF;
         let timer = self.timers.entry(item).or_insert(due);
         *timer = due.min(*timer);
@@ -44,20 +40,13 @@ impl World {
             if self.now >= end {
                 return;
             }
-            let nodes = self
-                .objects
-                .keys()
-                .filter(|(kind, _)| kind == kinds::NODE)
-                .count();
+            let nodes = self.entries(kinds::NODE).count();
             let heartbeat_interval = match self.alive.len() < nodes {
                 true => DEGRADED_HEARTBEAT_INTERVAL,
                 false => HEARTBEAT_INTERVAL,
             };
             let timers = self.timers.values().copied().chain(self.schedule_at);
-            let completion_times = self
-                .machines
-                .iter()
-                .flat_map(|machines| machines.completion_times());
+            let completion_times = self.machines.iter().flat_map(Machines::completion_times);
             let due = timers.chain(completion_times).min().unwrap_or(end);
             let next = due.min(self.last_heartbeat + heartbeat_interval).min(end);
             self.now = next.max(self.now + MIN_TIME_STEP);
@@ -83,17 +72,16 @@ impl World {
         let writers = self.writes_by_controller.iter();
         let writers = writers.filter(|(name, writes)| before.get(*name) != Some(*writes));
         let writers: Vec<&str> = writers.map(|(name, _)| *name).collect();
-        match writers.is_empty() {
-            true => Ok(()),
-            false => {
-                let last = self.events.last();
-                Err(Violation::NotQuiescent {
-                    writers: writers.join(", "),
-                    last_event: last.map_or("none".to_owned(), |(reason, message)| {
-                        format!("{reason}: {message}")
-                    }),
-                })
-            }
+        if writers.is_empty() {
+            return Ok(());
         }
+        let last_event = match self.events.last() {
+            Some((reason, message)) => format!("{reason}: {message}"),
+            None => "none".to_owned(),
+        };
+        Err(Violation::NotQuiescent {
+            writers: writers.join(", "),
+            last_event,
+        })
     }
 }

@@ -5,47 +5,39 @@
 
 use serde_json::{Value, json};
 use trireme_controllers::ObjectKey;
+use trireme_model::json::{items, text};
 use trireme_model::volumes::status_name;
 use trireme_model::{kinds, meta};
 
-use super::api::is_terminated;
-use super::{Id, World, at};
-
-fn items<'a>(value: &'a Value, path: &str) -> impl Iterator<Item = &'a Value> {
-    let list = value.pointer(path).and_then(Value::as_array);
-    list.into_iter().flatten()
-}
+use super::{Id, World, is_terminated};
 
 impl World {
     /// Returns the names of a pod's attachable volumes, in the form in which they appear in a Node's status.
-    pub fn attachable_volumes_of(&self, pod: &Value) -> Vec<String> {
-        let text = |value: Value| value.as_str().unwrap_or_default().to_owned();
-        items(pod, "/spec/volumes")
-            .filter_map(|volume| {
-                let claim = text(at(volume, "/persistentVolumeClaim/claimName"));
-                let claim = self.get(kinds::PERSISTENT_VOLUME_CLAIM, meta::namespace(pod), &claim);
-                let volume = text(at(claim?, "/spec/volumeName"));
-                let volume = self.get(kinds::PERSISTENT_VOLUME, "", &volume)?;
-                let driver = text(at(volume, "/spec/csi/driver"));
-                let csi_driver = self.get(kinds::CSI_DRIVER, "", &driver);
-                let attaches = csi_driver
-                    .is_none_or(|csi_driver| csi_driver["spec"]["attachRequired"] != false);
-                let handle = text(at(volume, "/spec/csi/volumeHandle"));
-                (attaches && !driver.is_empty()).then(|| status_name(&driver, &handle))
-            })
-            .collect()
+    pub(super) fn attachable_volumes_of(&self, pod: &Value) -> Vec<String> {
+        let volumes = items(&pod["spec"]["volumes"]).iter();
+        let names = volumes.filter_map(|volume| {
+            let claim = text(&volume["persistentVolumeClaim"], "claimName");
+            let claim = self.get(kinds::PERSISTENT_VOLUME_CLAIM, meta::namespace(pod), claim)?;
+            let volume = text(&claim["spec"], "volumeName");
+            let csi = &self.get(kinds::PERSISTENT_VOLUME, "", volume)?["spec"]["csi"];
+            let driver = text(csi, "driver");
+            let csi_driver = self.get(kinds::CSI_DRIVER, "", driver);
+            let attaches =
+                csi_driver.is_none_or(|object| object["spec"]["attachRequired"] != false);
+            (attaches && !driver.is_empty()).then(|| status_name(driver, text(csi, "volumeHandle")))
+        });
+        names.collect()
     }
 
     /// Returns true if the pod's node may mount all of the pod's volumes.
     pub fn can_mount_volumes(&self, pod: &Value) -> bool {
-        let disks = self.attachable_volumes_of(pod);
-        let node = at(pod, "/spec/nodeName");
-        let node = self.get(kinds::NODE, "", node.as_str().unwrap_or_default());
-        disks.iter().all(|disk| {
-            node.is_some_and(|node| {
-                items(node, "/status/volumesInUse").any(|used| used == disk)
-                    && items(node, "/status/volumesAttached").any(|volume| volume["name"] == **disk)
-            })
+        let node = self.get(kinds::NODE, "", text(&pod["spec"], "nodeName"));
+        let status = node.map_or(&Value::Null, |node| &node["status"]);
+        let in_use = items(&status["volumesInUse"]);
+        let attached = items(&status["volumesAttached"]);
+        self.attachable_volumes_of(pod).iter().all(|disk| {
+            in_use.iter().any(|used| used == disk)
+                && attached.iter().any(|volume| volume["name"] == **disk)
         })
     }
 
@@ -59,18 +51,14 @@ impl World {
 
     /// Returns the next status update of the external attacher, or of a node's `volumesInUse`.
     pub fn next_attachment_update(&self) -> Option<(Id, Value)> {
-        let mut stored_kinds = self.objects.keys().map(|(kind, _)| kind);
-        if !stored_kinds.any(|kind| kind == kinds::VOLUME_ATTACHMENT) {
-            return None;
-        }
-        let unattached = self.objects.iter().find(|((kind, _), object)| {
-            kind == kinds::VOLUME_ATTACHMENT && object["status"]["attached"] != true
-        });
+        let mut attachments = self.entries(kinds::VOLUME_ATTACHMENT).peekable();
+        // Nodes report their volumes only while a VolumeAttachment exists.
+        attachments.peek()?;
+        let unattached = attachments.find(|(_, object)| object["status"]["attached"] != true);
         if let Some((id, object)) = unattached {
-            let id = id.clone();
             let mut object = object.clone();
             object["status"] = json!({"attached": true});
-            return Some((id, object));
+            return Some((id.clone(), object));
         }
 
         for name in self.alive.clone() {
@@ -80,7 +68,7 @@ impl World {
             };
             let pods = self.all(kinds::POD).into_iter();
             let mut used: Vec<String> = pods
-                .filter(|pod| at(pod, "/spec/nodeName") == *name && !is_terminated(pod))
+                .filter(|pod| pod["spec"]["nodeName"] == *name && !is_terminated(pod))
                 .flat_map(|pod| self.attachable_volumes_of(pod))
                 .collect();
             // Include running pods that have been force-deleted from the API.
@@ -88,7 +76,7 @@ impl World {
             used.extend(running.flat_map(|pod| pod.disks.iter().cloned()));
             used.sort();
             used.dedup();
-            if !items(node, "/status/volumesInUse").eq(used.iter()) {
+            if items(&node["status"]["volumesInUse"]) != used {
                 let mut node = node.clone();
                 node["status"]["volumesInUse"] = json!(used);
                 return Some((id, node));

@@ -11,7 +11,8 @@ use super::{Id, Rejection, World, is_ready};
 
 fn covers(budget: &Value, pod: &Value) -> bool {
     let selector = &budget["spec"]["selector"];
-    !selector.is_null()
+    meta::namespace(budget) == meta::namespace(pod)
+        && !selector.is_null()
         && LabelSelector::from_json(selector).is_ok_and(|selector| selector.matches_object(pod))
 }
 
@@ -25,25 +26,19 @@ impl World {
         let mut pod = self.objects.get(&id).cloned().ok_or(Rejection::NotFound)?;
         let runs = pod["status"]["phase"] == "Running" && meta::deletion_timestamp(&pod).is_none();
         if runs {
-            let of_namespace = self.objects.iter().filter(|((kind, key), _)| {
-                kind == kinds::POD_DISRUPTION_BUDGET && key.namespace == namespace
-            });
-            let covering = of_namespace.filter(|(_, budget)| covers(budget, &pod));
+            let now = meta::timestamp(self.now);
+            let budgets = self.entries(kinds::POD_DISRUPTION_BUDGET);
+            let covering = budgets.filter(|(_, budget)| covers(budget, &pod));
             let covering: Vec<(Id, Value)> = covering
                 .map(|(id, budget)| (id.clone(), budget.clone()))
                 .collect();
             for (id, mut budget) in covering {
                 if is_ready(&pod) || !has_enough_healthy(&budget) {
-                    consume_disruption(&mut budget, name, &meta::timestamp(self.now))?;
+                    consume_disruption(&mut budget, name, &now)?;
                     self.store(id, budget);
                 }
             }
-            set_condition(
-                &mut pod,
-                "DisruptionTarget",
-                true,
-                &meta::timestamp(self.now),
-            );
+            set_condition(&mut pod, "DisruptionTarget", true, &now);
             self.store(id.clone(), pod);
         }
         self.delete(kinds::POD, id.1, None, "Background")

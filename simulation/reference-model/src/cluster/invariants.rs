@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use trireme_model::{kinds, metallb};
+use trireme_model::{kinds, meta, metallb};
 
 use super::{World, at, is_ready};
 
@@ -93,11 +93,8 @@ pub fn within_bounds(world: &World, app: &str, bounds: Bounds) -> Result<(), Vio
         });
     }
 
-    let pods: Vec<&Value> = world
-        .active_pods()
-        .into_iter()
-        .filter(|pod| has_app_label(pod, app))
-        .collect();
+    let mut pods = world.active_pods();
+    pods.retain(|pod| has_app_label(pod, app));
     if pods.len() as i64 > replicas + surge {
         return Err(Violation::TooManyPods {
             app: app.to_owned(),
@@ -132,11 +129,11 @@ pub fn bound_once(world: &World) -> Result<(), Violation> {
 
 /// Checks that no load balancer IP is assigned to two Services.
 pub fn addresses_are_unique(world: &World) -> Result<(), Violation> {
-    let mut owners: BTreeMap<&str, Value> = BTreeMap::new();
+    let mut owners: BTreeMap<&str, &Value> = BTreeMap::new();
     for service in world.all(kinds::SERVICE) {
+        let name = &service["metadata"]["name"];
         for address in metallb::allocated_ips(service) {
-            let name = at(service, "/metadata/name");
-            if let Some(other) = owners.insert(address, name.clone()) {
+            if let Some(other) = owners.insert(address, name) {
                 return Err(Violation::SharedAddress {
                     address: address.to_owned(),
                     first: other.to_string(),
@@ -167,8 +164,7 @@ pub fn not_overcommitted(world: &World) -> Result<(), Violation> {
         }
     }
     for node in world.all(kinds::NODE) {
-        let name = at(node, "/metadata/name");
-        let name = name.as_str().unwrap_or_default();
+        let name = meta::name(node);
         let allocatable = millicores(&at(node, "/status/allocatable/cpu"));
         let used = used.get(name).copied().unwrap_or_default();
         if used > allocatable {

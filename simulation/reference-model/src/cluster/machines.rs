@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use trireme_controllers::ObjectKey;
+use trireme_model::json::{items, text};
 use trireme_model::volumes::ephemeral_claim;
 use trireme_model::{kinds, meta};
 
-use super::api::is_terminated;
-use super::{World, is_ready};
+use super::{World, is_ready, is_terminated, is_terminating};
 
 /// Exit code of a container that was killed or whose node lost power.
 const KILLED: i32 = 137;
@@ -65,7 +65,8 @@ pub struct Machines {
     /// For each application and Job completion index, the number of pods that have run to the end without being killed,
     /// whether they succeeded or failed.
     attempts: BTreeMap<WorkKey, u32>,
-    changes: u64,
+    /// Number of times that a pod has started or stopped.
+    pub(super) changes: u64,
 }
 
 impl Machines {
@@ -87,10 +88,6 @@ impl Machines {
     pub fn attempts(&self, app: &str) -> i64 {
         let of_app = self.attempts.iter().filter(|((name, _), _)| name == app);
         of_app.map(|(_, count)| i64::from(*count)).sum()
-    }
-
-    pub(super) fn changes(&self) -> u64 {
-        self.changes
     }
 
     /// Returns the times at which running tasks will complete.
@@ -166,6 +163,13 @@ fn restart_count(pod: &Value) -> i64 {
     count.as_i64().unwrap_or(0)
 }
 
+/// Sets the phase and the container status of a pod whose container has exited with this code.
+pub(super) fn report_exit(pod: &mut Value, code: i32, at: &str) {
+    let terminated = json!({"terminated": {"exitCode": code, "finishedAt": at}});
+    pod["status"]["containerStatuses"] = container_status(pod, restart_count(pod), terminated);
+    pod["status"]["phase"] = json!(if code == 0 { "Succeeded" } else { "Failed" });
+}
+
 impl World {
     /// Returns the pods that are actually running on any node, regardless of the API state.
     pub fn running(&self) -> impl Iterator<Item = &RunningPod> {
@@ -183,10 +187,8 @@ impl World {
         self.alive.remove(node);
         let node_pods = self.running().filter(|pod| pod.node == node);
         let lost: Vec<String> = node_pods.map(|pod| pod.uid.clone()).collect();
-        if let Some(machines) = &mut self.machines {
-            for uid in lost {
-                machines.terminate(&uid, KILLED);
-            }
+        for uid in lost {
+            self.record_stop(&uid);
         }
     }
 
@@ -198,17 +200,14 @@ impl World {
 
     /// Completes the tasks whose run time has elapsed.
     pub(super) fn complete_tasks(&mut self) {
-        let Some(machines) = &mut self.machines else {
-            return;
-        };
-        let finished = machines.running.values();
-        let finished = finished.filter(|pod| pod.completes_at.is_some_and(|ends| ends <= self.now));
-        let finished: Vec<(String, WorkKey)> = finished
-            .map(|pod| (pod.uid.clone(), pod.work.clone()))
-            .collect();
-        for (uid, work) in finished {
-            let code = machines.record_attempt(&work);
-            machines.terminate(&uid, code);
+        let is_due = |pod: &&RunningPod| pod.completes_at.is_some_and(|end| end <= self.now);
+        let finished = self.running().filter(is_due);
+        let finished: Vec<RunningPod> = finished.cloned().collect();
+        if let Some(machines) = &mut self.machines {
+            for pod in finished {
+                let code = machines.record_attempt(&pod.work);
+                machines.terminate(&pod.uid, code);
+            }
         }
     }
 
@@ -216,7 +215,7 @@ impl World {
         let uid = meta::uid(pod);
         let runs = machines.running.contains_key(uid);
         let exit = machines.exits.get(uid).copied();
-        let terminating = meta::deletion_timestamp(pod).is_some();
+        let terminating = is_terminating(pod);
         if terminating || is_terminated(pod) {
             // The pod's grace period has ended, but a finalizer prevents the object from being removed.
             let is_kept = meta::deletion_grace_period_seconds(pod) == Some(0)
@@ -248,20 +247,16 @@ impl World {
                 due.push((running.pod.clone(), running.uid.clone(), Step::Stop));
             }
         }
-        for ((kind, key), pod) in &self.objects {
-            let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
-            if kind != kinds::POD || !self.alive.contains(node) {
-                continue;
-            }
-            if let Some(step) = self.next_step(machines, pod) {
+        for ((_, key), pod) in self.entries(kinds::POD) {
+            if self.is_on_live_node(pod)
+                && let Some(step) = self.next_step(machines, pod)
+            {
                 due.push((key.clone(), meta::uid(pod).to_owned(), step));
             }
         }
-        if due.is_empty() {
+        let Some((key, uid, step)) = self.choose(due) else {
             return false;
-        }
-        let index = self.random(due.len() as u64) as usize;
-        let (key, uid, step) = due.swap_remove(index);
+        };
         self.take_step(key, &uid, step);
         true
     }
@@ -278,7 +273,6 @@ impl World {
             }
             Step::ReportReady => {
                 let mut pod = self.objects[&id].clone();
-                let number = self.revision;
                 let running = json!({"running": {"startedAt": at}});
                 let containers = container_status(&pod, restart_count(&pod), running);
                 let status = &mut pod["status"];
@@ -286,7 +280,7 @@ impl World {
                 if status["startTime"].is_null() {
                     status["startTime"] = json!(at);
                 }
-                status["podIP"] = json!(format!("10.42.{}.{}", number / 250 % 250, number % 250));
+                status["podIP"] = json!(self.next_pod_ip());
                 status["containerStatuses"] = containers;
                 set_condition(&mut pod, "PodScheduled", true, &at);
                 set_condition(&mut pod, "Ready", true, &at);
@@ -294,11 +288,7 @@ impl World {
             }
             Step::ReportExit(code) => {
                 let mut pod = self.objects[&id].clone();
-                let terminated_state = json!({"terminated": {"exitCode": code, "finishedAt": at}});
-                let containers = container_status(&pod, restart_count(&pod), terminated_state);
-                let phase = if code == 0 { "Succeeded" } else { "Failed" };
-                pod["status"]["phase"] = json!(phase);
-                pod["status"]["containerStatuses"] = containers;
+                report_exit(&mut pod, code, &at);
                 set_condition(&mut pod, "Ready", false, &at);
                 self.store(id, pod);
             }
@@ -309,10 +299,8 @@ impl World {
         let id = (kinds::POD.clone(), key);
         let mut pod = self.objects[&id].clone();
         self.record_start(&pod);
-        if self
-            .machines
-            .as_mut()
-            .is_some_and(|machines| machines.exits.remove(meta::uid(&pod)).is_some())
+        if let Some(machines) = &mut self.machines
+            && machines.exits.remove(meta::uid(&pod)).is_some()
         {
             let waiting = json!({"waiting": {"reason": "CrashLoopBackOff"}});
             let containers = container_status(&pod, restart_count(&pod) + 1, waiting);
@@ -325,7 +313,7 @@ impl World {
     /// Records that a pod runs on its node. Returns the pod's task, if it has one.
     pub fn record_start(&mut self, pod: &Value) -> Option<Task> {
         let key = ObjectKey::new(meta::namespace(pod), meta::name(pod));
-        let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
+        let volumes = items(&pod["spec"]["volumes"]).iter();
         let names = volumes.filter_map(|volume| {
             let claim = volume["persistentVolumeClaim"]["claimName"].as_str();
             let ephemeral_name = || {
@@ -345,13 +333,12 @@ impl World {
         let label = |name: &str| meta::label(pod, name).unwrap_or_default().to_owned();
         let work = (label("app"), label(INDEX));
         let uid = meta::uid(pod).to_owned();
-        let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
         let machines = self.machines.as_mut()?;
         let task = machines.tasks.get(&work.0).copied();
         let running = RunningPod {
             pod: key,
             uid: uid.clone(),
-            node: node.to_owned(),
+            node: text(&pod["spec"], "nodeName").to_owned(),
             claims,
             disks,
             completes_at: task.map(|task| self.now + SignedDuration::from_secs(task.seconds)),

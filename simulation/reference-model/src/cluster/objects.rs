@@ -6,12 +6,16 @@ use trireme_model::kinds::{self, Kind};
 use trireme_model::volumes::DIRECTORY;
 
 use super::agents::ready_condition;
-use super::{Rejection, World, at, is_ready, merge};
+use super::{Id, Rejection, World, is_ready, is_terminated, is_terminating};
 
 impl World {
+    pub(super) fn entries(&self, kind: &Kind) -> impl Iterator<Item = (&Id, &Value)> + use<'_> {
+        let kind = kind.clone();
+        self.objects.iter().filter(move |(id, _)| id.0 == kind)
+    }
+
     pub fn all(&self, kind: &Kind) -> Vec<&Value> {
-        let of_kind = self.objects.iter().filter(|((other, _), _)| other == kind);
-        of_kind.map(|(_, object)| object).collect()
+        self.entries(kind).map(|(_, object)| object).collect()
     }
 
     pub fn get(&self, kind: &Kind, namespace: &str, name: &str) -> Option<&Value> {
@@ -21,23 +25,14 @@ impl World {
 
     /// Returns the pods that are neither finished nor being deleted.
     pub fn active_pods(&self) -> Vec<&Value> {
-        self.all(kinds::POD)
-            .into_iter()
-            .filter(|pod| at(pod, "/metadata/deletionTimestamp").is_null())
-            .filter(|pod| {
-                !matches!(
-                    pod["status"]["phase"].as_str(),
-                    Some("Failed" | "Succeeded")
-                )
-            })
-            .collect()
+        let mut pods = self.all(kinds::POD);
+        pods.retain(|pod| !is_terminating(pod) && !is_terminated(pod));
+        pods
     }
 
     pub fn ready_pods(&self) -> usize {
-        self.active_pods()
-            .into_iter()
-            .filter(|pod| is_ready(pod))
-            .count()
+        let pods = self.active_pods().into_iter();
+        pods.filter(|pod| is_ready(pod)).count()
     }
 
     pub fn has_event(&self, reason: &str, message: &str) -> bool {
@@ -92,18 +87,16 @@ impl World {
     pub fn change(&mut self, kind: &Kind, key: &ObjectKey, patch: &Value) -> Result<(), Rejection> {
         let known = self.objects.get(&(kind.clone(), key.clone()));
         let mut object = known.cloned().ok_or(Rejection::NotFound)?;
-        merge(&mut object, patch);
+        json_patch::merge(&mut object, patch);
         self.update(kind, object)
     }
 
     /// Executes the first `limit` writes in `plan`, which the caller obtained from something other than this simulated
-    /// cluster's own controllers. Returns the number of writes that succeeded.
-    pub fn execute_external_plan(&mut self, plan: &Plan, limit: usize) -> u64 {
-        let mut written = 0;
+    /// cluster's own controllers. Rejected writes are skipped.
+    pub fn execute_external_plan(&mut self, plan: &Plan, limit: usize) {
         for intent in plan.intents.iter().take(limit) {
-            written += u64::from(self.execute(intent).is_ok());
+            self.execute(intent).ok();
         }
-        written
     }
 
     /// Updates an object as a user would.
