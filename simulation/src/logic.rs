@@ -26,6 +26,7 @@ pub mod drive;
 mod gang;
 mod ingress;
 mod job;
+mod manifests;
 mod namespace;
 mod observe;
 mod services;
@@ -46,14 +47,12 @@ use trireme_controllers::planted::{self, Bug};
 use trireme_controllers::{Configuration, controllers};
 use trireme_model::kinds;
 use trireme_reference_model::cluster::World;
-use trireme_reference_model::cluster::invariants::{
-    Bounds, bound_once, not_overcommitted, within_bounds,
-};
+use trireme_reference_model::cluster::invariants::{Bounds, within_bounds};
 use trireme_reference_model::store::NaiveStore;
 use trireme_state::{Command, Compare, MemoryView, Operation, Transition, Txn};
 
 use crate::outcome::Outcome;
-use drive::{Workload, drive};
+use drive::{Monitor, Workload, describe_crash, drive};
 use violation::Violation;
 
 /// For each seed, the key-value state machine is tested `STORES` times, each time with `COMMANDS` random commands. The
@@ -149,9 +148,13 @@ impl Results {
 
     fn check(&mut self, property: &str, result: Result<(), impl Display>) {
         if let Err(error) = result {
-            self.log(&format!("violation {property}: {error}"));
-            self.violations.push(format!("{property}: {error}"));
+            self.report(property, error);
         }
+    }
+
+    fn report(&mut self, property: &str, violation: impl Display) {
+        self.log(&format!("violation {property}: {violation}"));
+        self.violations.push(format!("{property}: {violation}"));
     }
 
     fn should_stop(&self) -> bool {
@@ -163,12 +166,7 @@ impl Results {
         for ((kind, key), object) in &world.objects {
             hash.update(format!("{} {key:?} {object}\n", kind.storage()));
         }
-        let hash: String = hash
-            .finalize()
-            .iter()
-            .take(8)
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
+        let hash = format!("{:.16x}", hash.finalize());
         self.log(&format!(
             "{description}: {} decisions, {} writes, {} rejected, state {hash}",
             world.decisions, world.writes, world.rejected
@@ -230,29 +228,23 @@ fn search(bug: Bug, random: &mut ChaCha8Rng, results: &mut Results) {
 }
 
 /// Checks that every controller is exercised by at least one workload.
-fn check_controller_coverage(random: &mut ChaCha8Rng) -> Result<(), Violation> {
+fn check_controller_coverage(random: &mut ChaCha8Rng, results: &mut Results) {
     let workloads = WORKLOADS.iter().map(|workload| workload(random));
     let driven: BTreeSet<&str> = workloads
         .flat_map(|workload| workload.controllers)
         .copied()
         .collect();
     let all = controllers(&Configuration::default());
-    let missing = all.iter().map(|controller| controller.name());
-    let missing: Vec<String> = missing
-        .filter(|name| !driven.contains(name))
-        .map(String::from)
-        .collect();
-    match missing.is_empty() {
-        true => Ok(()),
-        false => Err(Violation::UncoveredControllers {
-            controllers: missing,
-        }),
+    let names = all.iter().map(|controller| controller.name());
+    let controllers: Vec<&str> = names.filter(|name| !driven.contains(name)).collect();
+    if !controllers.is_empty() {
+        let violation = Violation::UncoveredControllers { controllers };
+        results.report("every controller is exercised", violation);
     }
 }
 
 fn run_checks(seed: u64, random: &mut ChaCha8Rng, results: &mut Results) {
-    let driven = check_controller_coverage(&mut random.clone());
-    results.check("every controller is exercised", driven);
+    check_controller_coverage(&mut random.clone(), results);
     for _ in 0..STORES {
         store(random, results);
     }
@@ -363,9 +355,10 @@ fn store(random: &mut ChaCha8Rng, results: &mut Results) {
 
     let compared = naive.compare(&view, b"a", b"z");
     results.check("the store matches the model", compared);
-    let same = view == batched;
-    let same = same.then_some(()).ok_or(Violation::StoresDiffer);
-    results.check("batching does not change the result", same);
+    if view != batched {
+        let property = "batching does not change the result";
+        results.report(property, Violation::StoresDiffer);
+    }
     results.log(&format!("store at {}", naive.revision()));
 }
 
@@ -427,18 +420,14 @@ impl Rollout {
         world.settle();
         world.crash_after = crash_after;
         let before = world.writes;
-        let mut invariants = Ok(());
-        let check = |world: &World, invariants: &mut Result<(), Violation>| {
-            let bounds = self.apps.iter();
-            let result = bounds
-                .map(|(app, bounds)| within_bounds(world, app, *bounds))
-                .chain([bound_once(world), not_overcommitted(world)])
-                .collect::<Result<(), _>>()
-                .map_err(Violation::reported);
-            if invariants.is_ok() {
-                *invariants = result;
+        let apps = self.apps.clone();
+        let mut monitor = Monitor::new();
+        monitor.enforce(Box::new(move |world| {
+            for (app, bounds) in &apps {
+                within_bounds(world, app, *bounds).map_err(Violation::reported)?;
             }
-        };
+            Ok(())
+        }));
         for version in 1..=self.versions {
             for (app, _) in &self.apps {
                 world.edit(kinds::DEPLOYMENT, app, |deployment| {
@@ -446,37 +435,26 @@ impl Rollout {
                         json!(format!("web:v{version}"));
                 });
             }
-            for _ in 0..self.steps {
-                world.step();
-                check(&world, &mut invariants);
-            }
+            monitor.run_steps(&mut world, self.steps);
         }
 
-        world.settle_with(|world| check(world, &mut invariants));
+        world.settle_with(|world| monitor.observe(world));
         let writes = world.writes - before;
-        let at = crash_after.map_or("no crash".to_owned(), |at| {
-            format!("a crash after write {at}")
-        });
-        results.check(&format!("a rollout with {at}"), invariants);
+        let at = describe_crash(crash_after);
+        results.check(&format!("a rollout with {at}"), monitor.result);
 
         let expected: i64 = self.apps.iter().map(|(_, bounds)| bounds.replicas).sum();
         let last = format!("web:v{}", self.versions);
-        let new = world
-            .active_pods()
-            .into_iter()
-            .filter(|pod| pod["spec"]["containers"][0]["image"] == last.as_str());
-        let new = new.count() as i64;
+        let updated = observe::count_with_image(&world.active_pods(), &last) as i64;
         let ready = world.ready_pods() as i64;
-        let converged = if new == expected && ready == expected {
-            Ok(())
-        } else {
-            Err(Violation::IncompleteRollout {
-                updated: new,
+        if updated != expected || ready != expected {
+            let violation = Violation::IncompleteRollout {
+                updated,
                 ready,
                 expected,
-            })
-        };
-        results.check(&format!("convergence with {at}"), converged);
+            };
+            results.report(&format!("convergence with {at}"), violation);
+        }
         world.assert_fixpoint();
         results.record_run(&at, &world);
         writes
@@ -494,38 +472,25 @@ fn scheduling(random: &mut ChaCha8Rng, results: &mut Results) {
         world.add_node(&format!("n{number}"), &cores.to_string(), "4Gi");
     }
 
-    let mut invariants = Ok(());
-    let check = |world: &World, invariants: &mut Result<(), Violation>| {
-        if invariants.is_ok() {
-            *invariants = bound_once(world)
-                .and_then(|()| not_overcommitted(world))
-                .map_err(Violation::reported);
-        }
-    };
+    let mut monitor = Monitor::new();
     for number in 0..random.random_range(1..40) {
         let cpu = format!("{}m", 100 * random.random_range(1..=8));
-        let pod = json!({
-            "apiVersion": "v1", "kind": "Pod",
-            "metadata": {"name": format!("p{number}"), "namespace": "default", "labels": {"app": "web"}},
-            "spec": {"containers": [{"name": "main", "image": "web:1",
-                "resources": {"requests": {"cpu": cpu, "memory": "64Mi"}}}]},
-        });
-        let created = world.create(kinds::POD, pod);
-        results.check(
-            "creating a pod with a new name succeeds",
-            created.map_err(|rejection| format!("{rejection:?}")),
-        );
-        for _ in 0..random.random_range(0..6) {
-            world.step();
-            check(&world, &mut invariants);
+        let mut spec = manifests::pod_spec_with_cpu("web:1", &cpu);
+        spec["containers"][0]["resources"]["requests"]["memory"] = json!("64Mi");
+        let pod = manifests::pod(&format!("p{number}"), "web", spec);
+        if let Err(rejection) = world.create(kinds::POD, pod) {
+            let property = "creating a pod with a new name succeeds";
+            results.report(property, format!("{rejection:?}"));
         }
+        let steps: u32 = random.random_range(0..6);
+        monitor.run_steps(&mut world, steps.into());
         if random.random_bool(0.05) {
             world.crash();
         }
     }
 
-    world.settle_with(|world| check(world, &mut invariants));
-    results.check("scheduling", invariants);
+    world.settle_with(|world| monitor.observe(world));
+    results.check("scheduling", monitor.result);
     world.assert_fixpoint();
     results.record_run("scheduling", &world);
 }

@@ -75,6 +75,16 @@ pub enum ActionError {
 }
 
 impl UserAction {
+    /// Returns an action that updates the spec of an object with a merge patch.
+    pub fn patch_spec(kind: &'static Kind, name: &'static str, spec: Value) -> UserAction {
+        UserAction::Patch(kind, name, json!({"spec": spec}))
+    }
+
+    /// Returns an action that replaces the taints of a node. `Value::Null` removes them.
+    pub fn set_taints(node: &'static str, taints: Value) -> UserAction {
+        UserAction::patch_spec(kinds::NODE, node, json!({"taints": taints}))
+    }
+
     /// Performs the action. Returns false if it was rejected in the current state and should be retried.
     ///
     /// # Errors
@@ -151,11 +161,10 @@ fn drain(world: &mut World, node: &str) -> Result<bool, ActionError> {
     })?;
     let pods = world.active_pods().into_iter();
     let pods = pods.filter(|pod| pod["spec"]["nodeName"] == node);
-    let pods = pods.map(|pod| (meta::namespace(pod).to_owned(), meta::name(pod).to_owned()));
-    let pods: Vec<(String, String)> = pods.collect();
+    let pods: Vec<Value> = pods.cloned().collect();
     let mut is_empty = true;
-    for (namespace, name) in pods {
-        is_empty &= world.evict(&namespace, &name).is_ok();
+    for pod in &pods {
+        is_empty &= world.evict(meta::namespace(pod), meta::name(pod)).is_ok();
     }
     Ok(is_empty)
 }

@@ -10,55 +10,37 @@ use trireme_check::autoscaling;
 use trireme_check::budget::{within_disruption_budget, within_quota};
 use trireme_model::kinds;
 use trireme_reference_model::cluster::invariants::{Bounds, within_bounds};
+use trireme_reference_model::cluster::is_terminated;
 
-use super::action::{CORES, UserAction};
-use super::drive::{FinalStateCheck, Pause, Workload, invariant};
+use super::action::UserAction;
+use super::drive::{FinalStateCheck, Pause, Workload, invariant_while_exists, with_pauses};
+use super::manifests::{object, pod, pod_controller, pod_spec_with_cpu};
 use super::observe;
 use super::violation::Violation;
 
 fn deployment(app: &str, replicas: i64, cpu: &str) -> Value {
-    json!({
-        "apiVersion": "apps/v1", "kind": "Deployment",
-        "metadata": {"name": app, "namespace": "default"},
-        "spec": {
-            "replicas": replicas, "selector": {"matchLabels": {"app": app}},
-            "template": {
-                "metadata": {"labels": {"app": app}},
-                "spec": {"containers": [{
-                    "name": "main", "image": "web:1", "resources": {"requests": {"cpu": cpu}},
-                }]},
-            },
-        },
-    })
+    let spec = json!({"replicas": replicas});
+    let pod = pod_spec_with_cpu("web:1", cpu);
+    pod_controller(kinds::DEPLOYMENT, app, pod, spec)
 }
 
-fn budget(app: &str, spec: &Value) -> Value {
-    let mut budget = json!({
-        "apiVersion": "policy/v1", "kind": "PodDisruptionBudget",
-        "metadata": {"name": app, "namespace": "default"},
-        "spec": {"selector": {"matchLabels": {"app": app}}},
-    });
-    for (field, value) in spec.as_object().into_iter().flatten() {
-        budget["spec"][field] = value.clone();
-    }
-    budget
+fn budget(app: &str, mut spec: Value) -> Value {
+    spec["selector"] = json!({"matchLabels": {"app": app}});
+    object(kinds::POD_DISRUPTION_BUDGET, app, spec)
+}
+
+fn uncordon(node: &'static str) -> UserAction {
+    UserAction::patch_spec(kinds::NODE, node, json!({"unschedulable": null}))
 }
 
 fn workload(name: &'static str, objects: Vec<Value>) -> Workload {
     Workload {
         name,
         controllers: &["deployment-controller", "replicaset-controller"],
-        nodes: 2,
-        cores: CORES,
-        tasks: Vec::new(),
         objects,
-        actions: Vec::new(),
-        convergence_s: 60,
-        late_writes: false,
-        invariant: invariant(|_| Ok(())),
-        final_state: Box::new(|_| Ok(String::new())),
         cleanup: vec![UserAction::Delete(kinds::DEPLOYMENT, "web")],
         cleaned_kinds: vec![kinds::DEPLOYMENT, kinds::REPLICA_SET, kinds::POD],
+        ..Workload::default()
     }
 }
 
@@ -86,30 +68,20 @@ pub fn node_drain(random: &mut ChaCha8Rng) -> Workload {
         true => json!({"maxUnavailable": max_unavailable}),
         false => json!({"minAvailable": replicas - max_unavailable}),
     };
-    let objects = vec![deployment("web", replicas, "100m"), budget("web", &rule)];
+    let objects = vec![deployment("web", replicas, "100m"), budget("web", rule)];
     let mut workload = workload("node drain", objects);
     workload.controllers = &["disruption-controller", "replicaset-controller"];
     workload.late_writes = true;
     for node in ["n1", "n2"] {
-        for _ in 0..8 {
-            let pause = Pause::steps(random.random_range(0..=15));
-            workload.actions.push((UserAction::Drain(node), pause));
-        }
-        workload
-            .actions
-            .push((UserAction::Drain(node), Pause::seconds(60)));
-        let uncordon = json!({"spec": {"unschedulable": null}});
-        let uncordon_action = UserAction::Patch(kinds::NODE, node, uncordon);
-        workload.actions.push((uncordon_action, Pause::steps(0)));
+        let drain = UserAction::Drain(node);
+        let attempts = vec![drain.clone(); 8];
+        workload.actions.extend(with_pauses(attempts, random, 15));
+        workload.actions.push((drain, Pause::seconds(60)));
+        workload.actions.push((uncordon(node), Pause::steps(0)));
     }
 
-    workload.invariant = invariant(move |world| {
-        if world.get(kinds::DEPLOYMENT, "default", "web").is_none() {
-            return Ok(());
-        }
-        let found =
-            within_disruption_budget(observe::ready(world, "web"), replicas - max_unavailable);
-        found.map_err(Violation::reported)
+    workload.invariant = invariant_while_exists(kinds::DEPLOYMENT, "web", move |world, _| {
+        within_disruption_budget(observe::ready(world, "web"), replicas - max_unavailable)
     });
     workload.final_state = all_ready("web", replicas);
     workload
@@ -124,30 +96,17 @@ pub fn preemption(random: &mut ChaCha8Rng) -> Workload {
     let objects = vec![
         deployment("guarded", 2, "1"),
         deployment("web", 2, "1"),
-        budget("guarded", &json!({"maxUnavailable": 0})),
+        budget("guarded", json!({"maxUnavailable": 0})),
     ];
     let mut workload = workload("preemption", objects);
     workload.cores = "2";
-    for name in ["first", "second"] {
-        let pod = json!({
-            "apiVersion": "v1", "kind": "Pod",
-            "metadata": {"name": name, "namespace": "default", "labels": {"app": "important"}},
-            "spec": {
-                "priority": 10,
-                "containers": [{
-                    "name": "main", "image": "web:1", "resources": {"requests": {"cpu": "1"}},
-                }],
-            },
-        });
-        let pause = Pause::steps(random.random_range(0..=40));
-        workload.actions.push((UserAction::Create(pod), pause));
-    }
+    let mut spec = pod_spec_with_cpu("web:1", "1");
+    spec["priority"] = json!(10);
+    let create = |name| UserAction::Create(pod(name, "important", spec.clone()));
+    workload.actions = with_pauses([create("first"), create("second")], random, 40);
 
-    workload.invariant = invariant(|world| {
-        if world.get(kinds::DEPLOYMENT, "default", "guarded").is_none() {
-            return Ok(());
-        }
-        within_disruption_budget(observe::ready(world, "guarded"), 2).map_err(Violation::reported)
+    workload.invariant = invariant_while_exists(kinds::DEPLOYMENT, "guarded", |world, _| {
+        within_disruption_budget(observe::ready(world, "guarded"), 2)
     });
     workload.final_state = Box::new(|world| {
         let ready = ["important", "guarded", "web"].map(|app| observe::ready(world, app));
@@ -168,48 +127,35 @@ pub fn preemption(random: &mut ChaCha8Rng) -> Workload {
 /// Returns a workload whose ResourceQuota is too small for its Deployment, and is increased later.
 pub fn resource_quota(random: &mut ChaCha8Rng) -> Workload {
     let max_pods: u32 = random.random_range(1..=4);
-    let quota = json!({
-        "apiVersion": "v1", "kind": "ResourceQuota",
-        "metadata": {"name": "all", "namespace": "default"},
-        "spec": {"hard": {"pods": max_pods.to_string(), "requests.cpu": "350m"}},
-    });
+    let hard = json!({"pods": max_pods.to_string(), "requests.cpu": "350m"});
+    let quota = object(kinds::RESOURCE_QUOTA, "all", json!({"hard": hard}));
     let mut workload = workload("ResourceQuota", vec![quota]);
     workload.controllers = &["resourcequota-controller", "replicaset-controller"];
 
-    let raised_quota = json!({"spec": {"hard": {"pods": "8", "requests.cpu": "800m"}}});
+    let create = UserAction::Create(deployment("web", 5, "100m"));
+    let raised = json!({"hard": {"pods": "8", "requests.cpu": "800m"}});
+    let raise_quota = UserAction::patch_spec(kinds::RESOURCE_QUOTA, "all", raised);
     workload.actions = vec![
-        (
-            UserAction::Create(deployment("web", 5, "100m")),
-            Pause::steps(random.random_range(0..=80)),
-        ),
+        (create, Pause::random_steps(random, 80)),
         // Drain a node while the ResourceQuota is exhausted. Each evicted pod frees quota for exactly one replacement
         // pod.
         (UserAction::Drain("n1"), Pause::seconds(50)),
-        (
-            UserAction::Patch(kinds::NODE, "n1", json!({"spec": {"unschedulable": null}})),
-            Pause::steps(random.random_range(0..=40)),
-        ),
-        (
-            UserAction::Patch(kinds::RESOURCE_QUOTA, "all", raised_quota),
-            Pause::steps(random.random_range(0..=40)),
-        ),
+        (uncordon("n1"), Pause::random_steps(random, 40)),
+        (raise_quota, Pause::random_steps(random, 40)),
     ];
     workload.convergence_s = 90;
-    workload.invariant = invariant(|world| {
-        let Some(quota) = world.get(kinds::RESOURCE_QUOTA, "default", "all") else {
-            return Ok(());
-        };
+    workload.invariant = invariant_while_exists(kinds::RESOURCE_QUOTA, "all", |world, quota| {
         let hard = |name: &str| -> i64 {
             let text = quota["spec"]["hard"][name].as_str().unwrap_or_default();
             text.trim_end_matches('m').parse().unwrap_or(0)
         };
         let pods = observe::pods(world, "web").into_iter();
-        let pods = pods.filter(|pod| !observe::is_terminated(pod)).count() as i64;
+        let pods = pods.filter(|pod| !is_terminated(pod)).count() as i64;
         let amounts = |pods: i64, cpu: i64| -> BTreeMap<String, i64> {
             [("pods".to_owned(), pods), ("requests.cpu".to_owned(), cpu)].into()
         };
         let hard = amounts(hard("pods"), hard("requests.cpu"));
-        within_quota(&amounts(pods, 100 * pods), &hard).map_err(Violation::reported)
+        within_quota(&amounts(pods, 100 * pods), &hard)
     });
     workload.final_state = all_ready("web", 5);
     workload
@@ -224,17 +170,14 @@ pub fn resource_quota(random: &mut ChaCha8Rng) -> Workload {
 pub fn autoscaling_workload(random: &mut ChaCha8Rng) -> Workload {
     let min_replicas = 2;
     let max_replicas = random.random_range(5..=8);
-    let autoscaler = json!({
-        "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler",
-        "metadata": {"name": "web", "namespace": "default"},
-        "spec": {
-            "minReplicas": min_replicas, "maxReplicas": max_replicas,
-            "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
-            "metrics": [{"type": "Resource", "resource": {
-                "name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50},
-            }}],
-        },
+    let spec = json!({
+        "minReplicas": min_replicas, "maxReplicas": max_replicas,
+        "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
+        "metrics": [{"type": "Resource", "resource": {
+            "name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50},
+        }}],
     });
+    let autoscaler = object(kinds::HORIZONTAL_POD_AUTOSCALER, "web", spec);
 
     let objects = vec![deployment("web", min_replicas, "100m"), autoscaler];
     let mut workload = workload("HorizontalPodAutoscaler", objects);
@@ -250,10 +193,7 @@ pub fn autoscaling_workload(random: &mut ChaCha8Rng) -> Workload {
 
     let mut before = min_replicas;
     let mut highest = min_replicas;
-    workload.invariant = invariant(move |world| {
-        let Some(web) = world.get(kinds::DEPLOYMENT, "default", "web") else {
-            return Ok(());
-        };
+    workload.invariant = invariant_while_exists(kinds::DEPLOYMENT, "web", move |_, web| {
         let now = observe::number(web, "/spec/replicas");
         let found =
             autoscaling::step(before, now, min_replicas, max_replicas).map_err(Violation::reported);
@@ -286,29 +226,21 @@ pub fn rolling_update(random: &mut ChaCha8Rng) -> Workload {
 
     let mut workload = workload("Deployment rolling update", vec![web]);
     for number in 2..=6 {
-        let patch = json!({"spec": {"template": {"metadata": {"annotations": {"release": number.to_string()}}}}});
-        workload.actions.push((
-            UserAction::Patch(kinds::DEPLOYMENT, "web", patch),
-            Pause::steps(random.random_range(0..=100)),
-        ));
+        let annotations = json!({"release": number.to_string()});
+        let spec = json!({"template": {"metadata": {"annotations": annotations}}});
+        let release = UserAction::patch_spec(kinds::DEPLOYMENT, "web", spec);
+        let pause = Pause::random_steps(random, 100);
+        workload.actions.push((release, pause));
     }
 
-    workload.invariant =
-        invariant(
-            move |world| match world.get(kinds::DEPLOYMENT, "default", "web") {
-                Some(_) => within_bounds(
-                    world,
-                    "web",
-                    Bounds {
-                        replicas,
-                        surge,
-                        unavailable,
-                    },
-                )
-                .map_err(Violation::reported),
-                None => Ok(()),
-            },
-        );
+    let bounds = Bounds {
+        replicas,
+        surge,
+        unavailable,
+    };
+    workload.invariant = invariant_while_exists(kinds::DEPLOYMENT, "web", move |world, _| {
+        within_bounds(world, "web", bounds)
+    });
     workload.final_state = all_ready("web", replicas);
     workload
 }

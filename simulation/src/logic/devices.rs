@@ -2,15 +2,16 @@
 //! exclusive use of one device of class `card`, and a share of a `link` device. Two pods share one ResourceClaim.
 //! During the run, the `link` device of one node becomes tainted.
 
-use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
-use trireme_check::dra::{Allocation, devices_on_node, not_overallocated};
+use trireme_check::dra::{self, Allocation, devices_on_node, not_overallocated};
+use trireme_model::json::{items, text};
 use trireme_model::{kinds, meta};
-use trireme_reference_model::cluster::World;
+use trireme_reference_model::cluster::{World, is_terminated};
 
-use super::action::{CORES, UserAction};
+use super::action::UserAction;
 use super::drive::{Pause, Workload, invariant};
+use super::manifests::{object, pod_controller, pod_spec};
 use super::observe;
 use super::violation::Violation;
 
@@ -18,11 +19,6 @@ const APP: &str = "train";
 /// The capacity of the shareable test device `link`, which all ResourceClaims on a node draw from. It is lower than the
 /// number of exclusive `card` devices on the node.
 const LANES: u64 = 2;
-
-fn object(kind: &str, name: &str, spec: Value) -> Value {
-    let metadata = json!({"name": name, "namespace": "default"});
-    json!({"apiVersion": "resource.k8s.io/v1", "kind": kind, "metadata": metadata, "spec": spec})
-}
 
 fn slice_devices(link_taints: Value) -> Value {
     let link = json!({
@@ -32,65 +28,43 @@ fn slice_devices(link_taints: Value) -> Value {
     json!([{"name": "a"}, {"name": "b"}, {"name": "c"}, link])
 }
 
-fn template(app: &str, source: &str, name: &str) -> Value {
-    json!({
-        "metadata": {"labels": {"app": app}},
-        "spec": {
-            "containers": [{"name": "main", "image": "train:1"}],
-            "resourceClaims": [{"name": "all", source: name}],
-        },
-    })
-}
-
-fn replicas(app: &str, count: u64, template: Value) -> Value {
-    json!({
-        "apiVersion": "apps/v1", "kind": "ReplicaSet",
-        "metadata": {"name": app, "namespace": "default"},
-        "spec": {"replicas": count, "selector": {"matchLabels": {"app": app}}, "template": template},
-    })
+/// Creates a ReplicaSet whose pods each have this entry in `resourceClaims`.
+fn create_replicas(app: &str, count: u64, claim: Value) -> UserAction {
+    let mut pod = pod_spec("train:1");
+    pod["resourceClaims"] = json!([claim]);
+    let spec = json!({"replicas": count});
+    UserAction::Create(pod_controller(kinds::REPLICA_SET, app, pod, spec))
 }
 
 fn allocations(world: &World) -> Vec<Allocation> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut all_allocations = Vec::new();
     for claim in world.all(kinds::RESOURCE_CLAIM) {
         let status = &claim["status"];
-        let results = status["allocation"]["devices"]["results"]
-            .as_array()
-            .into_iter()
-            .flatten();
-        all_allocations.extend(results.map(|result| {
-            Allocation {
+        for result in items(&status["allocation"]["devices"]["results"]) {
+            let consumers = items(&status["reservedFor"]).iter();
+            all_allocations.push(Allocation {
                 claim: meta::name(claim).to_owned(),
-                device: format!("{}/{}", text(&result["pool"]), text(&result["device"])),
-                node: text(&result["pool"]),
+                device: format!("{}/{}", text(result, "pool"), text(result, "device")),
+                node: text(result, "pool").to_owned(),
                 share: 1,
                 capacity: if result["device"] == "link" { LANES } else { 1 },
-                pods: status["reservedFor"]
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .map(|consumer| text(&consumer["uid"]))
-                    .collect(),
-            }
-        }));
+                pods: consumers.map(|pod| text(pod, "uid").to_owned()).collect(),
+            });
+        }
     }
     all_allocations
 }
 
-fn check_invariants(world: &World) -> Result<(), Violation> {
+fn check_invariants(world: &World) -> Result<(), dra::Violation> {
     let all_allocations = allocations(world);
-    let mut pods = world
-        .all(kinds::POD)
-        .into_iter()
-        .filter(|pod| !observe::is_terminated(pod));
-    let on_same_node = pods.try_for_each(|pod| match pod["spec"]["nodeName"].as_str() {
-        Some(node) => devices_on_node(&all_allocations, meta::uid(pod), node),
-        None => Ok(()),
-    });
-    on_same_node
-        .and(not_overallocated(&all_allocations))
-        .map_err(Violation::reported)
+    for pod in world.all(kinds::POD) {
+        if let Some(node) = pod["spec"]["nodeName"].as_str()
+            && !is_terminated(pod)
+        {
+            devices_on_node(&all_allocations, meta::uid(pod), node)?;
+        }
+    }
+    not_overallocated(&all_allocations)
 }
 
 fn check_final_state(world: &World) -> Result<String, Violation> {
@@ -114,26 +88,28 @@ pub fn device_claims(random: &mut ChaCha8Rng) -> Workload {
     let request = |class| json!({"name": class, "exactly": {"deviceClassName": class}});
     let spec = json!({"devices": {"requests": [request("card"), request("link")]}});
     let class = |name, expression| {
-        object(
-            "DeviceClass",
-            name,
-            json!({"selectors": [{"cel": {"expression": expression}}]}),
-        )
+        let selector = json!({"cel": {"expression": expression}});
+        object(kinds::DEVICE_CLASS, name, json!({"selectors": [selector]}))
     };
     let mut objects = vec![
         class("card", "!device.allowMultipleAllocations"),
         class("link", "device.allowMultipleAllocations"),
-        object("ResourceClaimTemplate", "own", json!({"spec": spec})),
-        object("ResourceClaim", "common", spec),
+        object(kinds::RESOURCE_CLAIM_TEMPLATE, "own", json!({"spec": spec})),
+        object(kinds::RESOURCE_CLAIM, "common", spec),
     ];
     objects.extend(["n1", "n2", "n3"].map(|node| {
         let pool = json!({"name": node, "resourceSliceCount": 1});
         let spec = json!({"driver": "example.com", "nodeName": node, "pool": pool, "devices": slice_devices(json!([]))});
-        object("ResourceSlice", node, spec)
+        object(kinds::RESOURCE_SLICE, node, spec)
     }));
 
+    let shared_claim = json!({"name": "all", "resourceClaimName": "common"});
+    let own_claim = json!({"name": "all", "resourceClaimTemplateName": "own"});
     let broken = slice_devices(json!([{"key": "broken", "effect": "NoExecute"}]));
-    let mut short_pause = || Pause::steps(random.random_range(0..=60));
+    let taint_link =
+        UserAction::patch_spec(kinds::RESOURCE_SLICE, "n1", json!({"devices": broken}));
+    let scale_down = UserAction::patch_spec(kinds::REPLICA_SET, APP, json!({"replicas": 3}));
+    let mut short_pause = || Pause::random_steps(random, 60);
     Workload {
         name: "DRA claims",
         controllers: &[
@@ -142,38 +118,12 @@ pub fn device_claims(random: &mut ChaCha8Rng) -> Workload {
             "device-taint-eviction-controller",
         ],
         nodes: 3,
-        cores: CORES,
-        tasks: Vec::new(),
         objects,
         actions: vec![
-            (
-                UserAction::Create(replicas(
-                    "pair",
-                    2,
-                    template("pair", "resourceClaimName", "common"),
-                )),
-                short_pause(),
-            ),
-            (
-                UserAction::Create(replicas(
-                    APP,
-                    6,
-                    template(APP, "resourceClaimTemplateName", "own"),
-                )),
-                Pause::seconds(20),
-            ),
-            (
-                UserAction::Patch(
-                    kinds::RESOURCE_SLICE,
-                    "n1",
-                    json!({"spec": {"devices": broken}}),
-                ),
-                short_pause(),
-            ),
-            (
-                UserAction::Patch(kinds::REPLICA_SET, APP, json!({"spec": {"replicas": 3}})),
-                short_pause(),
-            ),
+            (create_replicas("pair", 2, shared_claim), short_pause()),
+            (create_replicas(APP, 6, own_claim), Pause::seconds(20)),
+            (taint_link, short_pause()),
+            (scale_down, short_pause()),
         ],
         convergence_s: 90,
         late_writes: true,
@@ -185,5 +135,6 @@ pub fn device_claims(random: &mut ChaCha8Rng) -> Workload {
             UserAction::Delete(kinds::REPLICA_SET, "pair"),
         ],
         cleaned_kinds: vec![kinds::RESOURCE_CLAIM, kinds::POD],
+        ..Workload::default()
     }
 }

@@ -1,30 +1,22 @@
 //! CSI attachment workload: pods on two nodes compete for a ReadWriteOnce volume, and one of the nodes is temporarily
 //! partitioned.
 
-use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_check::storage::attached_once;
 use trireme_model::kinds;
 use trireme_reference_model::cluster::World;
 
-use super::action::{CORES, UserAction};
+use super::action::UserAction;
 use super::drive::{Pause, Workload, invariant};
+use super::manifests::{self, claim_spec, merged, object, on_node, pod_spec_with_claim};
 use super::observe;
 use super::violation::Violation;
 
 const APP: &str = "disk";
 
 fn pod(name: &str, node: &str) -> Value {
-    json!({
-        "apiVersion": "v1", "kind": "Pod",
-        "metadata": {"name": name, "namespace": "default", "labels": {"app": APP}},
-        "spec": {
-            "nodeSelector": {"kubernetes.io/hostname": node},
-            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
-            "containers": [{"name": "main", "image": "db:1"}],
-        },
-    })
+    manifests::pod(name, APP, on_node(node, pod_spec_with_claim("data")))
 }
 
 /// Returns the nodes for which the volume has a VolumeAttachment.
@@ -35,45 +27,34 @@ fn nodes(world: &World) -> Vec<String> {
 }
 
 pub fn volume_attachment(random: &mut ChaCha8Rng) -> Workload {
-    let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=60));
-    let disk = json!({
-        "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "disk"},
-        "spec": {
-            "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
-            "csi": {"driver": "disks.example.com", "volumeHandle": "h1"},
-        },
+    let mut pause = || Pause::random_steps(random, 60);
+    let disk_spec = json!({
+        "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
+        "csi": {"driver": "disks.example.com", "volumeHandle": "h1"},
     });
-    let claim = json!({
-        "apiVersion": "v1", "kind": "PersistentVolumeClaim",
-        "metadata": {"name": "data", "namespace": "default"},
-        "spec": {
-            "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}},
-            "storageClassName": "", "volumeName": "disk",
-        },
-    });
+    let disk = object(kinds::PERSISTENT_VOLUME, "disk", disk_spec);
+    let binding = json!({"storageClassName": "", "volumeName": "disk"});
+    let claim_spec = merged(claim_spec(), binding);
+    let claim = object(kinds::PERSISTENT_VOLUME_CLAIM, "data", claim_spec);
     Workload {
         name: "ReadWriteOnce volume attachment",
         controllers: &["attachdetach-controller"],
-        nodes: 2,
-        cores: CORES,
-        tasks: Vec::new(),
         objects: vec![disk, claim, pod("first", "n1")],
         actions: vec![
-            (UserAction::Create(pod("second", "n2")), steps(random)),
-            (UserAction::Delete(kinds::POD, "first"), steps(random)),
+            (UserAction::Create(pod("second", "n2")), pause()),
+            (UserAction::Delete(kinds::POD, "first"), pause()),
             (UserAction::Partition("n2"), Pause::seconds(30)),
-            (UserAction::Create(pod("third", "n1")), steps(random)),
-            (UserAction::Reconnect("n2"), steps(random)),
-            (UserAction::Delete(kinds::POD, "second"), steps(random)),
+            (UserAction::Create(pod("third", "n1")), pause()),
+            (UserAction::Reconnect("n2"), pause()),
+            (UserAction::Delete(kinds::POD, "second"), pause()),
         ],
-        convergence_s: 60,
         // Do not deliver a crashed leader's writes after the new leader has taken over. Such a write could request a
         // second attachment of the volume, which a real CSI driver would reject.
         late_writes: false,
         invariant: invariant(|world| {
             let users = world.running().filter(|running| !running.disks.is_empty());
             let users = users.map(|running| (running.pod.name.as_str(), running.node.as_str()));
-            attached_once(&nodes(world), users).map_err(Violation::reported)
+            attached_once(&nodes(world), users)
         }),
         final_state: Box::new(|world| {
             let nodes = nodes(world);
@@ -94,5 +75,6 @@ pub fn volume_attachment(random: &mut ChaCha8Rng) -> Workload {
             kinds::PERSISTENT_VOLUME_CLAIM,
             kinds::PERSISTENT_VOLUME,
         ],
+        ..Workload::default()
     }
 }

@@ -3,6 +3,8 @@
 //! and may drop, coalesce or repeat events. Every run must reach the same final state, and the controllers must then
 //! stop writing.
 
+use std::error::Error;
+
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
@@ -11,7 +13,7 @@ use trireme_reference_model::cluster::invariants::{bound_once, not_overcommitted
 use trireme_reference_model::cluster::{Machines, Task, World};
 
 use super::Results;
-use super::action::{ActionError, UserAction, add_node};
+use super::action::{ActionError, CORES, UserAction, add_node};
 use super::violation::Violation;
 
 /// Number of times that each test scenario is rerun with a leader crash, each time after a different write. This number
@@ -36,10 +38,26 @@ pub type Invariant = Box<dyn FnMut(&World) -> Result<(), Violation>>;
 pub type FinalStateCheck = Box<dyn Fn(&World) -> Result<String, Violation>>;
 
 /// Returns a factory that gives each run a fresh copy of the invariant check and its state.
-pub fn invariant(
-    check: impl FnMut(&World) -> Result<(), Violation> + Clone + 'static,
+pub fn invariant<E: Error + Send + Sync + 'static>(
+    check: impl FnMut(&World) -> Result<(), E> + Clone + 'static,
 ) -> Box<dyn Fn() -> Invariant> {
-    Box::new(move || -> Invariant { Box::new(check.clone()) })
+    Box::new(move || -> Invariant {
+        let mut check = check.clone();
+        Box::new(move |world| check(world).map_err(Violation::reported))
+    })
+}
+
+/// Returns an [`invariant`] that applies only while an object exists in the namespace `default`, and thus not during
+/// the cleanup, which deletes all pods at once. The check also receives that object.
+pub fn invariant_while_exists<E: Error + Send + Sync + 'static>(
+    kind: &'static Kind,
+    name: &'static str,
+    mut check: impl FnMut(&World, &Value) -> Result<(), E> + Clone + 'static,
+) -> Box<dyn Fn() -> Invariant> {
+    invariant(move |world| match world.get(kind, "default", name) {
+        Some(object) => check(world, object),
+        None => Ok(()),
+    })
 }
 
 /// How long to wait after an action before performing the next one.
@@ -57,9 +75,24 @@ impl Pause {
         Pause { steps, seconds: 0 }
     }
 
+    /// Returns a pause of up to `max` steps.
+    pub fn random_steps(random: &mut ChaCha8Rng, max: u64) -> Pause {
+        Pause::steps(random.random_range(0..=max))
+    }
+
     pub fn seconds(seconds: i64) -> Pause {
         Pause { steps: 0, seconds }
     }
+}
+
+/// Pairs each action with a random pause of up to `max_steps` steps.
+pub fn with_pauses(
+    actions: impl IntoIterator<Item = UserAction>,
+    random: &mut ChaCha8Rng,
+    max_steps: u64,
+) -> Vec<(UserAction, Pause)> {
+    let with_pause = |action| (action, Pause::random_steps(random, max_steps));
+    actions.into_iter().map(with_pause).collect()
 }
 
 pub struct Workload {
@@ -88,6 +121,27 @@ pub struct Workload {
     pub cleaned_kinds: Vec<&'static Kind>,
 }
 
+impl Default for Workload {
+    /// Returns a workload on two nodes that does nothing and checks nothing.
+    fn default() -> Workload {
+        Workload {
+            name: "",
+            controllers: &[],
+            nodes: 2,
+            cores: CORES,
+            tasks: Vec::new(),
+            objects: Vec::new(),
+            actions: Vec::new(),
+            convergence_s: 60,
+            late_writes: false,
+            invariant: Box::new(|| Box::new(|_| Ok(()))),
+            final_state: Box::new(|_| Ok(String::new())),
+            cleanup: Vec::new(),
+            cleaned_kinds: Vec::new(),
+        }
+    }
+}
+
 /// The random seed and the rates of injected watch faults (lost, repeated and merged events). All runs of one test
 /// scenario use the same values.
 #[derive(Debug)]
@@ -104,14 +158,36 @@ struct Run {
 }
 
 /// Runs the invariant checks whenever the cluster has changed, and keeps the first violation.
-struct Monitor {
+pub(super) struct Monitor {
     invariant: Invariant,
     last_change: Option<u64>,
-    result: Result<(), Violation>,
+    pub result: Result<(), Violation>,
 }
 
 impl Monitor {
-    fn observe(&mut self, world: &World) {
+    /// Returns a monitor for the scheduler's invariants. [`Monitor::enforce`] adds another one.
+    pub fn new() -> Monitor {
+        Monitor {
+            invariant: Box::new(|_| Ok(())),
+            last_change: None,
+            result: Ok(()),
+        }
+    }
+
+    pub fn enforce(&mut self, invariant: Invariant) {
+        self.invariant = invariant;
+        self.last_change = None;
+    }
+
+    /// Performs a number of steps, and checks the invariants after each.
+    pub fn run_steps(&mut self, world: &mut World, steps: u64) {
+        for _ in 0..steps {
+            world.step();
+            self.observe(world);
+        }
+    }
+
+    pub fn observe(&mut self, world: &World) {
         if self.result.is_err() || self.last_change == Some(world.changes()) {
             return;
         }
@@ -153,6 +229,14 @@ impl Users {
     }
 }
 
+/// Describes the leader crash of a run, for the trace.
+pub(super) fn describe_crash(crash_after: Option<u64>) -> String {
+    match crash_after {
+        Some(write) => format!("a crash after write {write}"),
+        None => "no crash".to_owned(),
+    }
+}
+
 fn run(
     workload: &Workload,
     faults: &WatchFaults,
@@ -176,11 +260,7 @@ fn run(
         add_node(&mut world, &format!("n{number}"), workload.cores);
     }
     let mut users = Users::default();
-    let mut monitor = Monitor {
-        invariant: Box::new(|_| Ok(())),
-        last_change: None,
-        result: Ok(()),
-    };
+    let mut monitor = Monitor::new();
     for object in &workload.objects {
         users.attempt(UserAction::Create(object.clone()), &mut world);
     }
@@ -188,16 +268,12 @@ fn run(
 
     world.crash_after = crash_after;
     let before = world.writes;
-    monitor.invariant = (workload.invariant)();
-    monitor.last_change = None;
+    monitor.enforce((workload.invariant)());
     monitor.observe(&world);
     for (action, pause) in &workload.actions {
         users.attempt(action.clone(), &mut world);
         monitor.observe(&world);
-        for _ in 0..pause.steps {
-            world.step();
-            monitor.observe(&world);
-        }
+        monitor.run_steps(&mut world, pause.steps);
         users.wait(pause.seconds, &mut world, &mut monitor);
     }
     users.wait(workload.convergence_s, &mut world, &mut monitor);
@@ -209,47 +285,32 @@ fn run(
     users.wait(CLEANUP_S, &mut world, &mut monitor);
     let writes = world.writes - before;
 
-    let at = crash_after.map_or("no crash".to_owned(), |at| {
-        format!("a crash after write {at}")
-    });
+    let at = describe_crash(crash_after);
     let name = workload.name;
-    let action_error = users.error.map_or(Ok(()), Err);
-    results.check(&format!("{name}: user actions are valid"), action_error);
+    if let Some(error) = users.error {
+        results.report(&format!("{name}: user actions are valid"), error);
+    }
     results.check(&format!("{name} with {at}"), monitor.result);
     let reached = end.as_ref().map(drop);
     results.check(&format!("{name}: final state with {at}"), reached);
-    let remaining = |kind: &&&Kind| !world.all(kind).is_empty();
-    let remaining: Vec<String> = workload
-        .cleaned_kinds
-        .iter()
-        .filter(remaining)
-        .map(|kind| kind.kind().to_owned())
-        .collect();
-    let cleaned = match remaining.is_empty() && users.pending.is_empty() {
-        true => Ok(()),
-        false => Err(Violation::IncompleteCleanup {
-            kinds: remaining,
+
+    let mut remaining = workload.cleaned_kinds.clone();
+    remaining.retain(|kind| !world.all(kind).is_empty());
+    if !remaining.is_empty() || !users.pending.is_empty() {
+        let violation = Violation::IncompleteCleanup {
+            kinds: remaining.iter().map(|kind| kind.kind()).collect(),
             pending: users.pending,
-        }),
-    };
-    results.check(&format!("{name}: cleanup completes with {at}"), cleaned);
-    results.check(
-        &format!("{name}: no writes after convergence with {at}"),
-        quiescent,
-    );
-    if crash_after.is_none() {
-        let is_idle = |name: &&str| !world.writes_by_controller.contains_key(*name);
-        let idle: Vec<&str> = workload
-            .controllers
-            .iter()
-            .copied()
-            .filter(is_idle)
-            .collect();
-        let driven = match idle.is_empty() {
-            true => Ok(()),
-            false => Err(Violation::IdleControllers { controllers: idle }),
         };
-        results.check(&format!("{name}: its controllers are exercised"), driven);
+        results.report(&format!("{name}: cleanup completes with {at}"), violation);
+    }
+    let property = format!("{name}: no writes after convergence with {at}");
+    results.check(&property, quiescent);
+
+    let mut idle = workload.controllers.to_vec();
+    idle.retain(|name| !world.writes_by_controller.contains_key(name));
+    if crash_after.is_none() && !idle.is_empty() {
+        let violation = Violation::IdleControllers { controllers: idle };
+        results.report(&format!("{name}: its controllers are exercised"), violation);
     }
     results.record_run(&format!("{name}, {at}"), &world);
     Run {
@@ -286,19 +347,15 @@ pub(super) fn drive(workload: &Workload, random: &mut ChaCha8Rng, results: &mut 
         let crashed = run(workload, &faults, Some(write), results);
         if let Ok(without_crash) = &baseline.final_state
             && let Ok(with_crash) = crashed.final_state
+            && with_crash != *without_crash
         {
-            let same = match with_crash == *without_crash {
-                true => Ok(()),
-                false => Err(Violation::CrashChangedFinalState {
-                    with_crash,
-                    without_crash: without_crash.clone(),
-                }),
+            let violation = Violation::CrashChangedFinalState {
+                with_crash,
+                without_crash: without_crash.clone(),
             };
-            let property = format!(
-                "{}: same final state with a crash after write {write}",
-                workload.name
-            );
-            results.check(&property, same);
+            let name = workload.name;
+            let property = format!("{name}: same final state with a crash after write {write}");
+            results.report(&property, violation);
         }
         write += stride;
     }

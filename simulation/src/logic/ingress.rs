@@ -8,12 +8,14 @@ use serde_json::{Value, json};
 use trireme_controllers::Change;
 use trireme_mesh::Mesh;
 use trireme_mesh::conditions::plan;
+use trireme_model::json::items;
 use trireme_model::{kinds, meta};
 use trireme_reference_model::cluster::{Machines, World};
 
 use super::Results;
 use super::action::{CORES, UserAction, add_node};
-use super::drive::{Pause, Workload, invariant};
+use super::drive::{Pause, Workload};
+use super::manifests::{object, service};
 use super::violation::Violation;
 
 /// Maximum number of reconciles that may be needed, once the controller sees up-to-date objects, to make all Ingress
@@ -21,18 +23,14 @@ use super::violation::Violation;
 const MAX_RECONCILES: u32 = 4;
 
 fn ingress(name: &str, class: Option<&str>) -> UserAction {
-    let mut ingress = json!({
-        "apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
-        "metadata": {"name": name, "namespace": "default"},
-        "spec": {"rules": [{"host": format!("{name}.example.com"), "http": {"paths": [{
-            "path": "/", "pathType": "Prefix",
-            "backend": {"service": {"name": name, "port": {"number": 80}}},
-        }]}}]},
-    });
+    let mut spec = json!({"rules": [{"host": format!("{name}.example.com"), "http": {"paths": [{
+        "path": "/", "pathType": "Prefix",
+        "backend": {"service": {"name": name, "port": {"number": 80}}},
+    }]}}]});
     if let Some(class) = class {
-        ingress["spec"]["ingressClassName"] = class.into();
+        spec["ingressClassName"] = class.into();
     }
-    UserAction::Create(ingress)
+    UserAction::Create(object(kinds::INGRESS, name, spec))
 }
 
 /// Builds the mesh control plane's state (`Mesh`) from the objects that are currently in the simulated cluster.
@@ -48,8 +46,7 @@ fn mesh(world: &World) -> Result<Mesh, Violation> {
 }
 
 fn addresses(object: &Value) -> Vec<&str> {
-    let points = object["status"]["loadBalancer"]["ingress"].as_array();
-    let points = points.into_iter().flatten();
+    let points = items(&object["status"]["loadBalancer"]["ingress"]).iter();
     points.filter_map(|point| point["ip"].as_str()).collect()
 }
 
@@ -78,18 +75,11 @@ fn check_statuses(world: &World) -> Result<(), Violation> {
 }
 
 fn actions() -> [UserAction; 8] {
-    let gateway = json!({
-        "apiVersion": "v1", "kind": "Service",
-        "metadata": {"name": "istio-ingressgateway", "namespace": "istio-system"},
-        "spec": {"type": "LoadBalancer", "selector": {"app": "gateway"}, "ports": [{"port": 80}]},
-    });
-    let foreign = json!({
-        "apiVersion": "networking.k8s.io/v1", "kind": "IngressClass", "metadata": {"name": "foreign"},
-        "spec": {"controller": "example.com/ingress"},
-    });
+    let gateway = json!({"type": "LoadBalancer", "selector": {"app": "gateway"}});
+    let foreign = json!({"controller": "example.com/ingress"});
     [
-        UserAction::Create(gateway),
-        UserAction::Create(foreign),
+        UserAction::Create(service("istio-system/istio-ingressgateway", gateway)),
+        UserAction::Create(object(kinds::INGRESS_CLASS, "foreign", foreign)),
         ingress("shop", None),
         ingress("foreign", Some("foreign")),
         // Partition node `n1`. Its address must then be removed from the statuses of the Ingresses.
@@ -104,22 +94,16 @@ fn actions() -> [UserAction; 8] {
 pub fn statuses(random: &mut ChaCha8Rng) -> Workload {
     Workload {
         name: "Ingress statuses",
-        controllers: &[],
         nodes: 3,
-        cores: CORES,
-        tasks: Vec::new(),
-        objects: Vec::new(),
         actions: actions()
             .map(|action| (action, Pause::seconds(random.random_range(0..=5))))
             .into(),
         convergence_s: 20,
         late_writes: true,
-        invariant: invariant(|_| Ok(())),
         final_state: Box::new(|world| {
             check_statuses(world).map(|()| "all statuses are correct".into())
         }),
-        cleanup: Vec::new(),
-        cleaned_kinds: Vec::new(),
+        ..Workload::default()
     }
 }
 

@@ -6,14 +6,15 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_check::job::{
-    Limits, Progress, Verdict, counted_once, is_final, no_concurrent_jobs, one_job_per_schedule,
+    Limits, Verdict, counted_once, is_final, no_concurrent_jobs, one_job_per_schedule,
     unique_indexes, within_limits,
 };
 use trireme_model::{kinds, meta};
 use trireme_reference_model::cluster::{Task, World};
 
-use super::action::{CORES, UserAction};
+use super::action::UserAction;
 use super::drive::{FinalStateCheck, Pause, Workload, invariant};
+use super::manifests::{merged, object, pod_spec, template};
 use super::observe;
 use super::violation::{Violation, expect_state};
 
@@ -21,42 +22,32 @@ const JOB: &str = "sum";
 /// A backoff limit that is never reached.
 const UNLIMITED_BACKOFF: i64 = 1_000;
 
-fn job(extra_spec: Value) -> Value {
-    let mut job = json!({
-        "apiVersion": "batch/v1", "kind": "Job",
-        "metadata": {"name": JOB, "namespace": "default"},
-        "spec": {"template": {
-            "metadata": {"labels": {"app": JOB}},
-            "spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "sum:1"}]},
-        }},
-    });
-    for (field, value) in extra_spec.as_object().into_iter().flatten() {
-        job["spec"][field] = value.clone();
-    }
-    job
+/// Returns the template of pods that are not restarted. Their image is named after their `app` label.
+fn job_template(app: &str) -> Value {
+    let pod = pod_spec(&format!("{app}:1"));
+    template(app, merged(pod, json!({"restartPolicy": "Never"})))
 }
 
-fn workload(name: &'static str, job: Value, task: Task) -> Workload {
+fn change(spec: Value) -> UserAction {
+    UserAction::patch_spec(kinds::JOB, JOB, spec)
+}
+
+/// Returns a workload that creates a Job with this spec, whose pods run `task`.
+fn workload(name: &'static str, mut spec: Value, task: Task) -> Workload {
+    spec["template"] = job_template(JOB);
+    let job = object(kinds::JOB, JOB, spec);
     Workload {
         name,
         controllers: &["job-controller", "ttl-after-finished-controller"],
-        nodes: 2,
-        cores: CORES,
         tasks: vec![(JOB, task)],
-        objects: Vec::new(),
         actions: vec![(UserAction::Create(job), Pause::steps(0))],
         convergence_s: 300,
         late_writes: true,
-        invariant: invariant(|_| Ok(())),
-        final_state: Box::new(|_| Ok(String::new())),
         // Clean up by setting a short TTL on the finished Job. The TTL controller then deletes the Job, which also
         // deletes its pods.
-        cleanup: vec![UserAction::Patch(
-            kinds::JOB,
-            JOB,
-            json!({"spec": {"ttlSecondsAfterFinished": 5}}),
-        )],
+        cleanup: vec![change(json!({"ttlSecondsAfterFinished": 5}))],
         cleaned_kinds: vec![kinds::JOB, kinds::POD],
+        ..Workload::default()
     }
 }
 
@@ -66,22 +57,17 @@ fn outcome(world: &World) -> Result<String, Violation> {
     let job = world.get(kinds::JOB, "default", JOB);
     let job = job.ok_or(Violation::MissingJob)?;
     let progress = observe::progress(world, JOB).unwrap_or_default();
-    let Progress {
-        succeeded,
-        failed,
-        done,
-        verdict,
-        ..
-    } = progress;
+    let succeeded = progress.succeeded;
+    let failed = progress.failed;
     if !observe::is_finished(job) {
         let status = job["status"].clone();
         return Err(Violation::UnfinishedJob { status });
     }
 
-    if verdict == Some(Verdict::Complete) {
-        if succeeded != done {
+    if progress.verdict == Some(Verdict::Complete) {
+        if succeeded != progress.done {
             return Err(Violation::MiscountedPods {
-                succeeded: done,
+                succeeded: progress.done,
                 counted: succeeded,
             });
         }
@@ -114,15 +100,15 @@ pub fn completions_and_backoff(random: &mut ChaCha8Rng) -> Workload {
     let back_off = random.random_range(0..=3);
     let is_indexed = failures <= 1 && random.random_bool(0.5);
     let mode = if is_indexed { "Indexed" } else { "NonIndexed" };
-    let object = job(json!({
+    let spec = json!({
         "completions": completions, "parallelism": parallelism, "completionMode": mode,
         "backoffLimit": back_off,
-    }));
+    });
     let task = Task {
         seconds: random.random_range(5..=20),
         failures,
     };
-    let mut workload = workload("Job completions and backoff limit", object, task);
+    let mut workload = workload("Job completions and backoff limit", spec, task);
     let limits = Limits {
         completions: Some(completions),
         parallelism,
@@ -136,7 +122,7 @@ pub fn completions_and_backoff(random: &mut ChaCha8Rng) -> Workload {
         let found =
             within_limits(&progress, &limits).and_then(|()| is_final(before, progress.verdict));
         before = progress.verdict;
-        found.map_err(Violation::reported)
+        found
     });
 
     // Compute the expected total number of failed pods. In an Indexed Job, each completion index fails `failures`
@@ -153,17 +139,17 @@ pub fn completions_and_backoff(random: &mut ChaCha8Rng) -> Workload {
 /// and two pods with the same index must never run at the same time.
 pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     let completions = random.random_range(2..=4);
-    let object = job(json!({
+    let spec = json!({
         "completions": completions, "parallelism": 2, "completionMode": "Indexed", "backoffLimit": 0,
         "podFailurePolicy": {"rules": [
             {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]},
         ]},
-    }));
+    });
     let task = Task {
         seconds: random.random_range(20..=40),
         failures: 0,
     };
-    let mut workload = workload("Job on lost nodes", object, task);
+    let mut workload = workload("Job on lost nodes", spec, task);
     workload.controllers = &[
         "job-controller",
         "node-lifecycle-controller",
@@ -183,8 +169,7 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
             .filter(|running| running.pod.name.starts_with("sum-"));
         let unique = unique_indexes(running.filter_map(|running| running.index()));
         let progress = observe::progress(world, JOB).unwrap_or_default();
-        let found = unique.and_then(|()| counted_once(&progress));
-        found.map_err(Violation::reported)
+        unique.and_then(|()| counted_once(&progress))
     });
     workload.final_state = expect_outcome(format!("complete, {completions} succeeded, 0 failed"));
     workload
@@ -193,25 +178,21 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
 /// Returns a workload that suspends and resumes the Job, and changes its parallelism.
 pub fn suspend_and_resume(random: &mut ChaCha8Rng) -> Workload {
     let completions = 3;
-    let object = job(json!({"completions": completions, "parallelism": 2}));
+    let spec = json!({"completions": completions, "parallelism": 2});
     let task = Task {
         seconds: 15,
         failures: 0,
     };
-    let mut workload = workload("suspended Job", object, task);
-    let spec = |spec: Value| UserAction::Patch(kinds::JOB, JOB, json!({"spec": spec}));
-    let pause = |random: &mut ChaCha8Rng| Pause {
+    let mut workload = workload("suspended Job", spec, task);
+    let mut pause = || Pause {
         steps: random.random_range(0..=60),
         seconds: random.random_range(0..=20),
     };
-    workload.actions[0].1 = pause(random);
+    workload.actions[0].1 = pause();
     workload.actions.extend([
-        (spec(json!({"suspend": true})), pause(random)),
-        (
-            spec(json!({"suspend": false, "parallelism": 3})),
-            pause(random),
-        ),
-        (spec(json!({"parallelism": 1})), pause(random)),
+        (change(json!({"suspend": true})), pause()),
+        (change(json!({"suspend": false, "parallelism": 3})), pause()),
+        (change(json!({"parallelism": 1})), pause()),
     ]);
 
     let limits = Limits {
@@ -221,7 +202,7 @@ pub fn suspend_and_resume(random: &mut ChaCha8Rng) -> Workload {
     };
     workload.invariant = invariant(move |world| {
         let progress = observe::progress(world, JOB).unwrap_or_default();
-        within_limits(&progress, &limits).map_err(Violation::reported)
+        within_limits(&progress, &limits)
     });
     workload.final_state = Box::new(move |world| {
         let job = world.get(kinds::JOB, "default", JOB);
@@ -244,21 +225,17 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
     let policy = policies[random.random_range(0..policies.len())];
     let seconds = [20, 90][random.random_range(0..2)];
     let history_limit: usize = random.random_range(1..=2);
-    let cron = json!({
-        "apiVersion": "batch/v1", "kind": "CronJob",
-        "metadata": {"name": "tidy", "namespace": "default"},
-        "spec": {
-            "schedule": "* * * * *", "concurrencyPolicy": policy, "successfulJobsHistoryLimit": history_limit,
-            "jobTemplate": {"spec": {"template": {
-                "metadata": {"labels": {"app": "tidy"}},
-                "spec": {
-                    "restartPolicy": "Never", "containers": [{"name": "main", "image": "tidy:1"}],
-                },
-            }}},
-        },
+    let spec = json!({
+        "schedule": "* * * * *", "concurrencyPolicy": policy, "successfulJobsHistoryLimit": history_limit,
+        "jobTemplate": {"spec": {"template": job_template("tidy")}},
     });
+    let cron = object(kinds::CRON_JOB, "tidy", spec);
+    let task = Task {
+        seconds,
+        failures: 0,
+    };
 
-    let suspend = json!({"spec": {"suspend": true}});
+    let suspend = UserAction::patch_spec(kinds::CRON_JOB, "tidy", json!({"suspend": true}));
     let mut seen_jobs = BTreeMap::new();
     // With the `Replace` policy, a Job that runs for longer than a minute is replaced by the next one before it
     // finishes. Only the last Job finishes, so expect one Job in the history.
@@ -274,22 +251,10 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
             "job-controller",
             "generic-garbage-collector",
         ],
-        nodes: 2,
-        cores: CORES,
-        tasks: vec![(
-            "tidy",
-            Task {
-                seconds,
-                failures: 0,
-            },
-        )],
-        objects: Vec::new(),
+        tasks: vec![("tidy", task)],
         actions: vec![
             (UserAction::Create(cron), Pause::seconds(200)),
-            (
-                UserAction::Patch(kinds::CRON_JOB, "tidy", suspend),
-                Pause::seconds(0),
-            ),
+            (suspend, Pause::seconds(0)),
         ],
         convergence_s: 150,
         late_writes: true,
@@ -298,12 +263,11 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
             let open = jobs.filter(|job| !observe::is_finished(job));
             let open = open.filter(|job| meta::deletion_timestamp(job).is_none());
             let open: Vec<String> = open.map(|job| meta::name(job).to_owned()).collect();
-            let found = one_job_per_schedule(&mut seen_jobs, &observe::uids(world, kinds::JOB));
-            let found = found.and_then(|()| match policy {
+            one_job_per_schedule(&mut seen_jobs, &observe::uids(world, kinds::JOB))?;
+            match policy {
                 "Allow" => Ok(()),
                 _ => no_concurrent_jobs(open),
-            });
-            found.map_err(Violation::reported)
+            }
         }),
         final_state: Box::new(move |world| {
             let jobs = world.all(kinds::JOB);
@@ -319,5 +283,6 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
         }),
         cleanup: vec![UserAction::Delete(kinds::CRON_JOB, "tidy")],
         cleaned_kinds: vec![kinds::CRON_JOB, kinds::JOB, kinds::POD],
+        ..Workload::default()
     }
 }

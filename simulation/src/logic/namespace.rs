@@ -6,25 +6,18 @@ use jiff::{SignedDuration, Timestamp};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
+use trireme_model::json::items;
 use trireme_model::{kinds, meta};
 use trireme_reference_model::cluster::World;
 
-use super::action::{CORES, UserAction};
-use super::drive::{Pause, Workload, invariant};
+use super::action::UserAction;
+use super::drive::{Pause, Workload, invariant, with_pauses};
+use super::manifests::{
+    claim_spec, local_path_class, object, object_with_fields, on_node, pod_spec, service, template,
+};
 use super::violation::Violation;
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
-
-fn service(name: &str, spec: &Value) -> Value {
-    let mut service = json!({
-        "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "namespace": "default"},
-        "spec": {"ports": [{"port": 80}]},
-    });
-    for (field, value) in spec.as_object().into_iter().flatten() {
-        service["spec"][field] = value.clone();
-    }
-    service
-}
 
 fn crd(plural: &str, kind: &str) -> Value {
     let names = json!({
@@ -32,95 +25,54 @@ fn crd(plural: &str, kind: &str) -> Value {
         "shortNames": ["x"],
     });
     let schema = json!({"openAPIV3Schema": {"type": "object"}});
-    json!({
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-        "metadata": {"name": format!("{plural}.example.com")},
-        "spec": {
-            "group": "example.com", "scope": "Cluster", "names": names,
-            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
-        },
-    })
+    let spec = json!({
+        "group": "example.com", "scope": "Cluster", "names": names,
+        "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
+    });
+    let name = format!("{plural}.example.com");
+    object(kinds::CUSTOM_RESOURCE_DEFINITION, &name, spec)
 }
 
 fn objects() -> Vec<Value> {
-    let containers = json!([{"name": "main", "image": "web:1"}]);
-    let claim = json!({"spec": {
-        "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}},
-    }});
-    let pods = json!([{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]);
-    let readers = json!({"matchLabels": {"reads": "true"}});
+    let web = json!({"replicas": 2, "template": template("web", pod_spec("web:1"))});
+    let entrance = json!({"selector": {"app": "web"}, "type": "LoadBalancer"});
+    let subset = json!({"addresses": [{"ip": "198.51.100.7"}], "ports": [{"port": 80}]});
+    let token = json!({
+        "metadata": {"annotations": {"kubernetes.io/service-account.name": "robot"}},
+        "type": "kubernetes.io/service-account-token",
+    });
+    let aggregating_role = json!({
+        "aggregationRule": {"clusterRoleSelectors": [{"matchLabels": {"reads": "true"}}]},
+        "rules": [],
+    });
+    let aggregated_role = json!({
+        "metadata": {"labels": {"reads": "true"}},
+        "rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}],
+    });
+    let dangling = json!({"priorityLevelConfiguration": {"name": "nowhere"}});
+    let ephemeral = json!({"volumeClaimTemplate": {"spec": claim_spec()}});
+    let mut scratch = on_node("n2", pod_spec("web:1"));
+    scratch["volumes"] = json!([{"name": "own", "ephemeral": ephemeral}]);
+
     vec![
-        json!({
-            "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
-            "metadata": {
-                "name": "local-path",
-                "annotations": {"storageclass.kubernetes.io/is-default-class": "true"},
-            },
-            "provisioner": trireme_model::volumes::LOCAL_PATH,
-            "volumeBindingMode": "WaitForFirstConsumer",
-        }),
-        json!({
-            "apiVersion": "v1", "kind": "ReplicationController",
-            "metadata": {"name": "web", "namespace": "default"},
-            "spec": {"replicas": 2, "template": {
-                "metadata": {"labels": {"app": "web"}}, "spec": {"containers": containers},
-            }},
-        }),
-        service("web", &json!({"selector": {"app": "web"}})),
-        service(
-            "entrance",
-            &json!({"selector": {"app": "web"}, "type": "LoadBalancer"}),
-        ),
-        service("outside", &json!({})),
-        json!({
-            "apiVersion": "v1", "kind": "Endpoints",
-            "metadata": {"name": "outside", "namespace": "default"},
-            "subsets": [{"addresses": [{"ip": "198.51.100.7"}], "ports": [{"port": 80}]}],
-        }),
-        json!({
-            "apiVersion": "v1", "kind": "ServiceAccount",
-            "metadata": {"name": "robot", "namespace": "default"},
-        }),
-        json!({
-            "apiVersion": "v1", "kind": "Secret",
-            "metadata": {
-                "name": "robot", "namespace": "default",
-                "annotations": {"kubernetes.io/service-account.name": "robot"},
-            },
-            "type": "kubernetes.io/service-account-token",
-        }),
-        json!({
-            "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole",
-            "metadata": {"name": "reader"},
-            "aggregationRule": {"clusterRoleSelectors": [readers]}, "rules": [],
-        }),
-        json!({
-            "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole",
-            "metadata": {"name": "pods", "labels": {"reads": "true"}}, "rules": pods,
-        }),
-        json!({
-            "apiVersion": "flowcontrol.apiserver.k8s.io/v1", "kind": "FlowSchema", "metadata": {"name": "lost"},
-            "spec": {"priorityLevelConfiguration": {"name": "nowhere"}},
-        }),
+        local_path_class(),
+        object(kinds::REPLICATION_CONTROLLER, "web", web),
+        service("web", json!({"selector": {"app": "web"}})),
+        service("entrance", entrance),
+        service("outside", json!({})),
+        object_with_fields(kinds::ENDPOINTS, "outside", json!({"subsets": [subset]})),
+        object_with_fields(kinds::SERVICE_ACCOUNT, "robot", json!({})),
+        object_with_fields(kinds::SECRET, "robot", token),
+        object_with_fields(kinds::CLUSTER_ROLE, "reader", aggregating_role),
+        object_with_fields(kinds::CLUSTER_ROLE, "pods", aggregated_role),
+        object(kinds::FLOW_SCHEMA, "lost", dangling),
         // Only taint-based eviction can remove this pod from its node.
-        json!({
-            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "pinned", "namespace": "default"},
-            "spec": {"nodeSelector": {"kubernetes.io/hostname": "n1"}, "containers": containers},
-        }),
-        json!({
-            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "scratch", "namespace": "default"},
-            "spec": {
-                "nodeSelector": {"kubernetes.io/hostname": "n2"}, "containers": containers,
-                "volumes": [{"name": "own", "ephemeral": {"volumeClaimTemplate": claim}}],
-            },
-        }),
+        object(kinds::POD, "pinned", on_node("n1", pod_spec("web:1"))),
+        object(kinds::POD, "scratch", scratch),
         crd("tabs", "Tab"),
         crd("tubs", "Tub"),
-        json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "guest"}}),
-        json!({
-            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "visitor", "namespace": "guest"},
-            "spec": {"containers": containers},
-        }),
+        object_with_fields(kinds::NAMESPACE, "guest", json!({})),
+        object(kinds::POD, "guest/visitor", pod_spec("web:1")),
     ]
 }
 
@@ -128,7 +80,7 @@ fn objects() -> Vec<Value> {
 fn endpoints(world: &World, service: &str) -> usize {
     let slices = world.all(kinds::ENDPOINT_SLICE).into_iter();
     let slices = slices.filter(|slice| meta::label(slice, SERVICE_NAME) == Some(service));
-    let endpoints = slices.flat_map(|slice| slice["endpoints"].as_array().into_iter().flatten());
+    let endpoints = slices.flat_map(|slice| items(&slice["endpoints"]));
     let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] != false);
     ready.count()
 }
@@ -139,11 +91,14 @@ fn check_final_state(world: &World) -> Result<String, Violation> {
         list.map_or(0, Vec::len)
     };
     let load_balancer = world.get(kinds::SERVICE, "default", "entrance");
+    let addresses = count(load_balancer, "/status/loadBalancer/ingress");
     let reader = world.get(kinds::CLUSTER_ROLE, "", "reader");
     let exists = |kind, name| usize::from(world.get(kind, "default", name).is_some());
+    let tokens = exists(kinds::SECRET, "robot");
+    let claims = world.all(kinds::PERSISTENT_VOLUME_CLAIM).len();
     let guests = world.all(kinds::POD).into_iter();
     let guests = guests.filter(|pod| meta::namespace(pod) == "guest").count();
-    let guest = world.get(kinds::NAMESPACE, "", "guest");
+    let guest = usize::from(world.get(kinds::NAMESPACE, "", "guest").is_some());
     let crds = world.all(kinds::CUSTOM_RESOURCE_DEFINITION).into_iter();
     let lost = world.get(kinds::FLOW_SCHEMA, "", "lost");
     let lost = lost.is_some_and(|schema| schema["status"]["conditions"][0]["status"] == "True");
@@ -151,30 +106,14 @@ fn check_final_state(world: &World) -> Result<String, Violation> {
     let found = [
         ("endpoints of the Service", endpoints(world, "web"), 3),
         ("mirrored endpoints", endpoints(world, "outside"), 1),
-        (
-            "load balancer addresses",
-            count(load_balancer, "/status/loadBalancer/ingress"),
-            2,
-        ),
+        ("load balancer addresses", addresses, 2),
         ("aggregated rules", count(reader, "/rules"), 0),
-        (
-            "tokens without a ServiceAccount",
-            exists(kinds::SECRET, "robot"),
-            0,
-        ),
+        ("tokens without a ServiceAccount", tokens, 0),
         ("pods on the lost node", exists(kinds::POD, "pinned"), 0),
-        (
-            "ephemeral claims without a pod",
-            world.all(kinds::PERSISTENT_VOLUME_CLAIM).len(),
-            0,
-        ),
+        ("ephemeral claims without a pod", claims, 0),
         ("CRDs with the short name", with_short_name.count(), 1),
         ("dangling FlowSchemas", usize::from(lost), 1),
-        (
-            "deleted namespaces",
-            guests + usize::from(guest.is_some()),
-            0,
-        ),
+        ("deleted namespaces", guests + guest, 0),
     ];
 
     let mismatches = found
@@ -190,8 +129,17 @@ fn check_final_state(world: &World) -> Result<String, Violation> {
 }
 
 pub fn resources(random: &mut ChaCha8Rng) -> Workload {
-    let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=40));
-    let replicas = json!({"spec": {"replicas": 3}});
+    let changes = [
+        UserAction::Reconnect("n1"),
+        UserAction::patch_spec(kinds::REPLICATION_CONTROLLER, "web", json!({"replicas": 3})),
+        UserAction::Delete(kinds::POD, "scratch"),
+        UserAction::Delete(kinds::CLUSTER_ROLE, "pods"),
+        UserAction::Delete(kinds::CUSTOM_RESOURCE_DEFINITION, "tabs.example.com"),
+        UserAction::Delete(kinds::SERVICE_ACCOUNT, "robot"),
+        UserAction::Delete(kinds::NAMESPACE, "guest"),
+    ];
+    let mut actions = vec![(UserAction::Partition("n1"), Pause::seconds(30))];
+    actions.extend(with_pauses(changes, random, 40));
     Workload {
         name: "namespace resources",
         controllers: &[
@@ -213,35 +161,10 @@ pub fn resources(random: &mut ChaCha8Rng) -> Workload {
             "taint-eviction-controller",
             "tokens-controller",
         ],
-        nodes: 2,
-        cores: CORES,
-        tasks: Vec::new(),
         objects: objects(),
-        actions: vec![
-            (UserAction::Partition("n1"), Pause::seconds(30)),
-            (UserAction::Reconnect("n1"), steps(random)),
-            (
-                UserAction::Patch(kinds::REPLICATION_CONTROLLER, "web", replicas),
-                steps(random),
-            ),
-            (UserAction::Delete(kinds::POD, "scratch"), steps(random)),
-            (
-                UserAction::Delete(kinds::CLUSTER_ROLE, "pods"),
-                steps(random),
-            ),
-            (
-                UserAction::Delete(kinds::CUSTOM_RESOURCE_DEFINITION, "tabs.example.com"),
-                steps(random),
-            ),
-            (
-                UserAction::Delete(kinds::SERVICE_ACCOUNT, "robot"),
-                steps(random),
-            ),
-            (UserAction::Delete(kinds::NAMESPACE, "guest"), steps(random)),
-        ],
+        actions,
         convergence_s: 40,
         late_writes: true,
-        invariant: invariant(|_| Ok(())),
         final_state: Box::new(check_final_state),
         cleanup: vec![
             UserAction::Delete(kinds::REPLICATION_CONTROLLER, "web"),
@@ -257,6 +180,7 @@ pub fn resources(random: &mut ChaCha8Rng) -> Workload {
             kinds::ENDPOINTS,
             kinds::PERSISTENT_VOLUME,
         ],
+        ..Workload::default()
     }
 }
 
@@ -312,8 +236,6 @@ pub fn expiring_from(random: &mut ChaCha8Rng, start: Timestamp) -> Workload {
             "token-cleaner-controller",
         ],
         nodes: 1,
-        cores: CORES,
-        tasks: Vec::new(),
         objects: vec![event, token, signed, request],
         // The second action records another occurrence of the Event, which postpones its expiry. The Event must then
         // exist for 90 minutes.
@@ -341,7 +263,7 @@ pub fn expiring_from(random: &mut ChaCha8Rng, start: Timestamp) -> Workload {
                 counts => Err(Violation::UnexpiredObjects { counts }),
             }
         }),
-        cleanup: Vec::new(),
         cleaned_kinds: vec![kinds::EVENT],
+        ..Workload::default()
     }
 }

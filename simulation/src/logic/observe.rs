@@ -7,8 +7,10 @@ use serde_json::Value;
 use trireme_check::daemonset::NodePods;
 use trireme_check::job::{Progress, Verdict};
 use trireme_check::statefulset::{Member, Running};
+use trireme_check::storage;
+use trireme_model::json::items;
 use trireme_model::{kinds, meta};
-use trireme_reference_model::cluster::{World, is_ready};
+use trireme_reference_model::cluster::{World, has_condition, is_ready, is_terminated};
 
 const INDEX: &str = "apps.kubernetes.io/pod-index";
 const NODE_OF_DAEMON: &str = "/spec/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution/\
@@ -16,11 +18,6 @@ const NODE_OF_DAEMON: &str = "/spec/affinity/nodeAffinity/requiredDuringScheduli
 
 pub fn number(object: &Value, pointer: &str) -> i64 {
     object.pointer(pointer).and_then(Value::as_i64).unwrap_or(0)
-}
-
-/// Returns true if a pod is in a terminal phase.
-pub fn is_terminated(pod: &Value) -> bool {
-    pod["status"]["phase"] == "Succeeded" || pod["status"]["phase"] == "Failed"
 }
 
 /// Returns all pods with this `app` label, in any phase.
@@ -40,6 +37,12 @@ pub fn active<'a>(world: &'a World, app: &str) -> Vec<&'a Value> {
 pub fn ready(world: &World, app: &str) -> i64 {
     let active = active(world, app).into_iter();
     active.filter(|pod| is_ready(pod)).count() as i64
+}
+
+/// Returns the number of pods that use this image.
+pub fn count_with_image(pods: &[&Value], image: &str) -> usize {
+    let has_image = |pod: &&&Value| pod["spec"]["containers"][0]["image"] == image;
+    pods.iter().filter(has_image).count()
 }
 
 /// Describes the application's pods by name, image and readiness.
@@ -96,12 +99,6 @@ pub fn pods_per_node(world: &World, app: &str) -> BTreeMap<String, NodePods> {
     per_node
 }
 
-fn has_condition(job: &Value, condition: &str) -> bool {
-    let conditions = job["status"]["conditions"].as_array();
-    let mut conditions = conditions.into_iter().flatten();
-    conditions.any(|entry| entry["type"] == condition && entry["status"] == "True")
-}
-
 /// Returns true if a Job is Complete or Failed.
 pub fn is_finished(job: &Value) -> bool {
     has_condition(job, "Complete") || has_condition(job, "Failed")
@@ -110,10 +107,7 @@ pub fn is_finished(job: &Value) -> bool {
 /// Returns the progress of a Job, or `None` if it does not exist.
 pub fn progress(world: &World, name: &str) -> Option<Progress> {
     let job = world.get(kinds::JOB, "default", name)?;
-    let uncounted = |how: &str| {
-        let uncounted = job["status"]["uncountedTerminatedPods"][how].as_array();
-        uncounted.map_or(0, Vec::len) as i64
-    };
+    let uncounted = |how: &str| items(&job["status"]["uncountedTerminatedPods"][how]).len() as i64;
     let machines = world.machines.as_ref();
     let verdict = if has_condition(job, "SuccessCriteriaMet") {
         Some(Verdict::Complete)
@@ -136,4 +130,14 @@ pub fn uids(world: &World, kind: &kinds::Kind) -> BTreeMap<String, String> {
     let objects = world.all(kind).into_iter();
     let uids = objects.map(|object| (meta::name(object).to_owned(), meta::uid(object).to_owned()));
     uids.collect()
+}
+
+/// Checks that every PersistentVolumeClaim that a running pod mounts still exists.
+pub fn mounted_claims_exist(world: &World) -> Result<(), storage::Violation> {
+    let claims = uids(world, kinds::PERSISTENT_VOLUME_CLAIM);
+    let mounted = world.running().flat_map(|running| {
+        let claims = running.claims.keys();
+        claims.map(move |claim| (claim.as_str(), running.pod.name.as_str()))
+    });
+    storage::mounted_claims_exist(mounted, &claims.into_values().collect())
 }

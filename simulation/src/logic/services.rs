@@ -9,20 +9,14 @@ use trireme_model::{kinds, meta, metallb};
 use trireme_reference_model::cluster::World;
 use trireme_reference_model::cluster::invariants::addresses_are_unique;
 
-use super::action::{CORES, UserAction};
-use super::drive::{Pause, Workload, invariant};
+use super::action::UserAction;
+use super::drive::{Workload, invariant, with_pauses};
+use super::manifests::{object, pod, pod_spec, service};
 use super::violation::Violation;
 
 /// The names of the LoadBalancer Services. The first two Services are deleted during the run, so that their IPs are
 /// reassigned to other Services.
 const LOAD_BALANCERS: [&str; 6] = ["first", "second", "third", "fourth", "fifth", "sixth"];
-
-fn service(name: &str, spec: Value) -> Value {
-    json!({
-        "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "namespace": "default"},
-        "spec": spec,
-    })
-}
 
 fn check_final_state(world: &World, addresses: usize) -> Result<String, Violation> {
     let services = world.all(kinds::SERVICE).into_iter();
@@ -56,37 +50,23 @@ fn check_final_state(world: &World, addresses: usize) -> Result<String, Violatio
 
 pub fn load_balancers(random: &mut ChaCha8Rng) -> Workload {
     let addresses = random.random_range(2..=4);
-    let pool = json!({
-        "apiVersion": "metallb.io/v1beta1", "kind": "IPAddressPool",
-        "metadata": {"name": "lan", "namespace": "default"},
-        "spec": {"addresses": [format!("198.51.100.1-198.51.100.{addresses}")]},
-    });
-    let pod = json!({
-        "apiVersion": "v1", "kind": "Pod",
-        "metadata": {"name": "late", "namespace": "default", "labels": {"app": "late"}},
-        "spec": {"containers": [{"name": "main", "image": "web:1"}]},
-    });
-    let service_cidr = json!({
-        "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "more"},
-        "spec": {"cidrs": ["10.44.0.0/24"]},
-    });
-    let inherited = json!({"clusterIP": "10.44.0.8", "ports": [{"port": 80}]});
-    let no_backends =
-        json!({"clusterIP": "10.44.0.7", "selector": {"app": "late"}, "ports": [{"port": 80}]});
-    let created = LOAD_BALANCERS.map(|name| {
-        let spec = json!({"type": "LoadBalancer", "ports": [{"port": 80}]});
-        UserAction::Create(service(name, spec))
-    });
+    let pool = json!({"addresses": [format!("198.51.100.1-198.51.100.{addresses}")]});
+    let late_pod = pod("late", "late", pod_spec("web:1"));
+    let service_cidr = json!({"cidrs": ["10.44.0.0/24"]});
+    let inherited = json!({"clusterIP": "10.44.0.8"});
+    let no_backends = json!({"clusterIP": "10.44.0.7", "selector": {"app": "late"}});
+    let create = |name| UserAction::Create(service(name, json!({"type": "LoadBalancer"})));
+    let created = LOAD_BALANCERS.map(create);
     let deleted = LOAD_BALANCERS.map(|name| UserAction::Delete(kinds::SERVICE, name));
     let [first, second, ..] = deleted.clone();
-    let actions = created
-        .into_iter()
-        .chain([first, second, UserAction::Create(pod)])
-        .chain([
-            UserAction::Delete(kinds::SERVICE, "old"),
-            UserAction::Create(service("successor", inherited.clone())),
-            UserAction::Delete(kinds::SERVICE_CIDR, "more"),
-        ]);
+    let actions = created.into_iter().chain([
+        first,
+        second,
+        UserAction::Create(late_pod),
+        UserAction::Delete(kinds::SERVICE, "old"),
+        UserAction::Create(service("successor", inherited.clone())),
+        UserAction::Delete(kinds::SERVICE_CIDR, "more"),
+    ]);
     Workload {
         name: "LoadBalancer IP pool exhaustion",
         controllers: &[
@@ -96,20 +76,15 @@ pub fn load_balancers(random: &mut ChaCha8Rng) -> Workload {
             "service-target-controller",
         ],
         nodes: 1,
-        cores: CORES,
-        tasks: Vec::new(),
         objects: vec![
-            pool,
-            service_cidr,
+            object(kinds::IP_ADDRESS_POOL, "lan", pool),
+            object(kinds::SERVICE_CIDR, "more", service_cidr),
             service("astray", no_backends),
             service("old", inherited),
         ],
-        actions: actions
-            .map(|action| (action, Pause::steps(random.random_range(0..=20))))
-            .collect(),
-        convergence_s: 60,
+        actions: with_pauses(actions, random, 20),
         late_writes: true,
-        invariant: invariant(|world| addresses_are_unique(world).map_err(Violation::reported)),
+        invariant: invariant(addresses_are_unique),
         final_state: Box::new(move |world| check_final_state(world, addresses)),
         cleanup: deleted
             .into_iter()
@@ -126,5 +101,6 @@ pub fn load_balancers(random: &mut ChaCha8Rng) -> Workload {
             kinds::ENDPOINT_SLICE,
             kinds::POD,
         ],
+        ..Workload::default()
     }
 }

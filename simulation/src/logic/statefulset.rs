@@ -4,41 +4,22 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_check::statefulset::{at_most_one, in_order, unchanged_below_partition};
-use trireme_check::storage::mounted_claims_exist;
 use trireme_model::kinds;
 
-use super::action::{CORES, UserAction};
-use super::drive::{Pause, Workload, invariant};
+use super::action::UserAction;
+use super::drive::{FinalStateCheck, Pause, Workload, invariant, with_pauses};
+use super::manifests::{claim_spec, local_path_class, pod_controller, pod_spec};
 use super::observe;
 use super::violation::{Violation, expect_state};
 
 const SET: &str = "db";
 
-fn set(replicas: i64, extra_spec: Value) -> Value {
-    let mut set = json!({
-        "apiVersion": "apps/v1", "kind": "StatefulSet",
-        "metadata": {"name": SET, "namespace": "default"},
-        "spec": {
-            "serviceName": SET, "replicas": replicas, "selector": {"matchLabels": {"app": SET}},
-            "template": {
-                "metadata": {"labels": {"app": SET}},
-                "spec": {"containers": [{"name": "main", "image": "db:1"}]},
-            },
-        },
-    });
-    for (field, value) in extra_spec.as_object().into_iter().flatten() {
-        set["spec"][field] = value.clone();
-    }
-    set
-}
-
 fn image(number: u64) -> Value {
-    let image = format!("db:{number}");
-    json!({"template": {"spec": {"containers": [{"name": "main", "image": image}]}}})
+    json!({"template": {"spec": pod_spec(&format!("db:{number}"))}})
 }
 
 fn change(spec: Value) -> UserAction {
-    UserAction::Patch(kinds::STATEFUL_SET, SET, json!({"spec": spec}))
+    UserAction::patch_spec(kinds::STATEFUL_SET, SET, spec)
 }
 
 /// Formats the expected final state: ready pods with these ordinals and image versions.
@@ -47,21 +28,22 @@ fn pods(images: impl Iterator<Item = (i64, u64)>) -> String {
     pods.collect::<Vec<_>>().join(", ")
 }
 
-fn workload(name: &'static str, set: Value) -> Workload {
+fn expect_pods(images: impl Iterator<Item = (i64, u64)>) -> FinalStateCheck {
+    let expected = pods(images);
+    Box::new(move |world| expect_state(observe::state(world, SET), &expected))
+}
+
+/// Returns a workload that starts with a StatefulSet with this spec.
+fn workload(name: &'static str, mut spec: Value) -> Workload {
+    spec["serviceName"] = json!(SET);
+    let set = pod_controller(kinds::STATEFUL_SET, SET, pod_spec("db:1"), spec);
     Workload {
         name,
         controllers: &["statefulset-controller", "generic-garbage-collector"],
         nodes: 3,
-        cores: CORES,
-        tasks: Vec::new(),
         objects: vec![set],
-        actions: Vec::new(),
         convergence_s: 30,
-        late_writes: false,
-        invariant: invariant(|world| {
-            at_most_one(&observe::running(world, "db-")).map_err(Violation::reported)
-        }),
-        final_state: Box::new(|_| Ok(String::new())),
+        invariant: invariant(|world| at_most_one(&observe::running(world, "db-"))),
         cleanup: vec![UserAction::Delete(kinds::STATEFUL_SET, SET)],
         cleaned_kinds: vec![
             kinds::STATEFUL_SET,
@@ -70,6 +52,7 @@ fn workload(name: &'static str, set: Value) -> Workload {
             kinds::PERSISTENT_VOLUME_CLAIM,
             kinds::PERSISTENT_VOLUME,
         ],
+        ..Workload::default()
     }
 }
 
@@ -78,10 +61,10 @@ fn workload(name: &'static str, set: Value) -> Workload {
 /// has converged, because the controller may delete a surplus pod while another pod is unavailable.
 pub fn ordered_updates(random: &mut ChaCha8Rng) -> Workload {
     let mut replicas = random.random_range(2..=4);
-    let mut workload = workload("ordered StatefulSet", set(replicas, json!({})));
+    let mut workload = workload("ordered StatefulSet", json!({"replicas": replicas}));
     let mut newest = 1;
     for _ in 0..random.random_range(3..=5) {
-        let mut pause = Pause::steps(random.random_range(0..=150));
+        let mut pause = Pause::random_steps(random, 150);
         let action = if random.random_bool(0.6) {
             // The new image version is sometimes a version that was used earlier.
             newest = (newest + random.random_range(0..=1)) % 4 + 1;
@@ -100,18 +83,15 @@ pub fn ordered_updates(random: &mut ChaCha8Rng) -> Workload {
     }
 
     workload.invariant = invariant(|world| {
-        let mut found = at_most_one(&observe::running(world, "db-"));
+        at_most_one(&observe::running(world, "db-"))?;
         // Check the pod ordering only while the StatefulSet exists. Once it is deleted, all of its pods are deleted at
         // once.
-        if world.get(kinds::STATEFUL_SET, "default", SET).is_some() {
-            found = found.and_then(|()| in_order(0, &observe::members(world, SET)));
+        match world.get(kinds::STATEFUL_SET, "default", SET) {
+            Some(_) => in_order(0, &observe::members(world, SET)),
+            None => Ok(()),
         }
-        found.map_err(Violation::reported)
     });
-
-    let expected = pods((0..replicas).map(|index| (index, newest)));
-    workload.final_state =
-        Box::new(move |world| expect_state(observe::state(world, SET), &expected));
+    workload.final_state = expect_pods((0..replicas).map(|index| (index, newest)));
     workload
 }
 
@@ -120,7 +100,7 @@ pub fn ordered_updates(random: &mut ChaCha8Rng) -> Workload {
 pub fn partitioned_rollout(random: &mut ChaCha8Rng) -> Workload {
     let replicas = 3;
     let start = 3 * random.random_range(0..=1);
-    let first = set(replicas, json!({"ordinals": {"start": start}}));
+    let first = json!({"replicas": replicas, "ordinals": {"start": start}});
     let mut workload = workload("partitioned StatefulSet", first);
     let partitions = [random.random_range(1..=2), random.random_range(0..=1)];
     for (number, partition) in partitions.into_iter().enumerate() {
@@ -128,8 +108,8 @@ pub fn partitioned_rollout(random: &mut ChaCha8Rng) -> Workload {
         if number == 0 {
             spec["template"] = image(2)["template"].take();
         }
-        let steps = random.random_range(0..=150);
-        workload.actions.push((change(spec), Pause::steps(steps)));
+        let pause = Pause::random_steps(random, 150);
+        workload.actions.push((change(spec), pause));
     }
 
     let mut before = None;
@@ -144,15 +124,12 @@ pub fn partitioned_rollout(random: &mut ChaCha8Rng) -> Workload {
         let is_new = observe::number(set, "/metadata/generation") > 1;
         let unchanged_count = if is_new { partition } else { replicas };
         unchanged_below_partition(start + unchanged_count, before, &now)
-            .map_err(Violation::reported)
     });
 
     let unchanged_count = partitions[1];
     let images = (0..replicas)
         .map(move |index| (start + index, if index < unchanged_count { 1 } else { 2 }));
-    let expected = pods(images);
-    workload.final_state =
-        Box::new(move |world| expect_state(observe::state(world, SET), &expected));
+    workload.final_state = expect_pods(images);
     workload
 }
 
@@ -161,7 +138,7 @@ pub fn partitioned_rollout(random: &mut ChaCha8Rng) -> Workload {
 pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     let policies = ["OrderedReady", "Parallel"];
     let policy = policies[random.random_range(0..policies.len())];
-    let first = set(3, json!({"podManagementPolicy": policy}));
+    let first = json!({"replicas": 3, "podManagementPolicy": policy});
     let mut workload = workload("StatefulSet on lost nodes", first);
     workload.controllers = &[
         "statefulset-controller",
@@ -170,85 +147,56 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     ];
     workload.late_writes = true;
 
-    let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=100));
     let is_removed = random.random_bool(0.5);
     let taint = json!([{"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"}]);
     // Choose how to decommission node `n2`: either delete its Node object, or taint it as out of service. Both are only
     // safe after the node has been powered off.
     let decommission = match is_removed {
         true => UserAction::RemoveNode("n2"),
-        false => UserAction::Patch(kinds::NODE, "n2", json!({"spec": {"taints": taint}})),
+        false => UserAction::set_taints("n2", taint),
     };
+    let mut pause = || Pause::random_steps(random, 100);
     workload.actions = vec![
         (UserAction::Partition("n1"), Pause::seconds(30)),
-        (change(image(2)), steps(random)),
+        (change(image(2)), pause()),
         (UserAction::Reconnect("n1"), Pause::seconds(10)),
         (UserAction::PowerOff("n2"), Pause::seconds(30)),
         (decommission, Pause::seconds(100)),
-        (change(image(3)), steps(random)),
+        (change(image(3)), pause()),
         (UserAction::Reconnect("n2"), Pause::seconds(10)),
-        (
-            UserAction::Patch(kinds::NODE, "n2", json!({"spec": {"taints": null}})),
-            steps(random),
-        ),
+        (UserAction::set_taints("n2", Value::Null), pause()),
     ];
-
-    let expected = pods((0..3).map(|index| (index, 3)));
-    workload.final_state =
-        Box::new(move |world| expect_state(observe::state(world, SET), &expected));
+    workload.final_state = expect_pods((0..3).map(|index| (index, 3)));
     workload
 }
 
 /// Returns a workload that deletes PersistentVolumeClaims while they are in use, and scales the StatefulSet with the
 /// claim retention policy `Delete`. In the end, each pod must have its claim.
 pub fn with_claims(random: &mut ChaCha8Rng) -> Workload {
-    let templates = json!([{
-        "metadata": {"name": "data"},
-        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
-    }]);
-    let policy = json!({"whenScaled": "Delete", "whenDeleted": "Delete"});
-    let storage =
-        json!({"volumeClaimTemplates": templates, "persistentVolumeClaimRetentionPolicy": policy});
-    let mut workload = workload("StatefulSet with claims", set(2, storage));
+    let spec = json!({
+        "replicas": 2,
+        "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": claim_spec()}],
+        "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete", "whenDeleted": "Delete"},
+    });
+    let mut workload = workload("StatefulSet with claims", spec);
     workload.controllers = &[
         "statefulset-controller",
         "persistentvolume-binder",
         "persistentvolume-protection",
     ];
     workload.late_writes = true;
-    workload.objects.insert(
-        0,
-        json!({
-            "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
-            "metadata": {
-                "name": "local-path",
-                "annotations": {"storageclass.kubernetes.io/is-default-class": "true"},
-            },
-            "provisioner": trireme_model::volumes::LOCAL_PATH,
-            "volumeBindingMode": "WaitForFirstConsumer",
-        }),
-    );
+    workload.objects.insert(0, local_path_class());
 
-    let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=120));
-    workload.actions = vec![
-        (
-            UserAction::Delete(kinds::PERSISTENT_VOLUME_CLAIM, "data-db-0"),
-            steps(random),
-        ),
-        (UserAction::Delete(kinds::POD, "db-0"), steps(random)),
-        (change(json!({"replicas": 1})), steps(random)),
-        (change(json!({"replicas": 2})), steps(random)),
+    let actions = [
+        UserAction::Delete(kinds::PERSISTENT_VOLUME_CLAIM, "data-db-0"),
+        UserAction::Delete(kinds::POD, "db-0"),
+        change(json!({"replicas": 1})),
+        change(json!({"replicas": 2})),
     ];
+    workload.actions = with_pauses(actions, random, 120);
     workload.invariant = invariant(|world| {
-        let claims = observe::uids(world, kinds::PERSISTENT_VOLUME_CLAIM);
-        let claims = claims.into_values().collect();
-        let mounted = world.running().flat_map(|pod| {
-            let claims = pod.claims.keys();
-            claims.map(move |claim| (claim.as_str(), pod.pod.name.as_str()))
-        });
-        let found = mounted_claims_exist(mounted, &claims).map_err(Violation::reported);
-        let once = at_most_one(&observe::running(world, "db-")).map_err(Violation::reported);
-        found.and(once)
+        observe::mounted_claims_exist(world).map_err(Violation::reported)?;
+        at_most_one(&observe::running(world, "db-")).map_err(Violation::reported)
     });
 
     let expected = pods((0..2).map(|index| (index, 1)));

@@ -21,7 +21,7 @@ pub enum Violation {
 
     // The checks that apply to every workload.
     #[error("no workload exercises {controllers:?}")]
-    UncoveredControllers { controllers: Vec<String> },
+    UncoveredControllers { controllers: Vec<&'static str> },
     #[error("controllers {controllers:?} wrote nothing")]
     IdleControllers { controllers: Vec<&'static str> },
     #[error("got {with_crash}, expected {without_crash}")]
@@ -31,7 +31,7 @@ pub enum Violation {
     },
     #[error("objects of kinds {kinds:?} remain, and actions {pending:?} are pending")]
     IncompleteCleanup {
-        kinds: Vec<String>,
+        kinds: Vec<&'static str>,
         pending: Vec<UserAction>,
     },
     #[error("a {kind} remains after the cleanup")]

@@ -1,15 +1,16 @@
 //! Static PersistentVolume workload: users delete claims that are in use and recreate them under the same name. No
 //! claim may be bound to a volume that still holds another claim's data.
 
-use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
-use trireme_check::storage::{Binding, Owners, mounted_claims_exist, retained};
+use trireme_check::storage::{Binding, Owners, retained};
+use trireme_model::json::text;
 use trireme_model::{kinds, meta};
 use trireme_reference_model::cluster::{World, is_ready};
 
-use super::action::{CORES, UserAction};
+use super::action::UserAction;
 use super::drive::{Pause, Workload, invariant};
+use super::manifests::{self, claim_spec, merged, object, pod_spec_with_claim};
 use super::observe;
 use super::violation::Violation;
 
@@ -18,36 +19,21 @@ const DISKS: [&str; 3] = ["disk-1", "disk-2", "disk-3"];
 
 fn disk(number: usize) -> Value {
     let size = format!("{}Gi", number + 1);
-    json!({
-        "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": DISKS[number]},
-        "spec": {
-            "accessModes": ["ReadWriteOnce"], "capacity": {"storage": size}, "storageClassName": CLASS,
-            "hostPath": {"path": format!("/disks/{number}")},
-        },
-    })
+    let spec = json!({
+        "accessModes": ["ReadWriteOnce"], "capacity": {"storage": size}, "storageClassName": CLASS,
+        "hostPath": {"path": format!("/disks/{number}")},
+    });
+    object(kinds::PERSISTENT_VOLUME, DISKS[number], spec)
 }
 
 fn claim(name: &str) -> Value {
-    json!({
-        "apiVersion": "v1", "kind": "PersistentVolumeClaim",
-        "metadata": {"name": name, "namespace": "default"},
-        "spec": {
-            "accessModes": ["ReadWriteOnce"], "storageClassName": CLASS,
-            "resources": {"requests": {"storage": "1Gi"}},
-        },
-    })
+    let spec = merged(claim_spec(), json!({"storageClassName": CLASS}));
+    object(kinds::PERSISTENT_VOLUME_CLAIM, name, spec)
 }
 
 /// Returns a pod called `name` that mounts the PersistentVolumeClaim called `name`.
 fn pod(name: &str) -> Value {
-    json!({
-        "apiVersion": "v1", "kind": "Pod",
-        "metadata": {"name": name, "namespace": "default", "labels": {"app": name}},
-        "spec": {
-            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}],
-            "containers": [{"name": "main", "image": "db:1"}],
-        },
-    })
+    manifests::pod(name, name, pod_spec_with_claim(name))
 }
 
 /// Returns the completed claim bindings, and records the volumes whose `claimRef` has been cleared.
@@ -76,13 +62,8 @@ fn bindings(world: &World, owners: &mut Owners) -> Vec<Binding> {
 fn check_final_state(world: &World) -> Result<String, Violation> {
     let phases = |kind: &kinds::Kind| {
         let objects = world.all(kind).into_iter();
-        let phases = objects.map(|object| {
-            object["status"]["phase"]
-                .as_str()
-                .unwrap_or_default()
-                .to_owned()
-        });
-        let mut phases: Vec<String> = phases.collect();
+        let phases = objects.map(|object| text(&object["status"], "phase"));
+        let mut phases: Vec<&str> = phases.collect();
         phases.sort();
         phases.join(" ")
     };
@@ -100,7 +81,7 @@ fn check_final_state(world: &World) -> Result<String, Violation> {
 }
 
 pub fn static_provisioning(random: &mut ChaCha8Rng) -> Workload {
-    let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=60));
+    let mut pause = || Pause::random_steps(random, 60);
     let pods = kinds::POD;
     let claims = kinds::PERSISTENT_VOLUME_CLAIM;
     let mut owners = Owners::default();
@@ -109,9 +90,6 @@ pub fn static_provisioning(random: &mut ChaCha8Rng) -> Workload {
     Workload {
         name: "statically provisioned volumes",
         controllers: &["persistentvolume-binder", "persistentvolume-protection"],
-        nodes: 2,
-        cores: CORES,
-        tasks: Vec::new(),
         objects: vec![
             disk(0),
             disk(1),
@@ -122,24 +100,19 @@ pub fn static_provisioning(random: &mut ChaCha8Rng) -> Workload {
             pod("b"),
         ],
         actions: vec![
-            (UserAction::Delete(claims, "a"), steps(random)),
-            (UserAction::Delete(pods, "a"), steps(random)),
-            (UserAction::Create(claim("a")), steps(random)),
+            (UserAction::Delete(claims, "a"), pause()),
+            (UserAction::Delete(pods, "a"), pause()),
+            (UserAction::Create(claim("a")), pause()),
             (UserAction::Create(pod("a")), Pause::seconds(20)),
             // The volume of the first claim becomes available to other claims only after this action recycles it.
-            (UserAction::RecycleVolumes, steps(random)),
+            (UserAction::RecycleVolumes, pause()),
         ],
         convergence_s: 30,
         late_writes: true,
         invariant: invariant(move |world| {
             let bindings = bindings(world, &mut owners);
-            let found = owners.observe(&bindings);
-            let claims = observe::uids(world, claims).into_values().collect();
-            let mounted = world.running().flat_map(|pod| {
-                let claims = pod.claims.keys();
-                claims.map(move |claim| (claim.as_str(), pod.pod.name.as_str()))
-            });
-            let found = found.and_then(|()| mounted_claims_exist(mounted, &claims));
+            owners.observe(&bindings)?;
+            observe::mounted_claims_exist(world)?;
             // Volumes must be retained until a user deletes them.
             let now = observe::uids(world, kinds::PERSISTENT_VOLUME);
             let before = disks.get_or_insert_with(|| now.clone());
@@ -147,8 +120,7 @@ pub fn static_provisioning(random: &mut ChaCha8Rng) -> Workload {
             for volume in volumes.filter(|volume| meta::deletion_timestamp(volume).is_some()) {
                 before.remove(meta::name(volume));
             }
-            let found = found.and_then(|()| retained(before, &now));
-            found.map_err(Violation::reported)
+            retained(before, &now)
         }),
         final_state: Box::new(check_final_state),
         cleanup: [
@@ -161,5 +133,6 @@ pub fn static_provisioning(random: &mut ChaCha8Rng) -> Workload {
         .chain(delete_disks)
         .collect(),
         cleaned_kinds: vec![pods, claims, kinds::PERSISTENT_VOLUME],
+        ..Workload::default()
     }
 }
