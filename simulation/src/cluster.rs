@@ -52,9 +52,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use trireme_client::PatchType;
 use trireme_controllers::planted;
-use trireme_model::kinds;
-use trireme_model::meta;
-use trireme_scenario::{FaultType, PlannedFault, Symptom, SymptomKind, Timeline};
+use trireme_mesh::SELF_SIGNED_CA_SECRET;
+use trireme_model::{kinds, meta};
+use trireme_scenario::{FaultType, MESH_NAMESPACE, PlannedFault, Symptom, SymptomKind, Timeline};
 
 use crate::disk::{Disk, DiskProfile};
 use crate::logic::CLUSTER_WORKLOADS;
@@ -65,7 +65,7 @@ use crate::scenarios::api::{self, POLL_INTERVAL};
 use crate::scenarios::driver::{Driver, Platform};
 use crate::scenarios::failover;
 use crate::scenarios::job::{Job, SeedPlan, Suite};
-use crate::scenarios::recorder::{self, Recorder};
+use crate::scenarios::recorder::{self, Recorder, TrackedPod};
 use crate::sim::{NetworkConfig, Sim};
 use crate::{determinism, verdict};
 use outages::{Cause, Effect, Outages};
@@ -89,8 +89,6 @@ struct World {
     credentials: server::Credentials,
     network: network::PodNetwork,
     running: invariants::RunningPods,
-    /// The agents' pod checkpoints by node and UID.
-    checkpoints: RefCell<BTreeMap<String, BTreeMap<String, pod::Checkpoint>>>,
     cpu_usage: stats::CpuUsage,
     /// Present while a controller workload runs.
     mirror: Option<RefCell<mirror::Mirror>>,
@@ -112,27 +110,10 @@ struct World {
 /// The result of one copy of the cluster.
 #[derive(Serialize, Deserialize)]
 pub struct Recording {
-    /// The seed of the copy.
     pub seed: u64,
     /// The numbers of the injected faults.
     pub faults: Vec<usize>,
-    /// The events and measurements.
     pub timeline: Timeline,
-}
-
-/// The seed that a copy of the cluster has run, and the numbers of the faults that it has injected.
-struct Injected {
-    seed: u64,
-    faults: Vec<usize>,
-}
-
-impl Injected {
-    fn all_of(plan: &SeedPlan) -> Injected {
-        Injected {
-            seed: plan.seed,
-            faults: plan.faults.iter().map(|fault| fault.number).collect(),
-        }
-    }
 }
 
 /// Runs seeds that have the same [start](Job::start_seed). Call it on a new thread of a process that runs nothing else.
@@ -155,9 +136,8 @@ pub fn run(job: Job, plans: Vec<SeedPlan>) -> Result<Recording> {
     let job = Rc::new(job);
     let checks_application = job.suite == Some(Suite::Application);
     let workload = (job.suite == Some(Suite::Controllers)).then(|| {
-        CLUSTER_WORKLOADS[seed as usize % CLUSTER_WORKLOADS.len()](&mut SeedableRng::seed_from_u64(
-            seed,
-        ))
+        let build = CLUSTER_WORKLOADS[seed as usize % CLUSTER_WORKLOADS.len()];
+        build(&mut SeedableRng::seed_from_u64(seed))
     });
     let world = Rc::new(World {
         recorder: Rc::new(RefCell::new(Recorder::new(job.clone()))),
@@ -174,7 +154,6 @@ pub fn run(job: Job, plans: Vec<SeedPlan>) -> Result<Recording> {
         credentials: server::Credentials::generate(&job.manifests)?,
         network: Default::default(),
         running: Default::default(),
-        checkpoints: RefCell::default(),
         cpu_usage: Default::default(),
         mirror: workload
             .as_ref()
@@ -183,9 +162,8 @@ pub fn run(job: Job, plans: Vec<SeedPlan>) -> Result<Recording> {
     });
     world.record.lock().ignores_writes = !checks_application;
     for number in 1..=SERVERS {
-        world
-            .machines
-            .install(number, number, Disk::new(rand::random(), DISK));
+        let disk = Disk::new(rand::random(), DISK);
+        world.machines.install(number, number, disk);
         let world = world.clone();
         sim.host(machine::name(number), move || {
             server::run(world.clone(), number)
@@ -195,22 +173,23 @@ pub fn run(job: Job, plans: Vec<SeedPlan>) -> Result<Recording> {
     for name in world.nodes() {
         let world = world.clone();
         let name = name.to_owned();
+        let checkpoints = pod::Checkpoints::default();
         sim.host(node_host(&name), move || {
-            agent::run(world.clone(), name.clone())
+            agent::run(world.clone(), name.clone(), checkpoints.clone())
         });
     }
 
     let (sender, mut finished) = tokio::sync::oneshot::channel();
     let driven = world.clone();
     sim.client(DRIVER_HOST, async move {
-        let _ = sender.send(driven.drive(workload, &plans).await);
+        let _ = sender.send(driven.drive(workload, plans).await);
         Ok(())
     });
 
     let mut applied = Outages::default();
     let mut clients = None;
     let mut samples = mesh_invariants::Samples::default();
-    let Injected { seed, faults } = loop {
+    let injected = loop {
         if let Ok(result) = finished.try_recv() {
             break result?;
         }
@@ -246,23 +225,20 @@ pub fn run(job: Job, plans: Vec<SeedPlan>) -> Result<Recording> {
     timeline.trace_hash = format!("{:016x}", hasher.finish());
     timeline.violations.clone_from(&recorded.violations);
     Ok(Recording {
-        seed,
-        faults,
+        seed: injected.seed,
+        faults: injected.faults.iter().map(|fault| fault.number).collect(),
         timeline,
     })
 }
 
 impl World {
     fn nodes(&self) -> impl Iterator<Item = &str> {
-        self.job.manifests.nodes().map(meta::name).chain(
-            if self.mirror.is_some() {
-                &WORKLOAD_NODES[..]
-            } else {
-                &[LOAD_NODE]
-            }
-            .iter()
-            .copied(),
-        )
+        let own_nodes: &[&str] = match self.mirror {
+            Some(_) => &WORKLOAD_NODES,
+            None => &[LOAD_NODE],
+        };
+        let manifest_nodes = self.job.manifests.nodes().map(meta::name);
+        manifest_nodes.chain(own_nodes.iter().copied())
     }
 
     fn follow_commits(&self) -> Result<()> {
@@ -307,26 +283,20 @@ impl World {
         }
     }
 
-    /// Starts the application, and runs the scenario in a copy of the cluster for each plan.
+    /// Starts the application, and runs the scenario in a copy of the cluster for each plan. Returns the seed
+    /// of this copy, with the faults that it has injected.
     async fn drive(
         self: &Rc<Self>,
         workload: Option<Workload>,
-        plans: &[SeedPlan],
-    ) -> Result<Injected> {
+        plans: Vec<SeedPlan>,
+    ) -> Result<SeedPlan> {
         let client = self.credentials.client("scenario")?;
         let driver = Driver::new(client, self.job.clone(), self.recorder.clone());
         let client = &driver.client;
 
         // The mesh CA is the last thing that a new leader creates.
-        while client
-            .get(
-                kinds::SECRET,
-                "istio-system",
-                trireme_mesh::SELF_SIGNED_CA_SECRET,
-            )
-            .await
-            .is_err()
-        {
+        let ca_secret = || client.get(kinds::SECRET, MESH_NAMESPACE, SELF_SIGNED_CA_SECRET);
+        while ca_secret().await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
 
@@ -335,49 +305,41 @@ impl World {
             workload::run(self, mirror, workload, &driver, &plan.faults)
                 .await
                 .context(workload.name)?;
-            return Ok(Injected::all_of(plan));
+            return Ok(plan);
         }
 
         let _informers = driver.watch(None);
         storage::start(self, client);
         if !deploy::deploy(self, &driver).await? {
-            return Ok(Injected {
-                seed: self.fork_seeds(plans)?.seed,
-                faults: Vec::new(),
-            });
+            let mut plan = self.fork_seeds(plans)?;
+            plan.faults.clear();
+            return Ok(plan);
         }
         let early_symptoms = self.check_dependencies().await;
 
         self.has_started.cancel();
         driver.warm_up().await;
 
-        let plan = self.fork_seeds(plans)?;
-        let isolates_faults = self.job.scenario.mode.steady_time.is_some();
+        let mut plan = self.fork_seeds(plans)?;
+        let isolates_faults = self.job.isolates_faults();
         driver
             .measure(&**self, if isolates_faults { &[] } else { &plan.faults })
             .await?;
         for symptom in early_symptoms {
-            self.recorder.borrow_mut().timeline.add_symptom(
-                &symptom.subject,
-                symptom.kind,
-                &symptom.message,
-            );
+            let timeline = &mut self.recorder.borrow_mut().timeline;
+            timeline.add_symptom(&symptom.subject, symptom.kind, &symptom.message);
         }
 
         if isolates_faults {
-            return Ok(Injected {
-                seed: plan.seed,
-                faults: self.run_isolated(&driver, &plan.faults).await?,
-            });
-        }
-        if self.job.suite.is_some() {
+            plan.faults = Vec::from_iter(self.run_isolated(&driver, plan.faults).await?);
+        } else if self.job.suite.is_some() {
             mesh_invariants::check_without_servers(self).await;
         }
-        Ok(Injected::all_of(plan))
+        Ok(plan)
     }
 
     /// Returns once for each plan, in a process whose further random choices depend on the plan's seed.
-    fn fork_seeds<'a>(&self, plans: &'a [SeedPlan]) -> Result<&'a SeedPlan> {
+    fn fork_seeds(&self, plans: Vec<SeedPlan>) -> Result<SeedPlan> {
         let plan = fork::for_each(plans)?;
         if plan.seed != self.job.start_seed(plan.seed) {
             determinism::begin(plan.seed);
@@ -401,32 +363,29 @@ impl World {
             .retain(is_lasting);
 
         self.checks_dependencies.cancel();
-        let has_dependencies = self
-            .job
-            .scenario
-            .applications
-            .values()
-            .any(|application| !application.dependencies.is_empty());
+        let mut models = self.job.scenario.applications.values();
+        let has_dependencies = models.any(|model| !model.dependencies.is_empty());
         sleep(POLL_INTERVAL + load::DEPENDENCY_TIMEOUT * has_dependencies.into()).await;
         self.recorder.borrow().timeline.symptoms.clone()
     }
 
-    /// Injects each fault into its own copy of the cluster. The loss of nodes without pods is skipped.
-    async fn run_isolated(&self, driver: &Driver, faults: &[PlannedFault]) -> Result<Vec<usize>> {
+    /// Injects each fault into its own copy of the cluster, and returns it there. The loss of nodes without pods is
+    /// skipped.
+    async fn run_isolated(
+        &self,
+        driver: &Driver,
+        faults: Vec<PlannedFault>,
+    ) -> Result<Option<PlannedFault>> {
         for fault in faults {
             let nodes = fault.nodes(&self.job.manifests);
-            let has_effect = nodes.is_empty()
-                || self
-                    .recorder
-                    .borrow()
-                    .pods()
-                    .any(|pod| pod.is_on_any(&nodes));
+            let is_hit = |pod: &TrackedPod| pod.is_on_any(&nodes);
+            let has_effect = nodes.is_empty() || self.recorder.borrow().pods().any(is_hit);
             if has_effect && fork::fork()? == fork::Side::Copy {
-                driver.run_isolated(self, fault).await?;
-                return Ok(vec![fault.number]);
+                driver.run_isolated(self, &fault).await?;
+                return Ok(Some(fault));
             }
         }
-        Ok(Vec::new())
+        Ok(None)
     }
 
     /// Returns the slowdown or Job hang that affects a workload.
@@ -450,28 +409,16 @@ impl World {
 
     /// Changes or restores the schedule of a fault's target, if that is a CronJob.
     async fn set_schedule(&self, fault: &PlannedFault, schedule: Option<&str>) -> Result<()> {
-        let object = self
-            .job
-            .manifests
-            .pod_owner(&fault.target)
-            .context("unknown workload")?
-            .object;
+        let owner = self.job.manifests.pod_owner(&fault.target);
+        let object = owner.context("unknown workload")?.object;
         if let Some(original) = object["spec"]["schedule"].as_str() {
             let client = self.credentials.client("scenario")?;
             let patch = json!({"spec": {"schedule": schedule.unwrap_or(original)}});
-            api::retry(async || {
-                client
-                    .patch(
-                        kinds::CRON_JOB,
-                        meta::namespace(object),
-                        meta::name(object),
-                        "",
-                        PatchType::Merge,
-                        &patch,
-                    )
-                    .await
-            })
-            .await?;
+            let kind = kinds::CRON_JOB;
+            let namespace = meta::namespace(object);
+            let name = meta::name(object);
+            api::retry(|| client.patch(kind, namespace, name, "", PatchType::Merge, &patch))
+                .await?;
         }
         Ok(())
     }
@@ -493,26 +440,22 @@ impl Platform for World {
             return Box::pin(self.fail_application(fault));
         }
 
+        let nodes = fault.nodes(&self.job.manifests);
         let hosts = match fault.fault_type.affects_leader() {
             true => Vec::from_iter(self.machines.leader().map(machine::name)),
-            false => fault
-                .nodes(&self.job.manifests)
-                .iter()
-                .map(|node| node_host(node))
-                .collect(),
+            false => nodes.iter().map(|node| node_host(node)).collect(),
         };
         let effect = match fault.fault_type {
             FaultType::NodePartition | FaultType::LeaderPartition => Effect::Partition,
             _ => Effect::PowerLoss,
         };
-        self.outages
-            .borrow_mut()
-            .start(Cause::Fault(fault.number), effect, hosts);
+        let cause = Cause::Fault(fault.number);
+        self.outages.borrow_mut().start(cause, effect, hosts);
 
-        Box::pin(async {
+        Box::pin(async move {
             recorder::sleep_until(&self.recorder, fault.at + fault.length).await;
             failover::wait(&self.job, &self.recorder, fault).await;
-            self.outages.borrow_mut().end(Cause::Fault(fault.number));
+            self.outages.borrow_mut().end(cause);
             Ok(())
         })
     }

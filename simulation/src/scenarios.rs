@@ -28,7 +28,6 @@ use anyhow::{Context, Result};
 use trireme_scenario::{LoadOptions, Manifests, Profile, Severity};
 use trireme_simulation_flags::{self as flags, Run, Simulate};
 
-use output::{Format, ReportFiles};
 use rest::RestClient;
 use snapshot::Scope;
 
@@ -42,21 +41,18 @@ pub fn simulate(flags: &Simulate) -> Result<bool> {
     let scenario_file = flags.scenario.as_deref();
     let inputs = flags.filename.iter().chain(&flags.values);
     let inputs = Vec::from_iter(inputs.chain(&flags.scenario).chain(&flags.baseline));
-    let files = ReportFiles::from_flags(common, &inputs)?;
+    output::check_report_paths(common, &inputs)?;
     let baseline = baseline::read(flags)?;
 
     let profile = flags.profile.map(|profile| match profile {
         flags::Profile::Trireme => Profile::Trireme,
         flags::Profile::Kubernetes => Profile::Kubernetes,
     });
-    let mut job = input::load_job(
-        scenario_file,
-        read_manifests(flags)?,
-        LoadOptions {
-            profile,
-            is_live: false,
-        },
-    )?;
+    let options = LoadOptions {
+        profile,
+        is_live: false,
+    };
+    let mut job = input::load_job(scenario_file, read_manifests(flags)?, options)?;
     job.scenario.mode.fail_on = match flags.fail_on {
         flags::Severity::Error => Severity::Error,
         flags::Severity::Warning => Severity::Warning,
@@ -75,7 +71,7 @@ pub fn simulate(flags: &Simulate) -> Result<bool> {
     };
     report.strict = flags.strict;
     report.finish(&job.manifests, &job.scenario);
-    output::publish(&report, &files, Format::from_flags(common))?;
+    output::publish(&report, common)?;
 
     match &flags.baseline {
         Some(file) if flags.update_baseline => {
@@ -90,25 +86,22 @@ pub fn simulate(flags: &Simulate) -> Result<bool> {
 pub fn run_live(flags: &Run) -> Result<bool> {
     let common = &flags.common;
     let scenario_file = flags.scenario.as_path();
-    let files = ReportFiles::from_flags(common, &[&flags.scenario])?;
+    output::check_report_paths(common, &[&flags.scenario])?;
 
     let rest = RestClient::from_flags(common)?;
     let manifests = block_on(snapshot::read(&rest, Scope::OneNamespace))?;
-    let mut job = input::load_job(
-        Some(scenario_file),
-        manifests,
-        LoadOptions {
-            profile: None,
-            is_live: true,
-        },
-    )?;
+    let options = LoadOptions {
+        profile: None,
+        is_live: true,
+    };
+    let mut job = input::load_job(Some(scenario_file), manifests, options)?;
     live::prepare(&mut job).with_context(|| format!("cannot run {}", scenario_file.display()))?;
 
     let mut report = seeds::sweep(&job, 0..common.seeds, None)?;
     report.title = format!("Live run of {}", scenario_file.display());
     block_on(live::run(rest, job, &mut report))?;
 
-    output::publish(&report, &files, Format::from_flags(common))?;
+    output::publish(&report, common)?;
     Ok(report.passed)
 }
 
@@ -123,10 +116,8 @@ fn read_manifests(flags: &Simulate) -> Result<Manifests> {
     } else {
         Scope::OneNamespace
     };
-    block_on(async {
-        let rest = RestClient::from_flags(&flags.common)?;
-        snapshot::read(&rest, scope).await
-    })
+    let rest = RestClient::from_flags(&flags.common)?;
+    block_on(snapshot::read(&rest, scope))
 }
 
 fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {

@@ -84,7 +84,7 @@ pub struct Run {
     pub common: Common,
 }
 
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 pub struct Common {
     /// Kubeconfig of the live cluster to read
     #[arg(long, value_name = "FILE")]
@@ -115,8 +115,9 @@ pub struct Common {
     pub output: Output,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub enum Output {
+    #[default]
     Text,
     Json,
 }

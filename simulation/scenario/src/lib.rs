@@ -61,7 +61,7 @@ pub use location::Origin;
 pub use manifests::{
     EntryPoint, GATEWAY_SERVICE, INJECT_LABEL, MESH_NAMESPACE, Manifests, SIMULATED_KINDS, Source,
     VolumeTopology, WEBHOOK_KINDS, Workload, hook_time, is_shared_claim, pod_spec_pointer,
-    sleep_time,
+    resolve_port, sleep_time,
 };
 pub use mesh::{ClusterStatistic, EJECTED_HOSTS, MeshSampler};
 pub use nodes::{NodeGroup, ZONE_LABEL};

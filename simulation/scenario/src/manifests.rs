@@ -27,7 +27,7 @@ use crate::finding::{Finding, StaticFindings, describe};
 use crate::json::entries;
 use crate::target::{self, Target, TargetError};
 pub(crate) use container::{Container, command_of};
-pub use container::{hook_time, sleep_time};
+pub use container::{hook_time, resolve_port, sleep_time};
 pub(crate) use decoded::{
     Autoscaler, Budget, Claim, Decoded, DestinationRule, HttpRoute, NetworkPolicy, Service,
     VirtualService, is_empty,

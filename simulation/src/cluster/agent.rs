@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use serde_json::json;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::spawn_local;
 use tokio_util::sync::CancellationToken;
 use trireme_agent::portable::{self, Heartbeat};
-use trireme_client::{Change, Client, Informer, InformerOptions, PatchType};
+use trireme_client::{Change, Informer, InformerOptions, PatchType};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
 use trireme_model::typed::Typed;
@@ -19,7 +19,7 @@ use trireme_node_lifecycle::EventRecord;
 use trireme_scenario::Application;
 
 use super::node::Node;
-use super::pod::SimulatedNode;
+use super::pod::{Checkpoints, SimulatedNode};
 use super::propagation::DelayLine;
 use super::topology::LOAD_NODE;
 use super::{World, kubelet, load, network};
@@ -32,7 +32,7 @@ const MAX_AGENT_UPTIME: Duration = Duration::from_secs(30);
 const AGENT_DOWNTIMES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(500)];
 
 /// Runs a node's host until it loses power.
-pub async fn run(world: Rc<World>, name: String) -> Exit {
+pub async fn run(world: Rc<World>, name: String, checkpoints: Checkpoints) -> Exit {
     let client = world.credentials.client("kubelet")?;
     let (sender, mut object) = watch::channel(None);
     let node = Rc::new(Node {
@@ -49,20 +49,18 @@ pub async fn run(world: Rc<World>, name: String) -> Exit {
     spawn_local(check_dependencies(node.clone()));
     spawn_local(report_ready(node.clone(), sender));
     let job = &node.world.job;
-    if node.name == LOAD_NODE
-        || job.suite.is_some()
-        || job
-            .scenario
-            .applications
-            .values()
-            .any(Application::is_client)
-    {
+    let has_clients = job
+        .scenario
+        .applications
+        .values()
+        .any(Application::is_client);
+    if node.name == LOAD_NODE || job.suite.is_some() || has_clients {
         for kind in [kinds::SERVICE, kinds::ENDPOINT_SLICE] {
             spawn_local(follow_services(node.clone(), kind));
         }
     }
     object.wait_for(Option::is_some).await?;
-    run_agent(node).await
+    run_agent(node, checkpoints).await
 }
 
 /// Applies the changes of Services or of EndpointSlices to the node's rules.
@@ -73,7 +71,7 @@ async fn follow_services(node: Rc<Node>, kind: &'static Kind) {
         receiver.services.borrow_mut().apply(kind, change)
     });
 
-    let (_informer, mut changes) = start_informer(&node.client, kind, String::new());
+    let (_informer, mut changes) = Informer::start(node.client.clone(), kind, Default::default());
     while let Some(change) = changes.recv().await {
         let is_update = matches!(change, Change::Upsert(_));
         if let Change::Upsert(slice) = &change
@@ -106,27 +104,24 @@ async fn check_dependencies(node: Rc<Node>) {
 }
 
 /// Runs the agent's heartbeat and pods. In a test of Trireme itself, kills and restarts them again and again.
-async fn run_agent(node: Rc<Node>) -> Exit {
-    let backend = SimulatedNode::new(node.clone());
+async fn run_agent(node: Rc<Node>, checkpoints: Checkpoints) -> Exit {
+    let backend = SimulatedNode::new(node.clone(), checkpoints);
+    let is_recorded = match node.world.job.suite {
+        Some(_) => |_: &EventRecord| true,
+        None => can_be_symptom,
+    };
     loop {
-        let name = node.name.clone();
-        let client = node.client.clone();
-        let object = node.object.clone();
         let pods = portable::run_pods(
-            name.clone(),
-            client.clone(),
-            object.clone(),
+            node.name.clone(),
+            node.client.clone(),
+            node.object.clone(),
             Box::new(backend.clone()),
-            if node.world.job.suite.is_some() {
-                |_| true
-            } else {
-                can_be_symptom
-            },
+            is_recorded,
         );
         let heartbeat = Heartbeat {
-            client,
-            name,
-            node: object,
+            client: node.client.clone(),
+            name: node.name.clone(),
+            node: node.object.clone(),
         }
         .run(CancellationToken::new());
         let uptime = match node.world.job.suite {
@@ -150,28 +145,14 @@ fn can_be_symptom(event: &EventRecord) -> bool {
     }
 }
 
-fn start_informer(
-    client: &Client,
-    kind: &Kind,
-    field_selector: String,
-) -> (Informer, mpsc::Receiver<Change>) {
-    Informer::start(
-        client.clone(),
-        kind,
-        InformerOptions {
-            field_selector,
-            ..Default::default()
-        },
-    )
-}
-
 /// Publishes the latest Node object to the agent, and marks the node as ready whenever it is not.
 async fn report_ready(node: Rc<Node>, latest: watch::Sender<Option<Arc<NodeObject>>>) {
-    let (_informer, mut changes) = start_informer(
-        &node.client,
-        kinds::NODE,
-        format!("metadata.name={}", node.name),
-    );
+    let Node { client, name, .. } = &*node;
+    let options = InformerOptions {
+        field_selector: format!("metadata.name={name}"),
+        ..Default::default()
+    };
+    let (_informer, mut changes) = Informer::start(client.clone(), kinds::NODE, options);
     while let Some(change) = changes.recv().await {
         let Change::Upsert(object) = change else {
             continue;
@@ -181,20 +162,8 @@ async fn report_ready(node: Rc<Node>, latest: watch::Sender<Option<Arc<NodeObjec
         let now = meta::timestamp(trireme_client::now());
         let ready = json!({"type": "Ready", "status": "True", "reason": "KubeletReady", "lastHeartbeatTime": now, "lastTransitionTime": now});
         let patch = json!({"status": {"conditions": [ready]}});
-        while !is_ready
-            && node
-                .client
-                .patch(
-                    kinds::NODE,
-                    "",
-                    &node.name,
-                    "status",
-                    PatchType::Merge,
-                    &patch,
-                )
-                .await
-                .is_err()
-        {
+        let mark_ready = || client.patch(kinds::NODE, "", name, "status", PatchType::Merge, &patch);
+        while !is_ready && mark_ready().await.is_err() {
             tokio::time::sleep(api::POLL_INTERVAL).await;
         }
     }

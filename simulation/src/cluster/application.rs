@@ -125,7 +125,7 @@ impl Server {
         let port = accepted.original.map_or(0, |address| address.port());
         let service = hyper::service::service_fn(move |request: http::Request<_>| {
             if self.sandbox.node.world.job.suite == Some(Suite::Application) {
-                mesh_invariants::check_request(&self.sandbox, &self.sandbox.workload, &request);
+                mesh_invariants::check_request(&self.sandbox, &request);
             }
             let work = match request.headers().get(PROBE_HEADER) {
                 None => Work::Request,
@@ -174,11 +174,10 @@ impl Server {
     }
 
     async fn use_cpu(&self, work: Millis) {
+        let millicores = self.cgroup.limits.millicores;
         let report = || {
-            self.sandbox.report(
-                SymptomKind::Throttled,
-                &format!("{}m", self.cgroup.limits.millicores),
-            )
+            self.sandbox
+                .report(SymptomKind::Throttled, &format!("{millicores}m"))
         };
         self.cgroup.use_cpu(work.duration(), report).await;
     }
@@ -189,39 +188,26 @@ impl Server {
             return true;
         }
         let world = &sandbox.node.world;
+        let outages = world.outages.borrow();
         let is_reachable = |node: &str| {
             node == sandbox.node.name
-                || !world
-                    .outages
-                    .borrow()
-                    .separates(&node_host(node), &node_host(&sandbox.node.name))
+                || !outages.separates(&node_host(node), &node_host(&sandbox.node.name))
         };
-        let is_member = |peer: &Rc<Sandbox>| {
+        let mut members = world.network.sandboxes();
+        members.retain(|peer| {
             peer.workload == sandbox.workload
                 && peer.is_application_listening()
                 && is_reachable(&peer.node.name)
-        };
-        world
-            .network
-            .sandboxes()
-            .into_iter()
-            .filter(is_member)
-            .count() as u64
-            >= sandbox.model.quorum
+        });
+        members.len() as u64 >= sandbox.model.quorum
     }
 
     async fn handle(self: Rc<Self>, work: Work) -> StatusCode {
-        let Sandbox {
-            model,
-            workload,
-            node,
-            ..
-        } = &*self.sandbox;
+        let model = &self.sandbox.model;
+        let workload = &self.sandbox.workload;
+        let world = &self.sandbox.node.world;
         if self.slots.available_permits() == 0 {
-            node.world
-                .recorder
-                .borrow_mut()
-                .record_queued_request(workload);
+            world.recorder.borrow_mut().record_queued_request(workload);
             if self.waiting.get() >= model.queue {
                 return StatusCode::SERVICE_UNAVAILABLE;
             }
@@ -233,7 +219,7 @@ impl Server {
         let _slot = self.slots.acquire().await;
         self.waiting.update(|count| count - 1);
 
-        if let Some(slowdown) = node.world.application_fault(FaultType::Slowdown, workload) {
+        if let Some(slowdown) = world.application_fault(FaultType::Slowdown, workload) {
             sleep(slowdown.delay.duration()).await;
         }
         if work == Work::Ping {

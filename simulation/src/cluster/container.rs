@@ -1,12 +1,10 @@
 //! A simulated container. Like a real one, it outlives the agent.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use k8s_openapi::api::core::v1::Container as Spec;
-use k8s_openapi::apimachinery::pkg::api::resource;
 use send_wrapper::SendWrapper;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
@@ -17,7 +15,7 @@ use trireme_agent::portable::{ContainerState, Exit};
 use trireme_client::now;
 use trireme_model::ambient::PROXY_CONTAINER;
 use trireme_model::quantity::Quantity;
-use trireme_node_lifecycle::{ContainerClass, containers};
+use trireme_node_lifecycle::{ContainerClass, containers, resources};
 use trireme_scenario::{FaultType, SymptomKind, sleep_time};
 
 use super::cgroup::{Cgroup, Limits};
@@ -52,28 +50,19 @@ fn limits(sandbox: &Sandbox, container: &Spec) -> Limits {
     let allocatable = node
         .as_ref()
         .and_then(|node| node.status.as_ref()?.allocatable.as_ref());
-    let own = container
-        .resources
-        .as_ref()
-        .and_then(|resources| resources.limits.as_ref());
-    let amount = |resources: Option<&BTreeMap<String, resource::Quantity>>,
-                  name: &str,
-                  scale: fn(&Quantity) -> i128| {
-        let quantity = resources
-            .and_then(|resources| Quantity::parse(&resources.get(name)?.0).ok())
-            .filter(|quantity| !quantity.is_zero());
-        quantity
-            .and_then(|quantity| scale(&quantity).try_into().ok())
+    let node_limit = |name| Quantity::parse(&allocatable?.get(name)?.0).ok();
+    let own_limit = |name| resources::limit(container.resources.as_ref(), name);
+    let amount = |limit: Option<Quantity>, scale: fn(&Quantity) -> i128| {
+        limit
+            .filter(|limit| !limit.is_zero())
+            .and_then(|limit| scale(&limit).try_into().ok())
             .unwrap_or(u64::MAX)
     };
+    let node_millicores = amount(node_limit("cpu"), Quantity::milli);
     Limits {
-        millicores: amount(own, "cpu", Quantity::milli).min(amount(
-            allocatable,
-            "cpu",
-            Quantity::milli,
-        )),
-        memory: amount(own, "memory", Quantity::value),
-        node_memory: amount(allocatable, "memory", Quantity::value),
+        millicores: amount(own_limit("cpu"), Quantity::milli).min(node_millicores),
+        memory: amount(own_limit("memory"), Quantity::value),
+        node_memory: amount(node_limit("memory"), Quantity::value),
     }
 }
 
@@ -149,12 +138,8 @@ async fn run(sandbox: Rc<Sandbox>, name: String, terminate: CancellationToken) -
     } else if entry.class == ContainerClass::Init
         || sandbox.is_batch() && entry.class != ContainerClass::Sidecar
     {
-        let arguments = entry
-            .container
-            .command
-            .iter()
-            .chain(&entry.container.args)
-            .flatten();
+        let Spec { command, args, .. } = &entry.container;
+        let arguments = command.iter().chain(args).flatten();
         let time = RUNTIME_LATENCY + sleep_time(arguments.map(String::as_str)).duration();
         terminate.run_until_cancelled(sleep(time)).await;
     } else {
@@ -188,12 +173,9 @@ async fn run_main(sandbox: Rc<Sandbox>, spec: &Spec, terminate: CancellationToke
 
 async fn run_job(sandbox: &Sandbox) {
     sleep(RUNTIME_LATENCY + sandbox.model.runtime.duration()).await;
-    while sandbox
-        .node
-        .world
-        .application_fault(FaultType::JobHang, &sandbox.workload)
-        .is_some()
-    {
+    let world = &sandbox.node.world;
+    let hang = || world.application_fault(FaultType::JobHang, &sandbox.workload);
+    while hang().is_some() {
         sleep(Duration::from_secs(1)).await;
     }
 }

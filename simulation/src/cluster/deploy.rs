@@ -1,15 +1,17 @@
 //! Creates the application, the gateway and the load generators in the simulated cluster, and waits for their start.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use trireme_client::{ApplyOptions, Client};
 use trireme_model::ambient::PROXY_CONTAINER;
 use trireme_model::istio::mesh_config;
+use trireme_model::json::{items, text};
 use trireme_model::quantity::Quantity;
 use trireme_model::{kinds, meta, volumes};
 use trireme_scenario::{
@@ -17,12 +19,13 @@ use trireme_scenario::{
     pod_spec_pointer,
 };
 
+use super::network::Sandbox;
 use super::topology::{LOAD_NODE, node_addresses};
-use super::{World, load, sidecar, unused};
+use super::{World, idle, load, sidecar, unused};
 use crate::scenarios::api;
 use crate::scenarios::driver::Driver;
 use crate::scenarios::load::LOAD_LABEL;
-use crate::scenarios::readiness::{self, Shortfall};
+use crate::scenarios::readiness::{self, BEFORE_FAULTS, Shortfall};
 
 /// The time in which the controllers act on the objects of one stage, for example by creating ServiceAccounts.
 const STAGE_PAUSE: Duration = Duration::from_secs(1);
@@ -83,23 +86,15 @@ pub async fn deploy(world: &World, driver: &Driver) -> Result<bool> {
     create_stage(world, client, Stage::Limits).await?;
     create_stage(world, client, Stage::Workloads).await?;
 
-    let mut shortfalls = readiness::wait(
-        job,
-        &world.recorder,
-        &load_pods,
-        readiness::start_timeout(job),
-    )
-    .await;
+    let mut shortfalls = driver.wait_for_start(&load_pods).await;
     if shortfalls.is_empty() {
         let has_deployment_status = unused::has_deployment_status(job);
         let with_status = job.manifests.workloads().filter(|workload| {
             has_deployment_status || meta::kind(workload.object) != "Deployment"
         });
+        let maintenance = driver.maintenance(world);
         for workload in with_status {
-            driver
-                .maintenance(world)
-                .wait_for_rollout(&workload)
-                .await?;
+            maintenance.wait_for_rollout(&workload).await?;
         }
         wait_for_applications(world).await;
         shortfalls = readiness::wait(job, &world.recorder, &[], job.stall_timeout()).await;
@@ -116,15 +111,9 @@ pub async fn deploy(world: &World, driver: &Driver) -> Result<bool> {
 
 /// A pod without a probe is ready before its application listens.
 async fn wait_for_applications(world: &World) {
-    let is_starting = || {
-        world
-            .network
-            .sandboxes()
-            .iter()
-            .any(|sandbox| super::idle::is_starting(sandbox) && !sandbox.is_batch())
-    };
-    let deadline = tokio::time::Instant::now() + world.job.stall_timeout();
-    while is_starting() && tokio::time::Instant::now() < deadline {
+    let is_starting = |sandbox: &Rc<Sandbox>| idle::is_starting(sandbox) && !sandbox.is_batch();
+    let deadline = Instant::now() + world.job.stall_timeout();
+    while world.network.sandboxes().iter().any(is_starting) && Instant::now() < deadline {
         sleep(api::POLL_INTERVAL).await;
     }
 }
@@ -132,7 +121,7 @@ async fn wait_for_applications(world: &World) {
 /// Fails if the simulated nodes cannot run any pod of a workload, which says nothing about its manifest.
 async fn record_failed_start(world: &World, client: &Client, shortfall: &Shortfall) -> Result<()> {
     let message = shortfall
-        .describe(client, &world.recorder, "before any fault is injected")
+        .describe(client, &world.recorder, BEFORE_FAULTS)
         .await;
     let manifests = &world.job.manifests;
     let mut recorder = world.recorder.borrow_mut();
@@ -183,9 +172,9 @@ async fn create_stage(world: &World, client: &Client, stage: Stage) -> Result<()
     });
     for batch in batches {
         api::concurrently(batch.iter().map(async |source| {
-            create(world, client, source.object.clone())
-                .await
-                .with_context(|| source.location.clone())
+            let location = || source.location.clone();
+            let object = adapt(world, source.object.clone()).with_context(location)?;
+            apply(client, &object).await.with_context(location)
         }))
         .await?;
     }
@@ -193,12 +182,9 @@ async fn create_stage(world: &World, client: &Client, stage: Stage) -> Result<()
     Ok(())
 }
 
-async fn create(world: &World, client: &Client, mut object: Value) -> Result<()> {
-    adapt(world, &mut object)?;
-    apply(client, &object).await
-}
-
-fn adapt(world: &World, object: &mut Value) -> Result<()> {
+/// Returns an object of the manifests as the simulated cluster needs it.
+fn adapt(world: &World, mut manifest: Value) -> Result<Value> {
+    let object = &mut manifest;
     match meta::kind(object) {
         "Node" => {
             let name = meta::name(object).to_owned();
@@ -225,18 +211,14 @@ fn adapt(world: &World, object: &mut Value) -> Result<()> {
         }
         _ => {}
     }
-    Ok(())
-}
-
-fn items(list: &Value) -> Vec<Value> {
-    list.as_array().cloned().unwrap_or_default()
+    Ok(manifest)
 }
 
 /// Does what Kubernetes' DefaultTolerationSeconds plugin would, so that Trireme's has nothing to add.
 fn add_kubernetes_tolerations(pod_spec: &mut Value) {
     let seconds = |profile: Profile| profile.default_toleration().duration().as_secs();
     let is_running_pod = !pod_spec["nodeName"].is_null();
-    let mut tolerations = items(&pod_spec["tolerations"]);
+    let mut tolerations = items(&pod_spec["tolerations"]).to_vec();
     for key in [
         "node.kubernetes.io/not-ready",
         "node.kubernetes.io/unreachable",
@@ -245,13 +227,9 @@ fn add_kubernetes_tolerations(pod_spec: &mut Value) {
         tolerations
             .retain(|toleration| !is_running_pod || *toleration != default(Profile::Trireme));
 
-        let matches = |value: &Value, expected| {
-            value
-                .as_str()
-                .is_none_or(|text| text.is_empty() || text == expected)
-        };
         if !tolerations.iter().any(|toleration| {
-            matches(&toleration["key"], key) && matches(&toleration["effect"], "NoExecute")
+            ["", key].contains(&text(toleration, "key"))
+                && ["", "NoExecute"].contains(&text(toleration, "effect"))
         }) {
             tolerations.push(default(Profile::Kubernetes));
         }
@@ -303,13 +281,13 @@ fn add_room_for_load(world: &World, quota: &mut Value) {
 
 /// Keeps only the webhooks that simulated pods serve, so that the API server never calls a real address.
 fn connect_webhooks(world: &World, configuration: &mut Value) {
-    let mut webhooks = items(&configuration["webhooks"]);
+    let mut webhooks = items(&configuration["webhooks"]).to_vec();
     webhooks.retain(|webhook| !world.job.manifests.webhook_backends(webhook).is_empty());
     for webhook in &mut webhooks {
         webhook["clientConfig"]["caBundle"] = BASE64_STANDARD
             .encode(&world.credentials.certificate_pem)
             .into();
-        let mut conditions = items(&webhook["matchConditions"]);
+        let mut conditions = items(&webhook["matchConditions"]).to_vec();
         conditions
             .push(json!({"name": "simulation.trireme.io/faults", "expression": WEBHOOK_CONDITION}));
         webhook["matchConditions"] = conditions.into();
@@ -319,13 +297,8 @@ fn connect_webhooks(world: &World, configuration: &mut Value) {
 
 /// Runs the real gateway proxy next to the load, because the gateway's own availability is not under test.
 async fn create_gateway(world: &World, client: &Client) -> Result<()> {
-    let numbers: BTreeSet<u16> = world
-        .job
-        .manifests
-        .entry_points
-        .values()
-        .map(|entry| entry.port)
-        .collect();
+    let entry_points = world.job.manifests.entry_points.values();
+    let numbers: BTreeSet<u16> = entry_points.map(|entry| entry.port).collect();
     if numbers.is_empty() {
         return Ok(());
     }
@@ -363,16 +336,11 @@ async fn apply(client: &Client, object: &Value) -> Result<()> {
             client.create(&kind, "", object).await?
         }
         Err(error) if error.is_already_exists() => {
-            client
-                .apply(
-                    &kind,
-                    object,
-                    &ApplyOptions {
-                        force: true,
-                        ..Default::default()
-                    },
-                )
-                .await?
+            let options = ApplyOptions {
+                force: true,
+                ..Default::default()
+            };
+            client.apply(&kind, object, &options).await?
         }
         result => result?,
     };

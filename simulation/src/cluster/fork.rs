@@ -17,9 +17,9 @@ pub enum Side {
 }
 
 /// Returns each item in a process of its own, in order. The original gets the last item.
-pub fn for_each<T>(items: &[T]) -> Result<&T> {
-    let (last, others) = items.split_last().context("nothing to simulate")?;
-    for item in others {
+pub fn for_each<T>(mut items: Vec<T>) -> Result<T> {
+    let last = items.pop().context("nothing to simulate")?;
+    for item in items {
         if fork()? == Side::Copy {
             huge_pages::restore();
             return Ok(item);

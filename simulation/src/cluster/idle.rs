@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -29,12 +30,9 @@ impl OpenRequests {
     }
 
     fn longest_wait(&self) -> Duration {
-        self.start_times
-            .borrow()
-            .values()
-            .next()
-            .map(Instant::elapsed)
-            .unwrap_or_default()
+        let start_times = self.start_times.borrow();
+        let oldest = start_times.values().next();
+        oldest.map_or(Duration::ZERO, Instant::elapsed)
     }
 }
 
@@ -55,11 +53,8 @@ pub fn has_steady_requests(world: &World, active: &[PlannedFault]) -> bool {
                 && recorder.elapsed() > fault.at.duration() + detection_time
     };
     let is_quiet = |requests: &Requests| {
-        requests.failed == 0
-            && requests
-                .latency_ms
-                .keys()
-                .all(|latency| *latency <= max_latency.0)
+        let mut latencies = requests.latency_ms.keys();
+        requests.failed == 0 && latencies.all(|latency| *latency <= max_latency.0)
     };
     let has_quiet_requests = recorder.steady_seconds().is_some_and(|seconds| {
         seconds
@@ -67,21 +62,16 @@ pub fn has_steady_requests(world: &World, active: &[PlannedFault]) -> bool {
             .flat_map(|second| second.requests.values())
             .all(is_quiet)
     });
-    let is_ready = |sandbox: &Sandbox| {
+    let is_ready_too_early = |sandbox: &Rc<Sandbox>| {
         let pod = sandbox.pod();
-        recorder
-            .pod(pod.metadata.uid.as_deref().unwrap_or_default())
-            .is_some_and(|pod| pod.is_ready)
+        let stored = recorder.pod(pod.metadata.uid.as_deref().unwrap_or_default());
+        is_starting(sandbox) && stored.is_some_and(|pod| pod.is_ready)
     };
     has_quiet_requests
         && active.iter().all(is_absorbed)
         && timeline.symptoms.is_empty()
         && timeline.queued.is_empty()
-        && !world
-            .network
-            .sandboxes()
-            .iter()
-            .any(|sandbox| is_starting(sandbox) && is_ready(sandbox))
+        && !world.network.sandboxes().iter().any(is_ready_too_early)
         && world.open_requests.longest_wait() <= max_latency.duration()
 }
 

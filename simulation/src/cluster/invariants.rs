@@ -42,12 +42,8 @@ pub struct Container {
 impl Container {
     /// Records that the container's task is complete, and returns the exit code.
     pub fn complete(&self) -> Option<i32> {
-        self.world
-            .mirror
-            .as_ref()?
-            .borrow_mut()
-            .model
-            .record_completion(&self.running.uid)
+        let mut mirror = self.world.mirror.as_ref()?.borrow_mut();
+        mirror.model.record_completion(&self.running.uid)
     }
 }
 
@@ -73,30 +69,21 @@ impl RunningPods {
             uid,
             node: node.name.clone(),
         });
-        node.world
-            .record
-            .note(&node.name, format_args!("starts {}", new.name));
+        let record = &node.world.record;
+        record.note(&node.name, format_args!("starts {}", new.name));
 
-        let old = self
-            .0
-            .borrow_mut()
-            .insert(new.name.clone(), Rc::downgrade(&new))
-            .and_then(|running| running.upgrade());
-        let both: Vec<_> = old
-            .iter()
-            .chain([&new])
-            .map(|running| Running::clone(running))
-            .collect();
-        if let Err(error) = statefulset::at_most_one(&both) {
-            node.world
-                .record
-                .violation(format_args!("a pod never runs twice: {error}"));
+        let mut all = self.0.borrow_mut();
+        let previous = all.insert(new.name.clone(), Rc::downgrade(&new));
+        if let Some(old) = previous.and_then(|previous| previous.upgrade())
+            && let Err(error) = statefulset::at_most_one(&[(*old).clone(), (*new).clone()])
+        {
+            record.violation(format_args!("a pod never runs twice: {error}"));
         }
 
         let task = node.world.mirror.as_ref().and_then(|mirror| {
             let mut mirror = mirror.borrow_mut();
             let task = mirror.model.record_start(&serde_json::json!(pod));
-            mirror.check(&node.world.record);
+            mirror.check(record);
             task
         });
         Container {
@@ -144,13 +131,8 @@ impl StoreClients {
     }
 
     /// Stops the clients and runs the checkers: no acknowledged write is lost, linearizability, watches and lists.
-    pub fn check(
-        self,
-        sim: &mut Sim,
-        World {
-            record, machines, ..
-        }: &World,
-    ) -> Result<()> {
+    pub fn check(self, sim: &mut Sim, world: &World) -> Result<()> {
+        let record = &world.record;
         self.stop.store(true, Ordering::Relaxed);
         (0..SETTLE_MS).try_for_each(|_| sim.step())?;
         self.last_revision
@@ -171,7 +153,7 @@ impl StoreClients {
             ));
         }
 
-        let disk = machines.disk(1).context("machine 1 has no disk")?;
+        let disk = world.machines.disk(1).context("machine 1 has no disk")?;
         verdict::check(record, &verdict::stored(&disk)?);
         Ok(())
     }

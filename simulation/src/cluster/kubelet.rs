@@ -13,6 +13,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::task::spawn_local;
+use trireme_agent::portable::Protocol;
 use trireme_scenario::{OutsideClient, SymptomKind};
 
 use super::network::Sandbox;
@@ -70,12 +71,9 @@ fn find_listener(node: &Node, path: &str) -> Option<(Rc<Sandbox>, u16)> {
         &Value::Null,
         Some(OutsideClient::Load),
     );
-    if node
-        .world
-        .policies
-        .denial(&server, &sandbox.peer, port)
-        .is_some()
-    {
+    let policies = &node.world.policies;
+    let denial = policies.denial(&server, &sandbox.peer, Protocol::Tcp, port);
+    if denial.is_some() {
         let connection = trireme_scenario::Connection {
             client: "the API server".into(),
             server: sandbox.workload.clone(),
@@ -90,14 +88,9 @@ fn find_listener(node: &Node, path: &str) -> Option<(Rc<Sandbox>, u16)> {
 
 /// Allows an AdmissionReview if the pod's application handles a request for it.
 async fn serve_webhook(sandbox: Rc<Sandbox>, port: u16, tunnel: OnUpgrade) -> Option<()> {
-    let stream = sandbox
-        .node
-        .world
-        .credentials
-        .acceptor
-        .accept(TokioIo::new(tunnel.await.ok()?))
-        .await
-        .ok()?;
+    let tunnel = TokioIo::new(tunnel.await.ok()?);
+    let acceptor = &sandbox.node.world.credentials.acceptor;
+    let stream = acceptor.accept(tunnel).await.ok()?;
     let service = service_fn(async |request: Request<Incoming>| {
         let review: Value =
             serde_json::from_slice(&request.into_body().collect().await?.to_bytes())?;

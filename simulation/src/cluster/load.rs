@@ -13,7 +13,7 @@ use trireme_scenario::{Profile, SymptomKind, Target};
 
 use super::network::Sandbox;
 use super::topology::LOAD_NODE;
-use super::upstream::{PROBE_HEADER, Upstream};
+use super::upstream::Upstream;
 use crate::scenarios::job::Job;
 use crate::scenarios::load::{self, LoadGenerator};
 
@@ -62,11 +62,8 @@ pub fn groups(job: &Job) -> Result<Vec<Vec<LoadGenerator<'_>>>> {
 
 /// Runs the generators of the load pod whose first entry has this index.
 pub async fn run(sandbox: Rc<Sandbox>, first_index: usize) -> Option<Infallible> {
-    let groups = groups(&sandbox.node.world.job).ok()?;
-    for generator in groups
-        .into_iter()
-        .find(|group| group[0].index == first_index)?
-    {
+    let mut groups = groups(&sandbox.node.world.job).ok()?.into_iter();
+    for generator in groups.find(|group| group[0].index == first_index)? {
         spawn_local(generate(sandbox.clone(), generator.index, generator.target));
     }
     std::future::pending().await
@@ -123,11 +120,8 @@ impl Generator {
 
     fn record(&self, response: Response) {
         let mut recorder = self.sandbox.node.world.recorder.borrow_mut();
-        recorder.record_request(
-            &self.upstream.target.service,
-            response.status,
-            response.latency,
-        );
+        let service = &self.upstream.target.service;
+        recorder.record_request(service, response.status, response.latency);
     }
 
     /// Sends requests back to back while the removal of an endpoint propagates. The default rate would miss that time.
@@ -169,18 +163,11 @@ pub async fn check_dependencies(sandbox: &Sandbox) {
 }
 
 async fn check_dependency(sandbox: &Sandbox, target: Target) {
+    let manifests = &sandbox.node.world.job.manifests;
     let service = target.service.clone();
-    let mut upstream = Upstream::new(target, sandbox).with_header(PROBE_HEADER, "ping");
-    upstream.needs_dns = false;
+    let upstream = Upstream::ping(target, sandbox);
     match upstream.get(sandbox, DEPENDENCY_TIMEOUT).await {
-        Some(STATUS_FORBIDDEN)
-            if !sandbox
-                .node
-                .world
-                .job
-                .manifests
-                .authorizes_by_request(&service) =>
-        {
+        Some(STATUS_FORBIDDEN) if !manifests.authorizes_by_request(&service) => {
             sandbox.report(SymptomKind::Forbidden(service), "");
         }
         None | Some(500..) => sandbox.report(SymptomKind::Unreachable(service), ""),

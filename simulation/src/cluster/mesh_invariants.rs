@@ -97,16 +97,11 @@ impl Samples {
 }
 
 /// Checks that a request reached the workload of its Service over mTLS, with the caller's real identity.
-pub fn check_request<B>(receiver: &Sandbox, workload: &str, request: &http::Request<B>) {
+pub fn check_request<B>(receiver: &Sandbox, request: &http::Request<B>) {
     if !enrollment::is_meshed(&receiver.pod()) {
         return;
     }
-    let header = |name| {
-        request
-            .headers()
-            .get(name)
-            .and_then(|value| value.to_str().ok())
-    };
+    let header = |name| request.headers().get(name)?.to_str().ok();
     let observation = Observation::Request {
         caller: header(CALLER_HEADER),
         forwarded: header("x-forwarded-client-cert")
@@ -115,7 +110,7 @@ pub fn check_request<B>(receiver: &Sandbox, workload: &str, request: &http::Requ
             .or(request.uri().host())
             .and_then(|host| host.split('.').next())
             .unwrap_or_default(),
-        reached: workload,
+        reached: &receiver.workload,
         permissive: false,
     };
     if let Some(violation) = mtls::violation(observation) {

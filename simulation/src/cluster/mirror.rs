@@ -35,12 +35,9 @@ impl Mirror {
         let mut model = Model::new(0);
         // The checks run between the writes of one decision, which the model does only after a crash.
         model.crashes = 1;
-        model.machines = Some(Machines::new(
-            workload
-                .tasks
-                .iter()
-                .map(|(app, task)| ((*app).to_owned(), *task)),
-        ));
+        let tasks = workload.tasks.iter();
+        let tasks = tasks.map(|(app, task)| ((*app).to_owned(), *task));
+        model.machines = Some(Machines::new(tasks));
         Mirror {
             model,
             invariant: None,
@@ -60,14 +57,9 @@ impl Mirror {
             kinds::SERVICE_CIDR,
             kinds::SECRET,
         ];
-        self.hidden = self
-            .model
-            .objects
-            .keys()
-            .filter(|(kind, _)| counted.contains(&kind))
-            .cloned()
-            .collect();
-        self.model.objects.retain(|id, _| !self.hidden.contains(id));
+        let objects = &mut self.model.objects;
+        let built_in = objects.extract_if(.., |(kind, _), _| counted.contains(&kind));
+        self.hidden = built_in.map(|(id, _)| id).collect();
     }
 
     /// Copies the new revisions from a server's disk, and checks the state after each.
@@ -82,18 +74,12 @@ impl Mirror {
                 PAGE_REVISIONS,
             ))
         });
-        for revision in page
-            .context("the disk did not provide a view of the state")??
-            .revisions
-        {
+        let page = page.context("the disk did not provide a view of the state")??;
+
+        for revision in page.revisions {
             self.revision = revision.revision;
-            if revision
-                .events
-                .iter()
-                .filter_map(|event| self.apply(event))
-                .count()
-                > 0
-            {
+            let applied = revision.events.iter().filter_map(|event| self.apply(event));
+            if applied.count() > 0 {
                 self.check(record);
             }
         }
@@ -111,10 +97,8 @@ impl Mirror {
         let kind = api::kind_of(&object)
             .ok()
             .filter(|kind| kind != kinds::LEASE)?;
-        let id = (
-            kind,
-            ObjectKey::new(meta::namespace(&object), meta::name(&object)),
-        );
+        let key = ObjectKey::new(meta::namespace(&object), meta::name(&object));
+        let id = (kind, key);
         let is_recorded_event = id.0 == *kinds::EVENT && object["source"]["component"].is_string();
         if is_recorded_event || self.hidden.contains(&id) {
             return None;
@@ -123,13 +107,10 @@ impl Mirror {
         let old = self.model.objects.remove(&id).unwrap_or_default();
         if event.kind == EventKind::Put {
             if id.0 == *kinds::POD && old["spec"]["nodeName"] != object["spec"]["nodeName"] {
-                *self
-                    .model
-                    .binds
-                    .entry(meta::uid(&object).into())
-                    .or_default() += 1;
+                let uid = meta::uid(&object).into();
+                *self.model.binds.entry(uid).or_default() += 1;
             }
-            object["metadata"]["resourceVersion"] = self.revision.to_string().into();
+            meta::set_resource_version(&mut object, &self.revision.to_string());
             self.model.objects.insert(id, object);
         }
         Some(())

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
+use trireme_agent::portable::Protocol;
 use trireme_model::ambient::PROXY_CONTAINER;
 use trireme_model::meta;
 use trireme_proxy::net::{Accepted, Stream};
@@ -43,6 +44,10 @@ pub struct PodNetwork(RefCell<BTreeMap<Ipv4Addr, (IpAddr, Weak<Sandbox>)>>);
 impl PodNetwork {
     pub fn sandbox(&self, ip: Ipv4Addr) -> Option<Rc<Sandbox>> {
         self.0.borrow().get(&ip)?.1.upgrade()
+    }
+
+    fn node_of(&self, ip: Ipv4Addr) -> Option<IpAddr> {
+        self.0.borrow().get(&ip).map(|(node, _)| *node)
     }
 
     pub fn sandboxes(&self) -> Vec<Rc<Sandbox>> {
@@ -109,10 +114,8 @@ impl Sandbox {
             is_meshed,
             listeners: RefCell::default(),
         });
-        all.insert(
-            ip,
-            (sim::lookup(&node_host(&node.name)), Rc::downgrade(&sandbox)),
-        );
+        let node_ip = sim::lookup(&node_host(&node.name));
+        all.insert(ip, (node_ip, Rc::downgrade(&sandbox)));
         sandbox
     }
 
@@ -122,26 +125,18 @@ impl Sandbox {
 
     /// Records a symptom of the pod's workload.
     pub fn report(&self, kind: SymptomKind, message: &str) {
-        self.node
-            .world
-            .recorder
-            .borrow_mut()
-            .timeline
-            .add_symptom(&self.workload, kind, message);
+        let mut recorder = self.node.world.recorder.borrow_mut();
+        recorder.timeline.add_symptom(&self.workload, kind, message);
     }
 
     /// Returns true for the modelled container. By default, that is the first one that is not the proxy.
     pub fn is_main(&self, container: &str) -> bool {
         let pod = self.pod.borrow();
-        let names = pod
-            .spec
-            .iter()
-            .flat_map(|spec| &spec.containers)
-            .map(|container| &container.name);
-        let main = names
-            .filter(|name| *name != PROXY_CONTAINER)
-            .min_by_key(|name| **name != self.model.container);
-        main.is_some_and(|name| name == container)
+        let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+        let main = containers
+            .filter(|candidate| candidate.name != PROXY_CONTAINER)
+            .min_by_key(|candidate| candidate.name != self.model.container);
+        main.is_some_and(|main| main.name == container)
     }
 
     pub fn is_batch(&self) -> bool {
@@ -165,33 +160,24 @@ impl Sandbox {
 
     /// Returns true if the load or a call requests this path from the pod's workload.
     pub fn gets_requests_for(&self, path: &str) -> bool {
-        self.node
-            .world
-            .request_paths
-            .get(&self.workload)
-            .is_some_and(|paths| paths.contains(path))
+        let paths = self.node.world.request_paths.get(&self.workload);
+        paths.is_some_and(|paths| paths.contains(path))
     }
 
     /// Returns false, and records that, if a NetworkPolicy drops the pod's DNS queries.
     pub fn can_resolve_names(&self) -> bool {
         let is_allowed = self.node.world.policies.allows_dns(&self.peer);
         if !is_allowed {
-            self.report(
-                SymptomKind::DnsDenied,
-                &format!("the DNS queries of {}", self.workload),
-            );
+            let message = format!("the DNS queries of {}", self.workload);
+            self.report(SymptomKind::DnsDenied, &message);
         }
         is_allowed
     }
 
     /// Never returns if a NetworkPolicy drops a connection to `server`.
     async fn pass_policies(&self, server: &Sandbox, port: u16) {
-        let Some(denial) = self
-            .node
-            .world
-            .policies
-            .denial(&self.peer, &server.peer, port)
-        else {
+        let policies = &self.node.world.policies;
+        let Some(denial) = policies.denial(&self.peer, &server.peer, Protocol::Tcp, port) else {
             return;
         };
         let client = match self.role {
@@ -220,13 +206,10 @@ impl Sandbox {
     }
 
     fn listener(&self, port: u16) -> io::Result<mpsc::UnboundedSender<Accepted>> {
-        let open = self
-            .listeners
-            .borrow()
-            .get(&port)
-            .filter(|sender| !sender.is_closed())
-            .cloned();
-        open.ok_or(ErrorKind::ConnectionRefused.into())
+        match self.listeners.borrow().get(&port) {
+            Some(sender) if !sender.is_closed() => Ok(sender.clone()),
+            _ => Err(ErrorKind::ConnectionRefused.into()),
+        }
     }
 
     pub fn is_application_listening(&self) -> bool {
@@ -284,33 +267,23 @@ impl Sandbox {
 
     pub async fn connect_directly(&self, to: SocketAddrV4) -> io::Result<Stream> {
         let network = &self.node.world.network;
-        let to = self
-            .node
-            .translate(to)
-            .ok_or(ErrorKind::ConnectionRefused)?;
-        let node = network
-            .0
-            .borrow()
-            .get(to.ip())
-            .ok_or(ErrorKind::NetworkUnreachable)?
-            .0;
+        let node = self.node.object.borrow().clone();
+        let endpoint = self.node.services.borrow().translate(node.as_deref(), to);
+        let to = endpoint.ok_or(ErrorKind::ConnectionRefused)?;
+        let peer_node = network
+            .node_of(*to.ip())
+            .ok_or(ErrorKind::NetworkUnreachable)?;
 
-        let mut stream = TcpStream::connect(SocketAddr::new(node, OVERLAY_PORT)).await?;
+        let mut stream = TcpStream::connect(SocketAddr::new(peer_node, OVERLAY_PORT)).await?;
         let peer = network
             .sandbox(*to.ip())
             .ok_or(ErrorKind::HostUnreachable)?;
         self.pass_policies(&peer, to.port()).await;
         peer.listener(peer.inbound_port(to.port()))?;
-        stream
-            .write_all(
-                &[
-                    &self.ip.octets()[..],
-                    &to.ip().octets(),
-                    &to.port().to_be_bytes(),
-                ]
-                .concat(),
-            )
-            .await?;
+
+        let mut header = [self.ip.octets(), to.ip().octets()].concat();
+        header.extend(to.port().to_be_bytes());
+        stream.write_all(&header).await?;
         Ok(Box::new(stream))
     }
 }
@@ -322,20 +295,11 @@ pub async fn serve(node: Rc<Node>) -> io::Result<()> {
         let (mut stream, _) = listener.accept().await?;
         let node = node.clone();
         tokio::task::spawn_local(async move {
-            let from = stream.read_u32().await?;
-            let to = stream.read_u32().await?;
-            let port = stream.read_u16().await?;
-            let pod = node
-                .world
-                .network
-                .sandbox(to.into())
-                .ok_or(ErrorKind::HostUnreachable)?;
-            pod.deliver(
-                pod.inbound_port(port),
-                Box::new(stream),
-                from.into(),
-                SocketAddrV4::new(to.into(), port),
-            )
+            let from = Ipv4Addr::from(stream.read_u32().await?);
+            let to = SocketAddrV4::new(stream.read_u32().await?.into(), stream.read_u16().await?);
+            let pod = node.world.network.sandbox(*to.ip());
+            let pod = pod.ok_or(ErrorKind::HostUnreachable)?;
+            pod.deliver(pod.inbound_port(to.port()), Box::new(stream), from, to)
         });
     }
 }

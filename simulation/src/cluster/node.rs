@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -23,14 +22,4 @@ pub struct Node {
     pub memory_used: Rc<Cell<u64>>,
     /// Counts the changes with a terminating endpoint that the node has received, by the ID of their Service.
     pub terminations: watch::Sender<BTreeMap<String, u64>>,
-}
-
-impl Node {
-    /// Replaces a Service's address with one of its endpoints, as the node's nftables rules would.
-    pub fn translate(&self, to: SocketAddrV4) -> Option<SocketAddrV4> {
-        let object = self.object.borrow();
-        self.services
-            .borrow()
-            .translate(&self.name, object.as_deref(), to)
-    }
 }

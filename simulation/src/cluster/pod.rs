@@ -35,6 +35,9 @@ pub struct Checkpoint {
     runtime: Option<PodRuntime>,
 }
 
+/// The checkpoints of a node's pods by UID.
+pub type Checkpoints = Rc<RefCell<BTreeMap<String, Checkpoint>>>;
+
 /// The pods of a node by UID. They survive an agent restart, but not a power loss.
 type Pods = Rc<RefCell<BTreeMap<String, Rc<Resources>>>>;
 
@@ -52,6 +55,7 @@ struct Resources {
 pub struct SimulatedNode {
     node: SendWrapper<Rc<Node>>,
     pods: SendWrapper<Pods>,
+    checkpoints: SendWrapper<Checkpoints>,
 }
 
 struct SimulatedPod {
@@ -62,24 +66,20 @@ struct SimulatedPod {
 }
 
 impl SimulatedNode {
-    pub fn new(node: Rc<Node>) -> SimulatedNode {
+    pub fn new(node: Rc<Node>, checkpoints: Checkpoints) -> SimulatedNode {
         SimulatedNode {
             node: SendWrapper::new(node),
             pods: SendWrapper::new(Pods::default()),
+            checkpoints: SendWrapper::new(checkpoints),
         }
-    }
-
-    fn checkpoints<T>(&self, access: impl FnOnce(&mut BTreeMap<String, Checkpoint>) -> T) -> T {
-        let mut all = self.node.world.checkpoints.borrow_mut();
-        access(all.entry(self.node.name.clone()).or_default())
     }
 
     fn require(&self, holds: bool, property: &str) {
         if !holds {
-            self.node
-                .world
+            let Node { world, name, .. } = &**self.node;
+            world
                 .record
-                .violation(format_args!("{property}: node {}", self.node.name));
+                .violation(format_args!("{property}: node {name}"));
         }
     }
 
@@ -103,10 +103,7 @@ impl SimulatedNode {
 
 impl NodeBackend for SimulatedNode {
     fn addresses(&self) -> Addresses {
-        Addresses {
-            first: crate::sim::lookup(&node_host(&self.node.name)),
-            second: None,
-        }
+        crate::sim::lookup(&node_host(&self.node.name)).into()
     }
 
     fn check_security(&self, _: &Pod) -> Result<(), Outcome> {
@@ -114,27 +111,22 @@ impl NodeBackend for SimulatedNode {
     }
 
     fn recover(&mut self) -> Vec<RecoveredPod> {
-        self.checkpoints(|all| {
-            all.iter()
-                .filter_map(|(uid, checkpoint)| self.load(uid, checkpoint))
-                .collect()
-        })
+        self.checkpoints
+            .borrow()
+            .iter()
+            .filter_map(|(uid, checkpoint)| self.load(uid, checkpoint))
+            .collect()
     }
 
     fn remove_orphans(&mut self) -> BoxFuture<'_, ()> {
-        self.checkpoints(|all| {
-            all.retain(|_, checkpoint| checkpoint.runtime.is_some());
-            for (_, orphan) in self
-                .pods
-                .borrow_mut()
-                .extract_if(.., |uid, _| !all.contains_key(uid))
-            {
-                self.require(
-                    !orphan.has_live_containers(),
-                    "a running pod has a checkpoint",
-                );
-            }
-        });
+        let mut checkpoints = self.checkpoints.borrow_mut();
+        checkpoints.retain(|_, checkpoint| checkpoint.runtime.is_some());
+
+        let mut pods = self.pods.borrow_mut();
+        for (_, orphan) in pods.extract_if(.., |uid, _| !checkpoints.contains_key(uid)) {
+            let is_running = orphan.has_live_containers();
+            self.require(!is_running, "a running pod has a checkpoint");
+        }
         ready(()).boxed()
     }
 
@@ -166,8 +158,8 @@ impl NodeBackend for SimulatedNode {
 impl PodBackend for SimulatedPod {
     fn save_pod(&mut self, pod: &Pod) -> io::Result<()> {
         let uid = self.resources.uid.clone();
-        self.host
-            .checkpoints(|all| all.entry(uid).or_default().pod = pod.clone());
+        let mut checkpoints = self.host.checkpoints.borrow_mut();
+        checkpoints.entry(uid).or_default().pod = pod.clone();
         Ok(())
     }
 
@@ -181,8 +173,8 @@ impl PodBackend for SimulatedPod {
                 .require(!lacks_resources, "no node is overcommitted");
         }
         let uid = self.resources.uid.clone();
-        self.host
-            .checkpoints(|all| all.entry(uid).or_default().runtime = Some(runtime.clone()));
+        let mut checkpoints = self.host.checkpoints.borrow_mut();
+        checkpoints.entry(uid).or_default().runtime = Some(runtime.clone());
         Ok(())
     }
 
@@ -313,11 +305,8 @@ impl PodBackend for SimulatedPod {
     }
 
     fn remove_container(&mut self, container: &str, attempt: u32) {
-        let removed = self
-            .resources
-            .containers
-            .borrow_mut()
-            .remove(&(container.to_owned(), attempt));
+        let key = (container.to_owned(), attempt);
+        let removed = self.resources.containers.borrow_mut().remove(&key);
         self.host.require(
             removed.is_none_or(|container| !container.is_live()),
             "the agent removes no running container",
@@ -328,11 +317,9 @@ impl PodBackend for SimulatedPod {
         if let PodEvent::Updated { .. } = event {
             self.resources.sandbox.pod.replace(state.pod.clone());
             if portable::pod_failure_end(&state.pod, now()).is_some() {
-                self.resources
-                    .containers
-                    .borrow()
-                    .values()
-                    .for_each(|container| container.kill.cancel());
+                for container in self.resources.containers.borrow().values() {
+                    container.kill.cancel();
+                }
             }
         }
     }
@@ -343,14 +330,12 @@ impl PodBackend for SimulatedPod {
             unused::trim_status(status);
         }
         if self.resources.node_proxy.borrow().is_some() {
-            status
-                .conditions
-                .get_or_insert_default()
-                .push(PodCondition {
-                    type_: ambient::CONDITION.into(),
-                    status: "True".into(),
-                    ..Default::default()
-                });
+            let conditions = status.conditions.get_or_insert_default();
+            conditions.push(PodCondition {
+                type_: ambient::CONDITION.into(),
+                status: "True".into(),
+                ..Default::default()
+            });
             // The ambient mesh needs the address of a pod before the pod can send requests.
             self.status_deadline = None;
         }
@@ -376,7 +361,7 @@ impl PodBackend for SimulatedPod {
             "a removed pod leaves no sandbox",
         );
         self.host.pods.borrow_mut().remove(&resources.uid);
-        self.host.checkpoints(|all| all.remove(&resources.uid));
+        self.host.checkpoints.borrow_mut().remove(&resources.uid);
         ready(()).boxed()
     }
 }
@@ -414,12 +399,8 @@ impl SimulatedPod {
             self.host.node.world.job.suite.is_none() || state.runtime.termination.is_some();
         self.host
             .require(is_expected, "an agent restart stops no container");
-        match self
-            .resources
-            .containers
-            .borrow()
-            .get(&(container, attempt))
-        {
+        let containers = self.resources.containers.borrow();
+        match containers.get(&(container, attempt)) {
             Some(container) if signal == "SIGKILL" => container.kill.cancel(),
             Some(container) => container.terminate.cancel(),
             None => {}
@@ -447,11 +428,9 @@ impl Resources {
         attempt: u32,
         condition: fn(&ContainerState) -> bool,
     ) -> BoxFuture<'static, Option<ContainerState>> {
-        let state = self
-            .containers
-            .borrow()
-            .get(&(container.to_owned(), attempt))
-            .map(|container| container.state.clone());
+        let containers = self.containers.borrow();
+        let found = containers.get(&(container.to_owned(), attempt));
+        let state = found.map(|container| container.state.clone());
         Box::pin(async move { Some(state?.wait_for(condition).await.ok()?.clone()) })
     }
 }

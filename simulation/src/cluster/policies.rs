@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
-use trireme_agent::portable::{
-    Addresses, ParsedPolicy, PolicyPod, PolicyState, Protocol, policy_rules,
-};
+use trireme_agent::portable::{ParsedPolicy, PolicyPod, PolicyState, Protocol, policy_rules};
 use trireme_model::meta;
 use trireme_scenario::{MESH_NAMESPACE, Manifests, OutsideClient, namespace_labels};
 
@@ -26,23 +24,16 @@ pub struct Peer {
 
 impl Peer {
     pub fn new(ip: Ipv4Addr, pod: &Value, stands_for: Option<OutsideClient>) -> Peer {
-        let pod = PolicyPod::at(
-            Addresses {
-                first: ip.into(),
-                second: None,
-            },
-            pod,
-        );
         Peer {
             ip,
-            pod,
+            pod: PolicyPod::at(ip.into(), pod),
             stands_for,
         }
     }
 }
 
 /// The pod whose policies drop a connection.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub enum Denial {
     Client,
     Server,
@@ -76,16 +67,12 @@ impl Policies {
                 Some(OutsideClient::Load),
                 Some(OutsideClient::Gateway),
             ] {
+                let adapted = client.map(|client| manifests.policy_for(client, policy));
                 // The API server rejects an invalid policy.
-                if let Ok(parsed) = ParsedPolicy::read(&client.map_or_else(
-                    || policy.clone(),
-                    |client| manifests.policy_for(client, policy),
-                )) {
+                if let Ok(parsed) = ParsedPolicy::read(adapted.as_ref().unwrap_or(policy)) {
                     let state = states.entry(client).or_insert_with(|| empty.clone());
-                    state.policies.insert(
-                        (meta::namespace(policy).into(), meta::name(policy).into()),
-                        parsed,
-                    );
+                    let key = (meta::namespace(policy).into(), meta::name(policy).into());
+                    state.policies.insert(key, parsed);
                 }
             }
         }
@@ -102,19 +89,12 @@ impl Policies {
     }
 
     pub fn allows_dns(&self, client: &Peer) -> bool {
-        self.dns.as_ref().is_none_or(|dns| {
-            !matches!(
-                self.decide(client, dns, Protocol::Udp, DNS_PORT),
-                Some(Denial::Client)
-            )
-        })
+        let dns = self.dns.as_ref();
+        dns.and_then(|dns| self.denial(client, dns, Protocol::Udp, DNS_PORT))
+            != Some(Denial::Client)
     }
 
-    pub fn denial(&self, client: &Peer, server: &Peer, port: u16) -> Option<Denial> {
-        self.decide(client, server, Protocol::Tcp, port)
-    }
-
-    fn decide(
+    pub fn denial(
         &self,
         client: &Peer,
         server: &Peer,

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trireme_model::ambient::PROXY_CONTAINER;
 use trireme_node_lifecycle::{HookKind, ProbeKind, ProbeOutcome};
-use trireme_scenario::{Millis, ProbeHandling, hook_time};
+use trireme_scenario::{Millis, ProbeHandling, hook_time, resolve_port};
 
 use super::network::Sandbox;
 use super::upstream::{self, PROBE_HEADER};
@@ -27,12 +27,8 @@ pub async fn run(sandbox: Rc<Sandbox>, name: &str, kind: ProbeKind) -> ProbeOutc
     }
 
     let pod = sandbox.pod();
-    let Some(container) = pod
-        .spec
-        .iter()
-        .flat_map(|spec| &spec.containers)
-        .find(|container| container.name == name)
-    else {
+    let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    let Some(container) = containers.find(|container| container.name == name) else {
         // A sidecar starts before the application.
         return ProbeOutcome::Success;
     };
@@ -57,22 +53,13 @@ async fn run_handler(
     // Another container is usually a proxy or an exporter, which is ready when the application is.
     let is_up = sandbox.is_application_listening() || !is_main && kind != ProbeKind::Readiness;
 
+    let http = probe.http_get.as_ref();
+    let tcp = probe.tcp_socket.as_ref();
+    let http_port = http.and_then(|http| http.host.is_none().then_some(&http.port));
+    let tcp_port = tcp.and_then(|tcp| tcp.host.is_none().then_some(&tcp.port));
     let grpc_port = probe.grpc.as_ref().map(|grpc| IntOrString::Int(grpc.port));
-    let http_port = probe
-        .http_get
-        .as_ref()
-        .filter(|http| http.host.is_none())
-        .map(|http| &http.port);
-    let tcp_port = probe
-        .tcp_socket
-        .as_ref()
-        .filter(|tcp| tcp.host.is_none())
-        .map(|tcp| &tcp.port);
-    let port = match http_port
-        .or(tcp_port)
-        .or(grpc_port.as_ref())
-        .map(|port| resolve_port(container, port))
-    {
+    let own_port = http_port.or(tcp_port).or(grpc_port.as_ref());
+    let port = match own_port.map(|port| resolve_port(container, port)) {
         Some(Some(port)) => port,
         Some(None) => return ProbeOutcome::Unknown("the container has no such port".into()),
         None if sandbox.model.probes == ProbeHandling::Full => {
@@ -87,16 +74,11 @@ async fn run_handler(
         return connected(is_open);
     }
 
-    let path = probe
-        .http_get
-        .as_ref()
-        .map(|http| http.path.as_deref().unwrap_or("/"));
+    let path = http.map(|http| http.path.as_deref().unwrap_or("/"));
     let is_request = sandbox.model.probes == ProbeHandling::Full
         || path.is_some_and(|path| sandbox.gets_requests_for(path));
-    let header = format!(
-        "{PROBE_HEADER}: {}\r\n",
-        if is_request { "request" } else { "ping" }
-    );
+    let work = if is_request { "request" } else { "ping" };
+    let header = format!("{PROBE_HEADER}: {work}\r\n");
     let timeout = Duration::from_secs(probe.timeout_seconds.unwrap_or(1).unsigned_abs().into());
     match tokio::time::timeout(timeout, upstream::get_locally(sandbox, port, &header)).await {
         Ok(Some(200..400)) => ProbeOutcome::Success,
@@ -106,21 +88,6 @@ async fn run_handler(
         Ok(None) => connected(false),
         Err(_) => ProbeOutcome::Failure("context deadline exceeded".into()),
     }
-}
-
-fn resolve_port(container: &Container, port: &IntOrString) -> Option<u16> {
-    let number = match port {
-        IntOrString::Int(number) => *number,
-        IntOrString::String(name) => {
-            container
-                .ports
-                .iter()
-                .flatten()
-                .find(|port| port.name.as_ref() == Some(name))?
-                .container_port
-        }
-    };
-    number.try_into().ok()
 }
 
 fn connected(is_listening: bool) -> ProbeOutcome {

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use trireme_scenario::{Manifests, Scenario, Source};
+use trireme_scenario::{LoadOptions, Manifests, Scenario, Source};
+use trireme_simulation_flags::Common;
 
 use crate::scenarios::job::{Job, Suite};
 use crate::scenarios::{child, output, seeds};
@@ -21,29 +22,20 @@ pub fn run(
 ) -> Result<bool> {
     let (manifests, scenario) = match suite {
         Suite::Application => {
-            let mut manifests = Manifests::new(
-                Source::parse(
-                    "manifests.yaml",
-                    include_bytes!("self_test/manifests.yaml"),
-                    drop,
-                )?,
-                None,
-            )?;
-            let scenario = Scenario::load(
-                "scenario.yaml",
-                include_bytes!("self_test/scenario.yaml"),
-                &mut manifests,
-                Default::default(),
-            )?;
+            let manifests_yaml = include_bytes!("self_test/manifests.yaml");
+            let sources = Source::parse("manifests.yaml", manifests_yaml, drop)?;
+            let mut manifests = Manifests::new(sources, None)?;
+
+            let scenario_yaml = include_bytes!("self_test/scenario.yaml");
+            let options = LoadOptions::default();
+            let scenario = Scenario::load("scenario.yaml", scenario_yaml, &mut manifests, options)?;
             (manifests, scenario)
         }
         Suite::Controllers => {
             let faults = ["leader-loss", "leader-partition"]
                 .map(|fault_type| json!({"type": fault_type, "random": 2, "for": "3s"}));
-            (
-                Manifests::default(),
-                serde_json::from_value(json!({"duration": "30s", "faults": faults}))?,
-            )
+            let scenario = serde_json::from_value(json!({"duration": "30s", "faults": faults}))?;
+            (Manifests::default(), scenario)
         }
     };
 
@@ -67,13 +59,10 @@ pub fn run(
             .push(format!("All invariants held in {} seed(s).", report.seeds));
     }
     report.title = "Simulation of a whole cluster".into();
-    output::publish(
-        &report,
-        &output::ReportFiles {
-            html: file,
-            ..Default::default()
-        },
-        output::Format::Text(trireme_scenario::Detail::Brief),
-    )?;
+    let flags = Common {
+        report: file.map(Path::to_owned),
+        ..Common::default()
+    };
+    output::publish(&report, &flags)?;
     Ok(report.passed)
 }

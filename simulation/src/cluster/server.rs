@@ -3,7 +3,7 @@
 //! A client is identified by its address instead of a certificate or a token. It is authorized as usual.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,18 +86,14 @@ impl Credentials {
             .map(meta::namespace)
             .filter(|name| name.is_ascii())
             .collect();
-        let serving = rcgen::generate_simple_self_signed(
-            (1..=SERVERS)
-                .map(name)
-                .chain([LOOPBACK.into()])
-                .chain(node_addresses(manifests).into_values())
-                .chain(
-                    service_namespaces
-                        .into_iter()
-                        .map(|namespace| format!("*.{namespace}.svc")),
-                )
-                .collect::<Vec<_>>(),
-        )?;
+        let mut names: Vec<String> = (1..=SERVERS).map(name).collect();
+        names.push(LOOPBACK.into());
+        names.extend(node_addresses(manifests).into_values());
+        for namespace in service_namespaces {
+            names.push(format!("*.{namespace}.svc"));
+        }
+
+        let serving = rcgen::generate_simple_self_signed(names)?;
         let key = trireme_identity::private_key(&serving.signing_key.serialize_pem())?;
         let mut tls = rustls::ServerConfig::builder()
             .with_no_client_auth()
@@ -113,14 +109,10 @@ impl Credentials {
     }
 
     pub fn client(&self, field_manager: &str) -> Result<Client> {
-        let config = ClientConfig::new(
-            server_addresses(API_PORT),
-            self.client_tls.clone(),
-            field_manager,
-        );
+        let servers = server_addresses(API_PORT);
         Ok(Client::new(ClientConfig {
             dialer: dialer(String::new()),
-            ..config
+            ..ClientConfig::new(servers, self.client_tls.clone(), field_manager)
         })?)
     }
 }
@@ -160,10 +152,8 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
     let dialer = dialer(member.name.clone());
     let ca = world.credentials.ca.clone();
     let tests_trireme = world.job.suite.is_some();
-    let mut heartbeats = HeartbeatService::new(
-        replica.clone(),
-        Peers::with_dialer(tls.clone(), dialer.clone()),
-    );
+    let peers = Peers::with_dialer(tls.clone(), dialer.clone());
+    let mut heartbeats = HeartbeatService::new(replica.clone(), peers);
     if !tests_trireme {
         heartbeats = heartbeats.with_min_lease_interval(LEASE_INTERVAL);
     }
@@ -172,20 +162,17 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
 
     let mut api = server::api_config(server, replica.clone())?;
     let source = MeshSource::new();
-    api.extra_grpc = api
-        .extra_grpc
-        .with(HeartbeatsServer::new(HeartbeatEndpoint {
-            service: heartbeats.clone(),
-            shutdown: never.clone(),
-        }));
+    let endpoint = HeartbeatEndpoint {
+        service: heartbeats.clone(),
+        shutdown: never.clone(),
+    };
+    api.extra_grpc = api.extra_grpc.with(HeartbeatsServer::new(endpoint));
     api.node_tls = Arc::new(tls.clone());
     api.node_dialer = node_dialer(&world.job.manifests);
     api.add_ons = true;
-    api.trim = if tests_trireme {
-        None
-    } else {
-        Some(unused::trim)
-    };
+    if !tests_trireme {
+        api.trim = Some(unused::trim);
+    }
     api.disabled = vec![Component::IngressGateway, Component::EgressGateway];
 
     let identity = trireme_daemon::Identity {
@@ -243,24 +230,16 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
         trim_plan: unused::plan_trimmer(&world.job),
         shared_view: Default::default(),
     };
-    spawn_local(server::serve_clients(
-        api.clone(),
-        replica.clone(),
-        TcpListener::bind(API_PORT)?,
-    ));
+    let clients = TcpListener::bind(API_PORT)?;
+    spawn_local(server::serve_clients(api.clone(), replica.clone(), clients));
     for number in [TLS_PORT, XDS_PORT] {
         let listener = TcpListener::bind(number)?;
         let port = Port::new(api.clone());
         let world = world.clone();
         spawn_local(async move {
             while let Ok((stream, peer)) = listener.accept().await {
-                spawn_local(serve_connection(
-                    world.clone(),
-                    port.clone(),
-                    number,
-                    stream,
-                    peer.ip(),
-                ));
+                let world = world.clone();
+                spawn_local(serve_connection(world, port.clone(), number, stream, peer));
             }
         });
     }
@@ -275,30 +254,22 @@ async fn serve_connection(
     port: Port,
     number: u16,
     mut stream: TcpStream,
-    peer: IpAddr,
+    peer: SocketAddr,
 ) -> Option<()> {
     let (identity, stream): (_, Box<dyn trireme_client::Stream>) = if number == XDS_PORT {
-        let pod = world
-            .network
-            .sandbox(stream.read_u32().await.ok()?.into())?
-            .pod();
+        let pod_ip = stream.read_u32().await.ok()?.into();
+        let pod = world.network.sandbox(pod_ip)?.pod();
         let account = pod.spec.as_ref()?.service_account_name.as_ref()?;
-        (
-            Identity::of_service_account(pod.metadata.namespace.as_ref()?, account, ""),
-            Box::new(stream),
-        )
+        let identity = Identity::of_service_account(pod.metadata.namespace.as_ref()?, account, "");
+        (identity, Box::new(stream))
     } else {
-        let identity = match world
-            .nodes()
-            .find(|node| sim::lookup(&node_host(node)) == peer)
-        {
+        let is_peer = |node: &&str| sim::lookup(&node_host(node)) == peer.ip();
+        let identity = match world.nodes().find(is_peer) {
             Some(node) => Identity::new(format!("system:node:{node}"), ["system:nodes"]),
             None => Identity::new("simulation", [MASTERS]),
         };
-        (
-            identity,
-            Box::new(world.credentials.acceptor.accept(stream).await.ok()?),
-        )
+        let stream = world.credentials.acceptor.accept(stream).await.ok()?;
+        (identity, Box::new(stream))
     };
     port.serve_connection(stream, Some(identity), true, CancellationToken::new())
         .await

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use k8s_openapi::api::core::v1::{Node, ServiceSpec};
+use k8s_openapi::api::core::v1::{Node, ServicePort, ServiceSpec};
 use rand::seq::IndexedRandom;
 use trireme_agent::portable::{self, NodeTopology, select_endpoints};
 use trireme_client::Change;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
+use trireme_scenario::ZONE_LABEL;
 
 use super::topology::LOAD_NODE;
 
@@ -35,10 +36,8 @@ impl Services {
         if let Change::Upsert(service) = &change
             && let Some(Ok(ip)) = service["spec"]["clusterIP"].as_str().map(str::parse)
         {
-            self.by_address.insert(
-                ip,
-                (meta::namespace(service).into(), meta::name(service).into()),
-            );
+            let key = (meta::namespace(service).into(), meta::name(service).into());
+            self.by_address.insert(ip, key);
         }
         self.all.apply_service_change(change);
     }
@@ -52,60 +51,43 @@ impl Services {
         let (name, namespace) = host.split_once('.')?;
         let key = (namespace.to_owned(), name.to_owned());
         let spec = self.spec(&key)?;
-        spec.cluster_ip
-            .as_ref()?
-            .parse()
-            .ok()
-            .map(|ip| SocketAddrV4::new(ip, port))
-            .or_else(|| {
-                let selected = select_endpoints(
-                    &self.all,
-                    &key,
-                    spec.ports
-                        .as_ref()?
-                        .iter()
-                        .find(|candidate| candidate.port == i32::from(port))?,
-                    NodeTopology::default(),
-                );
-                let endpoint = selected.cluster_wide.choose(&mut rand::rng())?;
-                Some(SocketAddrV4::new(endpoint.address, endpoint.port))
-            })
+        if let Ok(ip) = spec.cluster_ip.as_ref()?.parse() {
+            return Some(SocketAddrV4::new(ip, port));
+        }
+
+        let port = find_port(spec, port)?;
+        let selected = select_endpoints(&self.all, &key, port, NodeTopology::default());
+        let endpoint = selected.cluster_wide.choose(&mut rand::rng())?;
+        Some(SocketAddrV4::new(endpoint.address, endpoint.port))
     }
 
-    /// Replaces a Service's address with a random endpoint, for a client on the given node. Returns `None` if there is
-    /// no endpoint, or if the Node object is not known yet.
-    pub fn translate(
-        &self,
-        node_name: &str,
-        node: Option<&Node>,
-        to: SocketAddrV4,
-    ) -> Option<SocketAddrV4> {
+    /// Replaces a Service's address with a random endpoint, as the nftables rules of the client's node would. Returns
+    /// `None` if there is no endpoint, or if the Node object is not known yet.
+    pub fn translate(&self, node: Option<&Node>, to: SocketAddrV4) -> Option<SocketAddrV4> {
         let Some(key) = self.by_address.get(to.ip()) else {
             return Some(to);
         };
         let spec = self.spec(key)?;
-        let port = spec
-            .ports
-            .iter()
-            .flatten()
-            .find(|port| port.port == i32::from(to.port()))?;
-        let zone = node?
-            .metadata
-            .labels
-            .as_ref()
-            .and_then(|labels| labels.get("topology.kubernetes.io/zone"));
+        let metadata = &node?.metadata;
+        let labels = metadata.labels.as_ref();
         let topology = NodeTopology {
-            node: node_name,
-            zone: zone.map(String::as_str),
+            node: metadata.name.as_deref()?,
+            zone: labels.and_then(|labels| Some(labels.get(ZONE_LABEL)?.as_str())),
         };
-        let selected = select_endpoints(&self.all, key, port, topology);
+
+        let selected = select_endpoints(&self.all, key, find_port(spec, to.port())?, topology);
         let mut endpoints = selected.cluster_wide;
         // The load stands for clients on all nodes.
-        if spec.internal_traffic_policy.as_deref() == Some("Local") && node_name != LOAD_NODE {
+        if spec.internal_traffic_policy.as_deref() == Some("Local") && topology.node != LOAD_NODE {
             endpoints.retain(|endpoint| endpoint.local);
             endpoints.extend(selected.local_only);
         }
         let endpoint = endpoints.choose(&mut rand::rng())?;
         Some(SocketAddrV4::new(endpoint.address, endpoint.port))
     }
+}
+
+fn find_port(spec: &ServiceSpec, number: u16) -> Option<&ServicePort> {
+    let mut ports = spec.ports.iter().flatten();
+    ports.find(|port| port.port == i32::from(number))
 }

@@ -19,8 +19,9 @@ use trireme_proxy_xds::{NodeId, NodeType};
 use trireme_scenario::{ClusterStatistic, EJECTED_HOSTS};
 
 use super::network::{APPLICATION, Role, Sandbox};
-use super::propagation;
+use super::propagation::delay_reads;
 use super::topology::{SERVERS, XDS_PORT, server_addresses};
+use crate::machine;
 use crate::proxies::proxy::Instance;
 use crate::scenarios::job::Job;
 use crate::scenarios::load::{LOAD_LABEL, LoadGenerator};
@@ -45,70 +46,58 @@ pub fn disable_access_logs(object: &mut Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns Sidecar resources that exempt the default load, which stands for any client, from those of the manifests.
-fn open_scopes(load_groups: &[Vec<LoadGenerator<'_>>]) -> Vec<Value> {
-    let scope = |generator: &LoadGenerator<'_>| {
-        let index = generator.index.to_string();
-        json!({
-            "apiVersion": "networking.istio.io/v1",
-            "kind": "Sidecar",
-            "metadata": {"name": format!("scenario-load-{index}"), "namespace": generator.namespace},
-            "spec": {"workloadSelector": {"labels": {LOAD_LABEL: index}}, "egress": [{"hosts": ["*/*"]}]},
-        })
-    };
-    load_groups.iter().map(|group| scope(&group[0])).collect()
+/// Returns a Sidecar resource that limits the configuration of the selected pods' proxies to these hosts.
+fn scope(name: &str, namespace: &str, labels: Option<Value>, hosts: Value) -> Value {
+    let mut spec = json!({"egress": [{"hosts": hosts}]});
+    if let Some(labels) = labels {
+        spec["workloadSelector"] = json!({"labels": labels});
+    }
+    let metadata = json!({"name": name, "namespace": namespace});
+    json!({"apiVersion": "networking.istio.io/v1", "kind": "Sidecar", "metadata": metadata, "spec": spec})
 }
 
 /// Returns Sidecar resources that spare each proxy the configuration of the Services that its pod never calls.
 pub fn scopes(job: &Job, load_groups: &[Vec<LoadGenerator<'_>>]) -> Vec<Value> {
     let manifests = &job.manifests;
-    if job.scenario.mode.has_default_load && manifests.of_kind("Sidecar").next().is_some() {
-        return open_scopes(load_groups);
+    let has_kind = |kind| manifests.of_kind(kind).next().is_some();
+    let load_labels = |first: &LoadGenerator| Some(json!({LOAD_LABEL: first.index.to_string()}));
+    if job.scenario.mode.has_default_load && has_kind("Sidecar") {
+        // The default load stands for any client, so it is exempt from the Sidecars of the manifests.
+        let exempt = |first: &LoadGenerator| {
+            let name = format!("scenario-load-{}", first.index);
+            scope(&name, first.namespace, load_labels(first), json!(["*/*"]))
+        };
+        return load_groups.iter().map(|group| exempt(&group[0])).collect();
     }
 
     let has_routes = ["Sidecar", "VirtualService", "HTTPRoute", "ServiceEntry"]
-        .iter()
-        .any(|kind| manifests.of_kind(kind).next().is_some());
-    if has_routes
-        || job.suite.is_some()
-        || !manifests
-            .workloads()
-            .any(|workload| manifests.is_meshed(&workload))
-    {
+        .into_iter()
+        .any(has_kind);
+    let has_mesh = manifests
+        .workloads()
+        .any(|workload| manifests.is_meshed(&workload));
+    if has_routes || job.suite.is_some() || !has_mesh {
         return Vec::new();
     }
 
     let mut scopes = Vec::new();
-    let mut add = |namespace: &str, labels: Option<Value>, hosts: Value| {
-        let mut spec = json!({"egress": [{"hosts": hosts}]});
-        if let Some(labels) = labels {
-            spec["workloadSelector"] = json!({"labels": labels});
-        }
-        let metadata =
-            json!({"name": format!("scenario-{}", scopes.len()), "namespace": namespace});
-        scopes.push(json!({"apiVersion": "networking.istio.io/v1", "kind": "Sidecar", "metadata": metadata, "spec": spec}));
+    let mut add = |namespace: &str, labels, hosts| {
+        let name = format!("scenario-{}", scopes.len());
+        scopes.push(scope(&name, namespace, labels, hosts));
     };
-
     add(&manifests.namespace, None, json!(["~/*"]));
-    for workload in manifests
-        .workloads()
-        .filter(|workload| job.scenario.application(&workload.id).is_client())
-    {
-        add(
-            meta::namespace(workload.object),
-            Some(workload.template()["metadata"]["labels"].clone()),
-            json!(["*/*"]),
-        );
+    for workload in manifests.workloads() {
+        if job.scenario.application(&workload.id).is_client() {
+            let labels = Some(json!(meta::labels(workload.template())));
+            add(meta::namespace(workload.object), labels, json!(["*/*"]));
+        }
     }
     for group in load_groups {
         let hosts = group
             .iter()
-            .map(|generator| format!("*/{}.svc.cluster.local", generator.target.host));
-        add(
-            &manifests.namespace,
-            Some(json!({LOAD_LABEL: group[0].index.to_string()})),
-            hosts.collect(),
-        );
+            .map(|generator| format!("*/{}.svc.cluster.local", generator.target.host))
+            .collect();
+        add(&manifests.namespace, load_labels(&group[0]), hosts);
     }
     scopes
 }
@@ -142,11 +131,8 @@ pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
         generator: String::new(),
     };
 
-    let shared = Shared::new(
-        Default::default(),
-        rand::random(),
-        trireme_client::now().as_nanosecond() as u64,
-    );
+    let unix_nanos = trireme_client::now().as_nanosecond() as u64;
+    let shared = Shared::new(Default::default(), rand::random(), unix_nanos);
     let began_ms = crate::determinism::elapsed_ns() / 1_000_000;
     let instance = Rc::new(Instance {
         number: began_ms,
@@ -217,12 +203,8 @@ impl Listener for PodListener {
 
     fn accept(&self) -> Local<'_, io::Result<Accepted>> {
         Box::pin(async {
-            self.1
-                .lock()
-                .await
-                .recv()
-                .await
-                .ok_or(ErrorKind::AddrInUse.into())
+            let accepted = self.1.lock().await.recv().await;
+            accepted.ok_or(ErrorKind::AddrInUse.into())
         })
     }
 }
@@ -247,16 +229,12 @@ impl Net for PodNet {
             let SocketAddr::V4(to) = address else {
                 return Err(ErrorKind::NetworkUnreachable.into());
             };
-            if to.ip().is_loopback()
-                || options
-                    .source
-                    .is_some_and(|source| source.ip().is_loopback())
-            {
+            let is_loopback = |address: SocketAddr| address.ip().is_loopback();
+            if is_loopback(address) || options.source.is_some_and(is_loopback) {
                 return self.0.connect_locally(APPLICATION, to);
             }
-            if !(1..=SERVERS)
-                .any(|server| sim::lookup(&crate::machine::name(server)) == address.ip())
-            {
+            let mut servers = (1..=SERVERS).map(machine::name);
+            if !servers.any(|server| sim::lookup(&server) == address.ip()) {
                 return self.0.connect_directly(to).await;
             }
             let mut stream = TcpStream::connect(address).await?;
@@ -265,18 +243,15 @@ impl Net for PodNet {
             // A proxy's first configuration is not delayed.
             let sandbox = self.0.clone();
             let profile = sandbox.node.world.job.scenario.profile;
-            Ok(propagation::delay_reads(
-                Box::new(stream),
-                profile,
-                move || sandbox.is_proxy_ready(),
-            ))
+            let is_delayed = move || sandbox.is_proxy_ready();
+            Ok(delay_reads(Box::new(stream), profile, is_delayed))
         })
     }
 
     /// Only the servers have names. Hosts outside the cluster do not exist.
     fn resolve<'a>(&'a self, name: &'a str) -> Local<'a, io::Result<Resolved>> {
         let server = (1..=SERVERS)
-            .map(crate::machine::name)
+            .map(machine::name)
             .find(|server| server == name);
         Box::pin(async {
             Ok(Resolved {

@@ -80,30 +80,16 @@ async fn reconcile(world: Rc<World>, client: Client, object: Value) -> Option<()
     match meta::kind(&object) {
         "PersistentVolumeClaim" => {
             let volume = provision(&world.job.manifests, &object)?;
-            retry(async || client.create(kinds::PERSISTENT_VOLUME, "", &volume).await)
-                .await
-                .ok()
-                .map(drop)
+            let create = || client.create(kinds::PERSISTENT_VOLUME, "", &volume);
+            retry(create).await.ok().map(drop)
         }
         "VolumeAttachment" if object["status"]["attached"] != true => {
             tokio::time::sleep(ATTACH_TIME).await;
             let patch = json!({"status": {"attached": true}});
             let name = meta::name(&object);
-            retry(async || {
-                client
-                    .patch(
-                        kinds::VOLUME_ATTACHMENT,
-                        "",
-                        name,
-                        "status",
-                        PatchType::Merge,
-                        &patch,
-                    )
-                    .await
-            })
-            .await
-            .ok()
-            .map(drop)
+            let kind = kinds::VOLUME_ATTACHMENT;
+            let attach = || client.patch(kind, "", name, "status", PatchType::Merge, &patch);
+            retry(attach).await.ok().map(drop)
         }
         _ => world.disks.add(&object),
     }

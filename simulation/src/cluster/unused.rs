@@ -119,11 +119,8 @@ pub fn plan_trimmer(job: &Job) -> Option<fn(&mut Plan)> {
 /// Returns false if every Deployment keeps one ReplicaSet of a constant size. No decision then depends on the status of
 /// either, so it is not written.
 pub fn has_deployment_status(job: &Job) -> bool {
-    let has_rollout = job
-        .scenario
-        .faults
-        .iter()
-        .any(|fault| fault.fault_type == FaultType::Rollout);
+    let mut faults = job.scenario.faults.iter();
+    let has_rollout = faults.any(|fault| fault.fault_type == FaultType::Rollout);
     let has_kind = |kind| job.manifests.of_kind(kind).next().is_some();
     job.suite.is_some()
         || has_rollout

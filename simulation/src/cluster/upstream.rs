@@ -44,7 +44,7 @@ pub struct Upstream {
     /// True for a Service that leads outside the cluster.
     is_external: bool,
     /// If true, a request fails if a NetworkPolicy drops DNS queries.
-    pub needs_dns: bool,
+    needs_dns: bool,
     pub target: Target,
     request: String,
     /// Only connections to a proxy are reused, because it balances each request.
@@ -94,10 +94,15 @@ impl Upstream {
         }
     }
 
-    /// Adds a header to the requests.
-    pub fn with_header(mut self, name: &str, value: &str) -> Upstream {
-        self.request = format!("{}\r\n{name}: {value}\r\n\r\n", self.request.trim_end());
-        self
+    /// Returns a client whose requests need no DNS, and cause no work in the Service's pods.
+    pub fn ping(target: Target, from: &Sandbox) -> Upstream {
+        let upstream = Upstream::new(target, from);
+        let head = upstream.request.trim_end();
+        Upstream {
+            request: format!("{head}\r\n{PROBE_HEADER}: ping\r\n\r\n"),
+            needs_dns: false,
+            ..upstream
+        }
     }
 
     /// Returns the response's status, or `None` if there is none in time.
@@ -113,25 +118,7 @@ impl Upstream {
             return Some(200);
         }
 
-        let mut idle = self.idle.borrow_mut().pop();
-        // Writing to a closed pipe fails at once.
-        if let Some(stream) = &mut idle
-            && stream.write_all(self.request.as_bytes()).await.is_err()
-        {
-            idle = None;
-        }
-
-        let mut stream = match idle {
-            Some(stream) => stream,
-            None => {
-                let mut stream = from
-                    .connect(&self.target.host, self.target.port)
-                    .await
-                    .ok()?;
-                stream.write_all(self.request.as_bytes()).await.ok()?;
-                stream
-            }
-        };
+        let mut stream = self.send(from).await?;
         let head = read_head(&mut stream).await?;
         if head.ends_with("\r\n\r\n")
             && head.contains("server: envoy")
@@ -141,5 +128,21 @@ impl Upstream {
             self.idle.borrow_mut().push(stream);
         }
         status(&head)
+    }
+
+    /// Sends the request on an idle connection, or else on a new one.
+    async fn send(&self, from: &Sandbox) -> Option<Stream> {
+        let idle = self.idle.borrow_mut().pop();
+        // Writing to a closed pipe fails at once.
+        if let Some(mut stream) = idle
+            && stream.write_all(self.request.as_bytes()).await.is_ok()
+        {
+            return Some(stream);
+        }
+
+        let Target { host, port, .. } = &self.target;
+        let mut stream = from.connect(host, *port).await.ok()?;
+        stream.write_all(self.request.as_bytes()).await.ok()?;
+        Some(stream)
     }
 }

@@ -83,19 +83,16 @@ pub async fn run(
         user.attempt(action.clone()).await?;
     }
 
-    user.expect(workload, |model| {
-        match workload
-            .cleaned_kinds
-            .iter()
-            .find(|kind| !model.all(kind).is_empty())
-        {
+    let is_clean = |model: &Model| {
+        let mut kinds = workload.cleaned_kinds.iter();
+        match kinds.find(|kind| !model.all(kind).is_empty()) {
             Some(kind) => Err(Violation::RemainingObject {
                 kind: kind.kind().into(),
             }),
             None => Ok(()),
         }
-    })
-    .await
+    };
+    user.expect(workload, is_clean).await
 }
 
 /// Repeats a request until its outcome is known. Returns false if the current state does not allow it.
@@ -170,7 +167,7 @@ impl User<'_> {
     /// Makes the writes of a CSI attacher and of the agents' volume managers.
     async fn serve_storage(&self) -> Result<()> {
         if let Some(((kind, _), object)) = self.read(Model::next_attachment_update) {
-            send(async || self.client.update_status(&kind, &object).await).await?;
+            send(|| self.client.update_status(&kind, &object)).await?;
         }
         if let Some((kind, key)) = self.read(Model::next_volume_to_remove) {
             self.patch(&kind, &key.name, &json!({"metadata": {"finalizers": null}}))
@@ -193,14 +190,8 @@ impl User<'_> {
             UserAction::Delete(kind, name) => self.delete(kind, name).await,
             UserAction::RemoveNode(name) => self.delete(kinds::NODE, name).await,
             UserAction::Drain(name) => self.drain(name).await,
-            UserAction::Partition(name) => {
-                self.fail_node(name, Effect::Partition);
-                Ok(true)
-            }
-            UserAction::PowerOff(name) => {
-                self.fail_node(name, Effect::PowerLoss);
-                Ok(true)
-            }
+            UserAction::Partition(name) => self.fail_node(name, Effect::Partition),
+            UserAction::PowerOff(name) => self.fail_node(name, Effect::PowerLoss),
             UserAction::Reconnect(name) => {
                 self.world.outages.borrow_mut().end(Cause::Workload(name));
                 self.add_node(name, CORES).await
@@ -226,23 +217,17 @@ impl User<'_> {
                 let kind = kinds::CERTIFICATE_SIGNING_REQUEST;
                 let patch =
                     json!({"status": {"conditions": [{"type": "Approved", "status": "True"}]}});
-                send(async || {
-                    self.client
-                        .patch(kind, "", name, "approval", PatchType::Merge, &patch)
-                        .await
-                })
-                .await
+                let client = self.client;
+                send(|| client.patch(kind, "", name, "approval", PatchType::Merge, &patch)).await
             }
         }
     }
 
-    fn fail_node(&self, name: &'static str, effect: Effect) {
-        let hosts = vec![node_host(name)];
-        self.world
-            .outages
-            .borrow_mut()
-            .start(Cause::Workload(name), effect, hosts);
+    fn fail_node(&self, name: &'static str, effect: Effect) -> Result<bool> {
+        let mut outages = self.world.outages.borrow_mut();
+        outages.start(Cause::Workload(name), effect, vec![node_host(name)]);
         self.mirror.borrow_mut().model.alive.remove(name);
+        Ok(true)
     }
 
     async fn add_node(&self, name: &str, cores: &str) -> Result<bool> {
@@ -270,7 +255,7 @@ impl User<'_> {
         if let Some(value) = object["spec"]["priority"].as_i64() {
             let name = format!("priority-{value}");
             let class = json!({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": name}, "value": value});
-            send(async || self.client.create(kinds::PRIORITY_CLASS, "", &class).await).await?;
+            send(|| self.client.create(kinds::PRIORITY_CLASS, "", &class)).await?;
             object["spec"]["priorityClassName"] = name.into();
         }
         let is_same = |other: &Value| {
@@ -278,23 +263,15 @@ impl User<'_> {
                 && meta::annotation(other, ACTION_ANNOTATION)
                     == meta::annotation(&object, ACTION_ANNOTATION)
         };
-        Ok(send(async || {
-            self.client
-                .create(&kind, meta::namespace(&object), &object)
-                .await
-        })
-        .await?
-            || !self.all(&kind, is_same).is_empty())
+        let is_created =
+            send(|| self.client.create(&kind, meta::namespace(&object), &object)).await?;
+        Ok(is_created || !self.all(&kind, is_same).is_empty())
     }
 
     async fn patch(&self, kind: &Kind, name: &str, patch: &Value) -> Result<bool> {
         let key = key(kind, name);
-        send(async || {
-            self.client
-                .patch(kind, &key.namespace, &key.name, "", PatchType::Merge, patch)
-                .await
-        })
-        .await
+        let client = self.client;
+        send(|| client.patch(kind, &key.namespace, &key.name, "", PatchType::Merge, patch)).await
     }
 
     async fn delete(&self, kind: &Kind, name: &str) -> Result<bool> {
@@ -304,12 +281,8 @@ impl User<'_> {
             ..Default::default()
         };
         let key = key(kind, name);
-        send(async || {
-            self.client
-                .delete(kind, &key.namespace, &key.name, &options)
-                .await
-        })
-        .await
+        let client = self.client;
+        send(|| client.delete(kind, &key.namespace, &key.name, &options)).await
     }
 
     async fn drain(&self, node: &str) -> Result<bool> {
@@ -323,12 +296,10 @@ impl User<'_> {
             let name = meta::name(&pod);
             let eviction =
                 json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}});
-            is_empty &= send(async || {
-                self.client
-                    .create_subresource(kinds::POD, namespace, name, "eviction", &eviction)
-                    .await
-            })
-            .await?;
+            let client = self.client;
+            let evict =
+                || client.create_subresource(kinds::POD, namespace, name, "eviction", &eviction);
+            is_empty &= send(evict).await?;
         }
         Ok(is_empty)
     }

@@ -6,6 +6,7 @@ use anyhow::{Context, Result};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde_json::Value;
 use tokio::time::sleep;
+use trireme_client::Error;
 use trireme_model::kinds::{Kind, Kinds};
 use trireme_model::meta;
 
@@ -16,19 +17,14 @@ const MAX_CONCURRENT_REQUESTS: usize = 32;
 const MAX_ATTEMPTS: u32 = 30;
 
 /// Repeats an idempotent request while it fails for a transient reason.
-pub async fn retry<T>(
-    request: impl AsyncFn() -> Result<T, trireme_client::Error>,
-) -> Result<T, trireme_client::Error> {
-    let mut attempt = 1;
-    loop {
+pub async fn retry<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
+    for _ in 1..MAX_ATTEMPTS {
         match request().await {
-            Err(error) if error.is_retryable() && attempt < MAX_ATTEMPTS => {
-                sleep(POLL_INTERVAL).await;
-            }
+            Err(error) if error.is_retryable() => sleep(POLL_INTERVAL).await,
             result => return result,
         }
-        attempt += 1;
     }
+    request().await
 }
 
 /// Returns the built-in kind of an object.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use serde_json::json;
 use trireme_scenario::{Report, Suppression};
 use trireme_simulation_flags::Simulate;
@@ -40,8 +40,7 @@ pub fn write(file: &Path, report: &Report, previous: &[Suppression]) -> Result<(
         "the baseline is unchanged, because the scenario did not run completely"
     );
     let entries = report.baseline(previous);
-    std::fs::write(file, trireme_yaml::manifest::to_string(&json!(entries))?)
-        .with_context(|| format!("failed to write {}", file.display()))?;
+    output::write_file(file, &trireme_yaml::manifest::to_string(&json!(entries))?)?;
     eprintln!("Wrote {} finding(s) to {}", entries.len(), file.display());
     Ok(())
 }

@@ -14,11 +14,8 @@ use super::api::retry;
 /// An object that a run has created, or has tried to create.
 #[derive(Clone)]
 pub struct CreatedObject {
-    /// The kind of the object.
     pub kind: &'static Kind,
-    /// The namespace of the object.
     pub namespace: String,
-    /// The generated name of the object.
     pub name: String,
     /// The time of the first attempt to create the object.
     pub created_at: Instant,
@@ -31,7 +28,6 @@ pub struct CreatedObjects {
 }
 
 impl CreatedObjects {
-    /// Returns a tracker without objects.
     pub fn new(client: Client) -> CreatedObjects {
         CreatedObjects {
             client,
@@ -61,8 +57,7 @@ impl CreatedObjects {
         // A request can take effect although it fails or is cancelled, so the object is tracked first.
         self.remaining.borrow_mut().push(created.clone());
 
-        let request = async || self.client.create(kind, &created.namespace, &object).await;
-        match retry(request).await {
+        match retry(|| self.client.create(kind, &created.namespace, &object)).await {
             Err(error) if !error.is_already_exists() => Err(error.into()),
             _ => Ok(created),
         }
@@ -71,11 +66,8 @@ impl CreatedObjects {
     /// Deletes an object. Succeeds if the object no longer exists.
     pub async fn delete(&self, object: &CreatedObject) -> Result<()> {
         let options = DeleteOptions::default();
-        let request = async || {
-            self.client
-                .delete(object.kind, &object.namespace, &object.name, &options)
-                .await
-        };
+        let client = &self.client;
+        let request = || client.delete(object.kind, &object.namespace, &object.name, &options);
         if let Err(error) = retry(request).await
             && !error.is_not_found()
         {

@@ -17,7 +17,7 @@ use super::experiments::Experiment;
 use super::job::Job;
 use super::load::LoadGenerator;
 use super::maintenance::Maintenance;
-use super::readiness;
+use super::readiness::{self, Shortfall};
 use super::recorder::{Recorder, sleep_until};
 use super::symptoms;
 
@@ -46,20 +46,15 @@ pub trait Platform {
 
 /// Drives one run of a scenario.
 pub struct Driver {
-    /// The client of the cluster.
     pub client: Client,
-    /// The manifests and the scenario.
     pub job: Rc<Job>,
-    /// The recorder of the run's timeline.
     pub recorder: Rc<RefCell<Recorder>>,
     /// The load generators and experiments that the driver has created.
     pub created: CreatedObjects,
-    /// The faults in effect.
     active_faults: RefCell<Vec<PlannedFault>>,
 }
 
 impl Driver {
-    /// Returns a driver that has not sent any request yet.
     pub fn new(client: Client, job: Rc<Job>, recorder: Rc<RefCell<Recorder>>) -> Driver {
         Driver {
             created: CreatedObjects::new(client.clone()),
@@ -109,6 +104,12 @@ impl Driver {
             .await
             .context("failed to create a load generator")?;
         Ok(created.into_iter().map(|pod| pod.name).collect())
+    }
+
+    /// Waits for the start of all workloads and of the pods named `load_pods`. Returns those that do not start.
+    pub async fn wait_for_start(&self, load_pods: &[String]) -> Vec<Shortfall> {
+        let timeout = readiness::start_timeout(&self.job);
+        readiness::wait(&self.job, &self.recorder, load_pods, timeout).await
     }
 
     /// Warms the application up, and [measures](Driver::measure) it.
@@ -228,6 +229,7 @@ impl Driver {
     async fn inject(&self, platform: &dyn Platform, fault: &PlannedFault) -> Result<()> {
         let manifests = &self.job.manifests;
         let maintenance = self.maintenance(platform);
+        let length = fault.length.duration();
         match fault.fault_type {
             FaultType::NodeLoss
             | FaultType::NodePartition
@@ -237,25 +239,18 @@ impl Driver {
             | FaultType::Slowdown
             | FaultType::JobHang => platform.inject(fault).await,
             FaultType::Rollout => {
+                let workload = manifests.workload(&fault.target);
                 maintenance
-                    .roll_out(
-                        &manifests
-                            .workload(&fault.target)
-                            .context("unknown workload")?,
-                    )
+                    .roll_out(&workload.context("unknown workload")?)
                     .await
             }
-            FaultType::Drain => {
-                maintenance
-                    .drain(&fault.target, fault.length.duration())
-                    .await
-            }
+            FaultType::Drain => maintenance.drain(&fault.target, length).await,
             FaultType::NodeUpgrade => maintenance.upgrade(&fault.nodes(manifests)).await,
             FaultType::PodKill | FaultType::PodFailure | FaultType::Latency | FaultType::Errors => {
                 let experiment = Experiment::for_workload(fault, manifests)?;
                 let length = match fault.fault_type {
                     FaultType::PodKill => POD_KILL_TIME,
-                    _ => fault.length.duration(),
+                    _ => length,
                 };
                 self.run_experiment(experiment, length).await
             }
@@ -275,44 +270,32 @@ impl Driver {
 
     /// Records the workloads that do not become ready again.
     async fn wait_for_convergence(&self) {
-        for shortfall in
-            readiness::wait(&self.job, &self.recorder, &[], self.job.stall_timeout()).await
-        {
+        let timeout = self.job.stall_timeout();
+        for shortfall in readiness::wait(&self.job, &self.recorder, &[], timeout).await {
             let message = shortfall
                 .describe(&self.client, &self.recorder, "after the faults")
                 .await;
-            self.recorder.borrow_mut().timeline.add_symptom(
-                &shortfall.id,
-                SymptomKind::NotRecovered,
-                &message,
-            );
+            let timeline = &mut self.recorder.borrow_mut().timeline;
+            timeline.add_symptom(&shortfall.id, SymptomKind::NotRecovered, &message);
         }
     }
 
     /// Waits until old pods are gone and requests succeed, or until they should have.
     async fn wait_for_quiet(&self) {
-        let start = Instant::now();
-        let is_quiet = |second: &Second| {
-            second
-                .requests
-                .values()
-                .all(|requests| requests.failed == 0)
-        };
+        let deadline = Instant::now() + self.job.scenario.profile.recovery_time().duration() * 2;
+        let is_quiet = |second: &Second| second.requests.values().all(|counts| counts.failed == 0);
         let mut quiet_seconds = 0;
-        while quiet_seconds < QUIET_SECONDS
-            && start.elapsed() < self.job.scenario.profile.recovery_time().duration() * 2
-        {
+        while quiet_seconds < QUIET_SECONDS && Instant::now() < deadline {
             sleep(Duration::from_secs(1)).await;
             let recorder = self.recorder.borrow();
             let is_terminating = recorder
                 .pods()
                 .any(|pod| meta::deletion_timestamp(&pod.object).is_some());
-            quiet_seconds =
-                if !is_terminating && recorder.timeline.seconds.last().is_some_and(is_quiet) {
-                    quiet_seconds + 1
-                } else {
-                    0
-                };
+            if !is_terminating && recorder.timeline.seconds.last().is_some_and(is_quiet) {
+                quiet_seconds += 1;
+            } else {
+                quiet_seconds = 0;
+            }
         }
     }
 
@@ -320,16 +303,10 @@ impl Driver {
         let manifests = &self.job.manifests;
         for kind in [kinds::HORIZONTAL_POD_AUTOSCALER, kinds::HTTP_ROUTE] {
             for manifest in manifests.of_kind(kind.kind()) {
-                if let Ok(object) = self
-                    .client
-                    .get(kind, meta::namespace(manifest), meta::name(manifest))
-                    .await
-                {
-                    symptoms::record_conditions(
-                        &mut self.recorder.borrow_mut().timeline,
-                        manifests,
-                        &object,
-                    );
+                let namespace = meta::namespace(manifest);
+                if let Ok(object) = self.client.get(kind, namespace, meta::name(manifest)).await {
+                    let timeline = &mut self.recorder.borrow_mut().timeline;
+                    symptoms::record_conditions(timeline, manifests, &object);
                 }
             }
         }

@@ -15,7 +15,7 @@ const FAILING_WINDOW_S: usize = 3;
 /// Waits, at the planned end of an isolated fault, while a Service that must recover still fails. Records the Services
 /// that do not recover without the lost nodes.
 pub async fn wait(job: &Job, recorder: &RefCell<Recorder>, fault: &PlannedFault) {
-    if job.scenario.mode.steady_time.is_none() || !fault.fault_type.affects_nodes() {
+    if !job.isolates_faults() || !fault.fault_type.affects_nodes() {
         return;
     }
 
@@ -33,11 +33,8 @@ pub async fn wait(job: &Job, recorder: &RefCell<Recorder>, fault: &PlannedFault)
     for service in failing {
         timeline.add_symptom(service, SymptomKind::NeedsLostNode, "");
     }
-    if let Some(event) = timeline
-        .events
-        .iter_mut()
-        .find(|event| event.lane == Lane::Faults)
-    {
+    let mut events = timeline.events.iter_mut();
+    if let Some(event) = events.find(|event| event.lane == Lane::Faults) {
         event.length = length;
     }
 }
@@ -45,23 +42,19 @@ pub async fn wait(job: &Job, recorder: &RefCell<Recorder>, fault: &PlannedFault)
 /// Returns the Services with an expected recovery time that served requests before the fault, and fail now.
 fn failing_services<'a>(job: &'a Job, recorder: &Recorder) -> Vec<&'a str> {
     let seconds = &recorder.timeline.seconds;
-    let fails_in = |service: &str, second: &Second| {
-        second
-            .requests
-            .get(service)
-            .is_some_and(Requests::is_outage)
+    let fails_in = |service: &str, period: &[Second]| {
+        let mut requests = period
+            .iter()
+            .flat_map(|second| second.requests.get(service));
+        requests.any(Requests::is_outage)
     };
+    let before = &seconds[..seconds.len().min(1)];
     let latest = &seconds[seconds.len().saturating_sub(FAILING_WINDOW_S)..];
     job.scenario
         .expectations
         .iter()
         .filter(|expectation| expectation.recovery.is_some())
         .filter_map(|expectation| expectation.service.as_deref())
-        .filter(|service| {
-            !seconds
-                .first()
-                .is_some_and(|before| fails_in(service, before))
-        })
-        .filter(|service| latest.iter().any(|second| fails_in(service, second)))
+        .filter(|service| !fails_in(service, before) && fails_in(service, latest))
         .collect()
 }

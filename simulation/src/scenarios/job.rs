@@ -17,7 +17,6 @@ const SEEDS_PER_START: u64 = 10;
 /// A seed with the faults to inject.
 #[derive(Serialize, Deserialize)]
 pub struct SeedPlan {
-    /// The seed.
     pub seed: u64,
     /// All or some of the faults that the scenario plans for the seed.
     pub faults: Vec<PlannedFault>,
@@ -45,11 +44,15 @@ impl Job {
             .filter(|_| self.suite.is_none())
     }
 
+    /// Returns true if each fault is injected into its own copy of the cluster.
+    pub fn isolates_faults(&self) -> bool {
+        self.scenario.mode.steady_time.is_some()
+    }
+
     /// Returns the seed that determines the cluster of `seed` until the end of the warm-up.
     pub fn start_seed(&self, seed: u64) -> u64 {
         // Isolated faults already share a start, and their seeds differ in little else.
-        let isolates_faults = self.scenario.mode.steady_time.is_some();
-        if seed < SEEDS_PER_START || isolates_faults || self.suite.is_some() {
+        if seed < SEEDS_PER_START || self.isolates_faults() || self.suite.is_some() {
             return seed;
         }
         seed - seed % SEEDS_PER_START
@@ -57,25 +60,18 @@ impl Job {
 
     /// Returns the paths that the load and the calls request from each workload.
     pub fn request_paths(&self) -> BTreeMap<String, BTreeSet<String>> {
-        let calls = self
-            .scenario
-            .applications
-            .values()
-            .flat_map(|application| &application.calls);
-        let destinations = self
-            .scenario
-            .load
-            .iter()
-            .map(|load| &load.service)
-            .chain(calls);
+        let applications = self.scenario.applications.values();
+        let calls = applications.flat_map(|application| &application.calls);
+        let loads = self.scenario.load.iter().map(|load| &load.service);
+        let targets = loads
+            .chain(calls)
+            .filter_map(|destination| self.manifests.target(destination).ok());
+
         let mut paths: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for target in destinations.filter_map(|destination| self.manifests.target(destination).ok())
-        {
+        for target in targets {
             for workload in self.manifests.workloads_behind(&target.service) {
-                paths
-                    .entry(workload.id)
-                    .or_default()
-                    .insert(target.path.clone());
+                let requested = paths.entry(workload.id).or_default();
+                requested.insert(target.path.clone());
             }
         }
         paths

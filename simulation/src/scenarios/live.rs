@@ -16,11 +16,11 @@ use trireme_model::{heartbeat, meta};
 use trireme_scenario::{FaultType, PlannedFault, Report, Run};
 
 use super::driver::{Driver, Platform};
-use super::experiments::{Effect, Experiment};
+use super::experiments::Experiment;
 use super::job::Job;
-use super::load::{self, LOAD_LABEL};
+use super::load::{self, LOAD_LABEL, LoadGenerator};
 use super::output::{clear_progress, show_progress};
-use super::readiness;
+use super::readiness::BEFORE_FAULTS;
 use super::recorder::Recorder;
 use super::rest::{FIELD_MANAGER, RestClient};
 use sampler::Sampler;
@@ -107,10 +107,10 @@ struct LiveCluster {
 impl LiveCluster {
     async fn run_scenario(&self, faults: &[PlannedFault]) -> Result<()> {
         let driver = &self.driver;
-        readiness::require_start(&driver.client, &driver.job, &driver.recorder, &[]).await?;
+        self.require_start(&[]).await?;
         let generators = load::generators(&driver.job, None)?;
         let load_pods = driver.create_load(&generators).await?;
-        readiness::require_start(&driver.client, &driver.job, &driver.recorder, &load_pods).await?;
+        self.require_start(&load_pods).await?;
 
         let sampler = Sampler {
             rest: &self.rest,
@@ -122,23 +122,35 @@ impl LiveCluster {
 
         tokio::select! {
             result = driver.run(self, faults) => result,
-            Err(error) = self.record_requests(&load_pods) => Err(error),
+            Err(error) = self.record_requests(&load_pods, &generators) => Err(error),
             result = supervisor::supervise(&driver.client, &self.rest.namespace, &driver.created) => result,
             never = sampler.run() => match never {},
         }
     }
 
-    /// Records the requests of all load generators. `load_pods` has one name for each entry of the scenario's load.
-    async fn record_requests(&self, load_pods: &[String]) -> Result<()> {
-        let job = &self.driver.job;
-        let readers = load_pods
-            .iter()
-            .zip(&job.scenario.load)
-            .map(|(pod, load)| async move {
-                let target = job.manifests.target(&load.service)?;
-                load_log::record_requests(&self.rest, pod, &target.service, &self.driver.recorder)
+    /// Waits until all workloads and the pods named `load_pods` are ready. Fails if that stops making progress.
+    async fn require_start(&self, load_pods: &[String]) -> Result<()> {
+        let driver = &self.driver;
+        match driver.wait_for_start(load_pods).await.first() {
+            Some(shortfall) => bail!(
+                shortfall
+                    .describe(&driver.client, &driver.recorder, BEFORE_FAULTS)
                     .await
-            });
+            ),
+            None => Ok(()),
+        }
+    }
+
+    /// Records the requests of all load generators. `pods` has the name of each one.
+    async fn record_requests(
+        &self,
+        pods: &[String],
+        generators: &[LoadGenerator<'_>],
+    ) -> Result<()> {
+        let readers = pods.iter().zip(generators).map(|(pod, generator)| {
+            let service = &generator.target.service;
+            load_log::record_requests(&self.rest, pod, service, &self.driver.recorder)
+        });
         try_join_all(readers).await?;
         Ok(())
     }
@@ -171,11 +183,11 @@ impl LiveCluster {
             .collect()
     }
 
-    /// Applies an effect to the pods, from `delay` after the start of a fault until its end.
+    /// Applies an experiment to the pods, from `delay` after the start of a fault until its end.
     async fn affect_pods(
         &self,
         pods: &[String],
-        effect: Effect,
+        experiment: Experiment,
         fault: &PlannedFault,
         delay: Duration,
     ) -> Result<()> {
@@ -185,7 +197,7 @@ impl LiveCluster {
         }
 
         sleep(delay).await;
-        let experiment = Experiment::for_pods(&effect, &self.rest.namespace, pods, length.into());
+        let experiment = experiment.on_pods(&self.rest.namespace, pods, length.into());
         self.driver.run_experiment(experiment, length).await
     }
 }
@@ -204,9 +216,11 @@ impl Platform for LiveCluster {
     fn inject<'a>(&'a self, fault: &'a PlannedFault) -> LocalBoxFuture<'a, Result<()>> {
         let pods = self.application_pods_on(&fault.nodes(&self.driver.job.manifests));
         Box::pin(async move {
+            let partition = Experiment::partition();
+            let failure = Experiment::pod_failure();
             tokio::try_join!(
-                self.affect_pods(&pods, Effect::Partition, fault, Duration::ZERO),
-                self.affect_pods(&pods, Effect::Failure, fault, heartbeat::GRACE_PERIOD),
+                self.affect_pods(&pods, partition, fault, Duration::ZERO),
+                self.affect_pods(&pods, failure, fault, heartbeat::GRACE_PERIOD),
             )?;
             Ok(())
         })

@@ -21,13 +21,10 @@ const UPGRADE_PAUSE: Duration = Duration::from_secs(5);
 
 /// Performs planned work on a cluster.
 pub struct Maintenance<'a> {
-    /// The client of the cluster.
     pub client: &'a Client,
-    /// The manifests and the scenario.
     pub job: &'a Job,
     /// The source of the pods, and the destination of the symptoms.
     pub recorder: &'a RefCell<Recorder>,
-    /// The faults in effect.
     pub active_faults: &'a RefCell<Vec<PlannedFault>>,
     /// False on a live cluster, whose nodes also serve other namespaces.
     pub may_cordon: bool,
@@ -45,23 +42,16 @@ impl Maintenance<'_> {
         let kind = kind_of(workload.object)?;
         let namespace = meta::namespace(workload.object);
         let name = meta::name(workload.object);
-        let failure = match retry(async || {
-            self.client
-                .patch(&kind, namespace, name, "", PatchType::Merge, &patch)
-                .await
-        })
-        .await
-        {
+        let client = self.client;
+        let request = || client.patch(&kind, namespace, name, "", PatchType::Merge, &patch);
+        let failure = match retry(request).await {
             Ok(_) => self.wait_for_rollout(workload).await?,
             Err(error) if is_webhook_failure(&error) => Some(error.to_string()),
             Err(error) => return Err(error.into()),
         };
         if let Some(reason) = failure {
-            self.recorder.borrow_mut().timeline.add_symptom(
-                &workload.id,
-                SymptomKind::StuckRollout,
-                &reason,
-            );
+            let timeline = &mut self.recorder.borrow_mut().timeline;
+            timeline.add_symptom(&workload.id, SymptomKind::StuckRollout, &reason);
         }
         Ok(())
     }
@@ -69,19 +59,13 @@ impl Maintenance<'_> {
     /// Waits as `kubectl rollout status` does. Returns the reason if the rollout does not finish.
     pub async fn wait_for_rollout(&self, workload: &Workload<'_>) -> Result<Option<String>> {
         let kind = kind_of(workload.object)?;
+        let namespace = meta::namespace(workload.object);
+        let name = meta::name(workload.object);
         let timeout = self.job.stall_timeout();
         let mut seen = BTreeSet::new();
         let mut last_progress = Instant::now();
         while workload.rolls_out() {
-            let result = self
-                .client
-                .get(
-                    &kind,
-                    meta::namespace(workload.object),
-                    meta::name(workload.object),
-                )
-                .await;
-            if let Ok(object) = result
+            if let Ok(object) = self.client.get(&kind, namespace, name).await
                 && object["status"]["observedGeneration"] == object["metadata"]["generation"]
             {
                 let progress = Progress::of(&object);
@@ -101,10 +85,8 @@ impl Maintenance<'_> {
             if self.is_disturbed() {
                 last_progress = Instant::now();
             } else if last_progress.elapsed() > timeout {
-                return Ok(Some(format!(
-                    "it made no progress for {}s",
-                    timeout.as_secs()
-                )));
+                let seconds = timeout.as_secs();
+                return Ok(Some(format!("it made no progress for {seconds}s")));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -148,12 +130,8 @@ impl Maintenance<'_> {
             .is_some_and(|node| node["spec"]["unschedulable"] == true);
         if self.may_cordon && !was_cordoned {
             let patch = json!({"spec": {"unschedulable": is_unschedulable}});
-            retry(async || {
-                self.client
-                    .patch(kinds::NODE, "", node, "", PatchType::Merge, &patch)
-                    .await
-            })
-            .await?;
+            let client = self.client;
+            retry(|| client.patch(kinds::NODE, "", node, "", PatchType::Merge, &patch)).await?;
         }
         Ok(())
     }
@@ -212,13 +190,8 @@ impl Maintenance<'_> {
     }
 
     async fn evict(&self, uid: &str, is_last_attempt: bool) -> Result<()> {
-        let Some(pod) = self
-            .recorder
-            .borrow()
-            .pod(uid)
-            .filter(|pod| pod.is_active())
-            .cloned()
-        else {
+        let tracked = self.recorder.borrow().pod(uid).cloned();
+        let Some(pod) = tracked.filter(TrackedPod::is_active) else {
             return Ok(());
         };
         let eviction = json!({
@@ -227,25 +200,17 @@ impl Maintenance<'_> {
             "metadata": {"name": pod.name()},
             "deleteOptions": {"preconditions": {"uid": uid}},
         });
-        match self
+        let namespace = meta::namespace(&pod.object);
+        let result = self
             .client
-            .create_subresource(
-                kinds::POD,
-                meta::namespace(&pod.object),
-                pod.name(),
-                "eviction",
-                &eviction,
-            )
-            .await
-        {
+            .create_subresource(kinds::POD, namespace, pod.name(), "eviction", &eviction)
+            .await;
+        match result {
             Err(error) if error.is_forbidden() => return Err(error.into()),
             Err(error) if is_last_attempt => {
                 let timeline = &mut self.recorder.borrow_mut().timeline;
-                timeline.add_symptom(
-                    &pod.workload.unwrap_or_default(),
-                    SymptomKind::StuckDrain,
-                    &error.to_string(),
-                );
+                let workload = pod.workload.unwrap_or_default();
+                timeline.add_symptom(&workload, SymptomKind::StuckDrain, &error.to_string());
             }
             _ => {}
         }

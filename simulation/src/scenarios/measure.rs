@@ -21,7 +21,7 @@ use trireme_scenario::{Bytes, Millis, Workload};
 use trireme_simulation_flags::Common;
 
 use super::api::{condition, is_ready};
-use super::output::{check_path, clear_progress, show_progress, warn};
+use super::output::{check_path, clear_progress, show_progress, warn, write_file};
 use super::rest::RestClient;
 use super::{input, snapshot};
 use copy::{MAX_RUN_TIME, PodCopy};
@@ -97,7 +97,7 @@ pub async fn run(flags: &Common, file: &Path) -> Result<bool> {
 
     ensure!(!applications.is_empty(), "no workload could be measured");
     let text = trireme_yaml::manifest::to_string(&json!({"applications": applications}))?;
-    std::fs::write(file, text).with_context(|| format!("failed to write {}", file.display()))?;
+    write_file(file, &text)?;
     eprintln!(
         "Wrote {} of {} workload(s) to {}",
         applications.len(),
@@ -124,10 +124,10 @@ struct Pod<'a> {
 
 impl Pod<'_> {
     async fn measure(&self) -> Result<Measurement> {
-        let pods = format!("/api/v1/namespaces/{}/pods", self.rest.namespace);
-        self.rest
-            .call(Method::POST, &pods, &self.copy.manifest)
-            .await?;
+        let pods = self.rest.pods_path();
+        let manifest = Some(&self.copy.manifest);
+        self.rest.call(Method::POST, &pods, manifest).await?;
+
         let startup = timeout(MAX_RUN_TIME / 2, self.measure_startup())
             .await
             .map_err(|_| {
@@ -138,7 +138,7 @@ impl Pod<'_> {
             })??;
 
         sleep(SETTLE_TIME).await;
-        let ports = self.open_ports(&self.copy.candidate_ports).await?;
+        let ports = self.open_ports().await?;
         self.check_liveness().await?;
         // An idle runtime has not filled the heap that its settings allow.
         let memory = self
@@ -176,7 +176,7 @@ impl Pod<'_> {
             }
             self.main_status().await?;
             let has_waited = serving_after.is_some() || self.copy.main_port.is_none();
-            if has_waited && is_ready(&self.read().await?) {
+            if has_waited && is_ready(&self.get(&self.path()).await?) {
                 let by_probe = started.elapsed().saturating_sub(self.copy.probe_delay);
                 return Ok(serving_after.map(|time| time.max(by_probe).max(POLL_INTERVAL)));
             }
@@ -203,36 +203,24 @@ impl Pod<'_> {
     async fn is_serving(&self) -> Result<bool> {
         Ok(match (&self.copy.health_check, self.copy.main_port) {
             (Some((port, path)), _) => self.probe(*port, path).await? == Port::Healthy,
-            (None, Some(_)) => !self
-                .open_ports(&self.copy.candidate_ports)
-                .await?
-                .is_empty(),
+            (None, Some(_)) => !self.open_ports().await?.is_empty(),
             (None, None) => false,
         })
     }
 
     /// Returns the memory of the main container, unless the cluster has no metrics for it.
     async fn measure_memory(&self) -> Option<Bytes> {
-        let PodCopy {
-            name, container, ..
-        } = &self.copy;
-        let path = format!(
-            "/apis/metrics.k8s.io/v1beta1/namespaces/{}/pods",
-            self.rest.namespace
-        );
+        let name = &self.copy.name;
+        let namespace = &self.rest.namespace;
+        let list_path = format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods");
         let deadline = Instant::now() + METRICS_TIMEOUT;
-        while Instant::now() < deadline
-            && self
-                .rest
-                .call(Method::GET, &path, &Value::Null)
-                .await
-                .is_ok()
-        {
-            let metrics = self
-                .rest
-                .call(Method::GET, &format!("{path}/{name}"), &Value::Null)
-                .await;
-            let usage = find_by_name(&metrics.unwrap_or_default()["containers"], container)["usage"]["memory"].clone();
+        while Instant::now() < deadline && self.get(&list_path).await.is_ok() {
+            let metrics = self.get(&format!("{list_path}/{name}")).await;
+            let usage = find_by_name(
+                &metrics.unwrap_or_default()["containers"],
+                &self.copy.container,
+            )["usage"]["memory"]
+                .clone();
             if let Some(Ok(quantity)) = usage.as_str().map(Quantity::parse) {
                 return quantity.value().try_into().ok().map(Bytes);
             }
@@ -264,7 +252,8 @@ impl Pod<'_> {
         }
     }
 
-    async fn open_ports(&self, candidates: &BTreeSet<u16>) -> Result<BTreeSet<u16>> {
+    async fn open_ports(&self) -> Result<BTreeSet<u16>> {
+        let candidates = &self.copy.candidate_ports;
         let states = join_all(candidates.iter().map(|port| self.probe(*port, "/"))).await;
         let mut open = BTreeSet::new();
         for (port, state) in candidates.iter().zip(states) {
@@ -277,20 +266,16 @@ impl Pod<'_> {
 
     /// Sends a GET request to a port of the pod.
     async fn probe(&self, port: u16, path: &str) -> Result<Port> {
-        let proxy = self
-            .rest
-            .pod_path(&format!("{}:{port}", self.copy.name), "proxy");
-        let Ok(response) =
-            timeout(RESPONSE_TIMEOUT, self.rest.get(&format!("{proxy}{path}"))).await
-        else {
+        let proxy_path = format!("{}:{port}/proxy{path}", self.path());
+        let Ok(response) = timeout(RESPONSE_TIMEOUT, self.rest.get(&proxy_path)).await else {
             return Ok(Port::Open);
         };
         let response = response?;
 
         // The API server returns its own errors as a Status, and gives the cause only in its message.
-        let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
+        let body = response.json_or_null();
         let message = body["message"].as_str().unwrap_or_default();
-        Ok(match response.status() {
+        Ok(match response.status {
             status if status.is_success() || status.is_redirection() => Port::Healthy,
             _ if body["kind"] != "Status" => Port::Open,
             _ if message.to_lowercase().contains("refused") => Port::Closed,
@@ -304,21 +289,16 @@ impl Pod<'_> {
     }
 
     fn path(&self) -> String {
-        format!(
-            "/api/v1/namespaces/{}/pods/{}",
-            self.rest.namespace, self.copy.name
-        )
+        format!("{}/{}", self.rest.pods_path(), self.copy.name)
     }
 
-    async fn read(&self) -> Result<Value> {
-        self.rest
-            .call(Method::GET, &self.path(), &Value::Null)
-            .await
+    async fn get(&self, path: &str) -> Result<Value> {
+        self.rest.call(Method::GET, path, None).await
     }
 
     /// Returns the status of the main container. Fails if the pod will not run.
     async fn main_status(&self) -> Result<Value> {
-        let pod = self.read().await?;
+        let pod = self.get(&self.path()).await?;
         let scheduled = condition(&pod, "PodScheduled");
         ensure!(
             scheduled["reason"] != "Unschedulable",
@@ -344,7 +324,8 @@ impl Pod<'_> {
     /// Starts the deletion of the pod. If that fails, the pod ends at its deadline.
     async fn delete(&self, grace_period_s: Option<u64>) {
         let options = json!({"gracePeriodSeconds": grace_period_s});
-        let _ = self.rest.call(Method::DELETE, &self.path(), &options).await;
+        let path = self.path();
+        let _ = self.rest.call(Method::DELETE, &path, Some(&options)).await;
     }
 }
 

@@ -31,51 +31,32 @@ pub fn clear_progress() {
     }
 }
 
-/// The files to which a report is written.
-#[derive(Default)]
-pub struct ReportFiles<'a> {
-    /// The HTML page.
-    pub html: Option<&'a Path>,
-    /// The JUnit XML report.
-    pub junit: Option<&'a Path>,
-    /// The SARIF log.
-    pub sarif: Option<&'a Path>,
-}
+/// Checks that the report files overwrite neither the `inputs` nor each other.
+pub fn check_report_paths(flags: &Common, inputs: &[&PathBuf]) -> Result<()> {
+    let resolve = |file: &Path| file.canonicalize().or_else(|_| std::path::absolute(file));
+    let inputs = inputs.iter().copied().chain(&flags.kubeconfig);
+    let mut used: Vec<PathBuf> = inputs.flat_map(|file| resolve(file)).collect();
+    for (flag, file) in [
+        ("--report", &flags.report),
+        ("--junit", &flags.junit),
+        ("--sarif", &flags.sarif),
+    ] {
+        let Some(file) = file else { continue };
+        check_path(flag, file)?;
 
-impl ReportFiles<'_> {
-    /// Returns the files that the flags name, after checking that they overwrite neither the `inputs` nor each other.
-    pub fn from_flags<'a>(flags: &'a Common, inputs: &[&PathBuf]) -> Result<ReportFiles<'a>> {
-        let files = ReportFiles {
-            html: flags.report.as_deref(),
-            junit: flags.junit.as_deref(),
-            sarif: flags.sarif.as_deref(),
-        };
-
-        let resolve = |file: &Path| file.canonicalize().or_else(|_| std::path::absolute(file));
-        let inputs = inputs.iter().copied().chain(&flags.kubeconfig);
-        let mut used: Vec<PathBuf> = inputs.flat_map(|file| resolve(file)).collect();
-        for (flag, file) in [
-            ("--report", files.html),
-            ("--junit", files.junit),
-            ("--sarif", files.sarif),
-        ] {
-            let Some(file) = file else { continue };
-            check_path(flag, file)?;
-
-            // A YAML file can also be an input as part of a directory.
-            let path = resolve(file)?;
-            let is_yaml = path
-                .extension()
-                .is_some_and(|extension| extension == "yaml" || extension == "yml");
-            ensure!(
-                !(used.contains(&path) || is_yaml && path.exists()),
-                "invalid {flag} {}: the report would overwrite an input or another report",
-                file.display()
-            );
-            used.push(path);
-        }
-        Ok(files)
+        // A YAML file can also be an input as part of a directory.
+        let path = resolve(file)?;
+        let is_yaml = path
+            .extension()
+            .is_some_and(|extension| extension == "yaml" || extension == "yml");
+        ensure!(
+            !(used.contains(&path) || is_yaml && path.exists()),
+            "invalid {flag} {}: the report would overwrite an input or another report",
+            file.display()
+        );
+        used.push(path);
     }
+    Ok(())
 }
 
 /// Rejects an invalid path of an output file, so that the error does not come at the end of a long run.
@@ -92,43 +73,30 @@ pub fn check_path(flag: &str, file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The format of a report on standard output.
-#[derive(Clone, Copy)]
-pub enum Format {
-    /// Text for a terminal.
-    Text(Detail),
-    /// One line of JSON.
-    Json,
+/// Writes an output file.
+pub fn write_file(file: &Path, text: &str) -> Result<()> {
+    std::fs::write(file, text).with_context(|| format!("failed to write {}", file.display()))
 }
 
-impl Format {
-    /// Returns the format that the flags select.
-    pub fn from_flags(flags: &Common) -> Format {
-        match flags.output {
-            Output::Json => Format::Json,
-            Output::Text if flags.verbose => Format::Text(Detail::Full),
-            Output::Text => Format::Text(Detail::Brief),
-        }
-    }
-}
-
-/// Prints a report to standard output, and writes its files.
-pub fn publish(report: &Report, files: &ReportFiles, format: Format) -> Result<()> {
-    let text = match format {
-        Format::Text(detail) => report.text(detail),
-        Format::Json => serde_json::to_string(report)? + "\n",
+/// Prints a report to standard output, and writes the files that the flags name.
+pub fn publish(report: &Report, flags: &Common) -> Result<()> {
+    let text = match flags.output {
+        Output::Json => serde_json::to_string(report)? + "\n",
+        Output::Text if flags.verbose => report.text(Detail::Full),
+        Output::Text => report.text(Detail::Brief),
     };
     // The files are written even if printing fails.
     let printed = std::io::stdout().write_all(text.as_bytes());
 
-    let write = |file: Option<&Path>, render: fn(&Report) -> String| match file {
-        Some(file) => std::fs::write(file, render(report))
-            .with_context(|| format!("failed to write {}", file.display())),
-        None => Ok(()),
-    };
-    write(files.html, Report::html)?;
-    write(files.junit, Report::junit)?;
-    write(files.sarif, Report::sarif)?;
+    if let Some(file) = &flags.report {
+        write_file(file, &report.html())?;
+    }
+    if let Some(file) = &flags.junit {
+        write_file(file, &report.junit())?;
+    }
+    if let Some(file) = &flags.sarif {
+        write_file(file, &report.sarif())?;
+    }
 
     match printed {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),

@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
 use tokio::time::{Instant, sleep};
 use trireme_client::{Client, ListOptions};
 use trireme_model::{kinds, meta};
@@ -15,6 +14,8 @@ use super::recorder::Recorder;
 
 /// A start gets this much more time than a recovery, for the pulls of images and the backoff of crashing containers.
 const START_MARGIN: Duration = Duration::from_secs(240);
+/// The time of a failed start, for [`Shortfall::describe`].
+pub const BEFORE_FAULTS: &str = "before any fault is injected";
 
 /// A workload or a load generator that lacks ready pods.
 pub struct Shortfall {
@@ -32,40 +33,19 @@ impl Shortfall {
         recorder: &RefCell<Recorder>,
         time: &str,
     ) -> String {
-        let Shortfall {
-            name, missing_pods, ..
-        } = self;
+        let name = &self.name;
         let cause = last_warning(client, name)
             .await
             .or_else(|| unready_reason(&recorder.borrow(), name))
             .unwrap_or_else(|| "no warning was recorded".into());
-        format!("{name} lacks {missing_pods} ready pod(s) {time}: {cause}")
+        let count = self.missing_pods;
+        format!("{name} lacks {count} ready pod(s) {time}: {cause}")
     }
 }
 
 /// Returns the time without progress after which the application counts as unable to start.
 pub fn start_timeout(job: &Job) -> Duration {
     START_MARGIN + job.stall_timeout()
-}
-
-/// Waits until all workloads and the pods named `load_pods` are ready. Fails if that stops making progress.
-pub async fn require_start(
-    client: &Client,
-    job: &Job,
-    recorder: &RefCell<Recorder>,
-    load_pods: &[String],
-) -> Result<()> {
-    match wait(job, recorder, load_pods, start_timeout(job))
-        .await
-        .first()
-    {
-        Some(shortfall) => bail!(
-            shortfall
-                .describe(client, recorder, "before any fault is injected")
-                .await
-        ),
-        None => Ok(()),
-    }
 }
 
 /// Waits until all workloads and the pods named `load_pods` are ready. Returns those that are not, if no further pod

@@ -76,6 +76,7 @@ impl TrackedPod {
 }
 
 /// Records one run. It also tracks the pods during the start-up, before the scenario's clock runs.
+#[derive(Default)]
 pub struct Recorder {
     /// The finished seconds, and the events so far.
     pub timeline: Timeline,
@@ -100,17 +101,8 @@ impl Recorder {
     /// Returns a recorder whose clock has not started.
     pub fn new(job: Rc<Job>) -> Recorder {
         Recorder {
-            timeline: Timeline::default(),
             job,
-            steady_sample: None,
-            started_at: None,
-            skipped: Duration::ZERO,
-            last_change: None,
-            last_minor_change: None,
-            current_second: Second::default(),
-            pods_by_uid: BTreeMap::new(),
-            mesh: MeshSampler::default(),
-            leadership: None,
+            ..Recorder::default()
         }
     }
 
@@ -146,7 +138,7 @@ impl Recorder {
     }
 
     /// Records that the current second is not idle.
-    pub fn record_change(&mut self) {
+    fn record_change(&mut self) {
         self.steady_sample = None;
         self.last_change = Some(self.timeline.seconds.len());
     }
@@ -177,12 +169,9 @@ impl Recorder {
 
     /// Returns the latest [`IDLE_SAMPLE_SECONDS`], unless something has changed since their start.
     pub fn steady_seconds(&self) -> Option<&[Second]> {
-        let first = self
-            .timeline
-            .seconds
-            .len()
-            .checked_sub(IDLE_SAMPLE_SECONDS)?;
-        (self.last_change < Some(first)).then(|| &self.timeline.seconds[first..])
+        let seconds = &self.timeline.seconds;
+        let first = seconds.len().checked_sub(IDLE_SAMPLE_SECONDS)?;
+        (self.last_change < Some(first)).then(|| &seconds[first..])
     }
 
     /// Advances the scenario's clock to the start of a second, and fills the time with copies of the unchanged seconds.
@@ -212,12 +201,9 @@ impl Recorder {
     pub fn ready_counts(&self) -> BTreeMap<String, u64> {
         let workloads = self.job.manifests.workloads();
         let mut counts: BTreeMap<_, _> = workloads.map(|workload| (workload.id, 0)).collect();
-        for pod in self.pods().filter(|pod| pod.is_ready) {
-            if let Some(count) = pod
-                .workload
-                .as_ref()
-                .and_then(|workload| counts.get_mut(workload))
-            {
+        let ready_pods = self.pods().filter(|pod| pod.is_ready);
+        for workload in ready_pods.flat_map(|pod| &pod.workload) {
+            if let Some(count) = counts.get_mut(workload) {
                 *count += 1;
             }
         }
@@ -236,11 +222,8 @@ impl Recorder {
 
     /// Records a finished request of a load generator. `status` is `None` if there was no response.
     pub fn record_request(&mut self, service: &str, status: Option<u16>, latency: Duration) {
-        let requests = self
-            .current_second
-            .requests
-            .entry(service.into())
-            .or_default();
+        let by_service = &mut self.current_second.requests;
+        let requests = by_service.entry(service.into()).or_default();
         requests.record(status, latency);
         if requests.failed > 0 {
             self.steady_sample = None;
@@ -254,12 +237,9 @@ impl Recorder {
 
     /// Records the current value of a proxy's statistic. `proxy` is any name that identifies the proxy.
     pub fn record_statistic(&mut self, proxy: &str, statistic: ClusterStatistic<'_>) {
-        self.mesh.record(
-            &mut self.current_second,
-            &self.job.manifests,
-            proxy,
-            statistic,
-        );
+        let second = &mut self.current_second;
+        self.mesh
+            .record(second, &self.job.manifests, proxy, statistic);
     }
 
     /// Records the start of a fault, and the ready pods that it hits.
@@ -387,10 +367,8 @@ impl Recorder {
         } else {
             "not ready"
         };
-        self.add_event(
-            Lane::Pods,
-            format!("{} on {} is {state}", pod.name(), pod.node()),
-        );
+        let text = format!("{} on {} is {state}", pod.name(), pod.node());
+        self.add_event(Lane::Pods, text);
 
         let ready = self.ready_pods(workload).count() as u64 + u64::from(pod.is_ready);
         if let Some(lowest) = self.current_second.ready.get_mut(workload) {

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use trireme_client::manifests::read;
 use trireme_model::kinds::Kinds;
-use trireme_model::{manifest, meta};
+use trireme_model::{json, manifest, meta};
 use trireme_scenario::{Origin, Source};
 use trireme_simulation_flags::Simulate;
 
@@ -37,21 +37,14 @@ pub fn chart(path: &Path, flags: &Simulate) -> Result<Vec<Source>> {
     let mut helm = Command::new("helm");
     helm.arg("template");
     // Helm would otherwise take the namespace from the kubeconfig, and the findings would differ between machines.
-    helm.args([
-        "--namespace",
-        flags.common.namespace.as_deref().unwrap_or("default"),
-    ]);
+    let namespace = flags.common.namespace.as_deref().unwrap_or("default");
+    helm.args(["--namespace", namespace]);
     // Without a cluster, Helm knows no kinds, and charts that test for one fall back to removed API versions.
-    for kind in Kinds::built_in()
-        .all()
-        .iter()
-        .filter(|kind| !kind.is_custom() && !kind.is_gateway_api())
-    {
-        helm.arg(format!(
-            "--api-versions={}/{}",
-            kind.api_version(),
-            kind.kind()
-        ));
+    for kind in Kinds::built_in().all() {
+        if !kind.is_custom() && !kind.is_gateway_api() {
+            let api_version = kind.api_version();
+            helm.arg(format!("--api-versions={api_version}/{}", kind.kind()));
+        }
     }
     for file in &flags.values {
         helm.arg("--values").arg(file);
@@ -79,11 +72,8 @@ pub fn chart(path: &Path, flags: &Simulate) -> Result<Vec<Source>> {
             .and_then(|file| std::fs::read_to_string(file).ok())
             .unwrap_or_default();
         let name = file.as_deref().unwrap_or(path).to_string_lossy();
-        source.origin = Some(Origin::of_template(
-            &name,
-            &text,
-            meta::kind(&source.object),
-        ));
+        let kind = meta::kind(&source.object);
+        source.origin = Some(Origin::of_template(&name, &text, kind));
     }
     Ok(sources)
 }
@@ -105,7 +95,7 @@ pub fn kustomization(directory: &Path) -> Result<Option<Vec<Source>>> {
         let definition = resources
             .iter()
             .filter(|resource| {
-                resource.object["kind"] == source.object["kind"]
+                meta::kind(&resource.object) == meta::kind(&source.object)
                     && meta::name(&source.object).contains(meta::name(&resource.object))
             })
             .max_by_key(|resource| meta::name(&resource.object).len());
@@ -134,13 +124,10 @@ fn add_resources(path: &Path, visited: &mut BTreeSet<PathBuf>, resources: &mut V
     }
 
     let document = manifest::parse_body(&bytes).unwrap_or_default().value;
-    let lists = ["resources", "bases", "components"].map(|field| document[field].as_array());
-    for entry in lists
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|entry| entry.as_str())
-    {
+    let entries = ["resources", "bases", "components"]
+        .iter()
+        .flat_map(|field| json::items(&document[field]));
+    for entry in entries.filter_map(|entry| entry.as_str()) {
         let mut resolved = path.to_path_buf();
         for component in Path::new(entry).components() {
             if component == Component::ParentDir && resolved.file_name().is_some() {
@@ -157,11 +144,8 @@ fn add_resources(path: &Path, visited: &mut BTreeSet<PathBuf>, resources: &mut V
 fn run(command: &mut Command, path: &Path) -> Result<Option<Vec<Source>>> {
     let program = command.get_program().to_string_lossy().into_owned();
     // An absolute path is neither a flag nor the name of a remote repository.
-    let output = match command
-        .arg(std::path::absolute(path)?)
-        .stdin(Stdio::null())
-        .output()
-    {
+    command.arg(std::path::absolute(path)?);
+    let output = match command.stdin(Stdio::null()).output() {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         result => result.with_context(|| format!("failed to run {program}"))?,
     };

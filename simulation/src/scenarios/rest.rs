@@ -3,14 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
 use http::{Method, Request, Response};
-use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper::client::conn::http1::SendRequest;
 use serde_json::Value;
 use trireme_client::kubeconfig::{self, ClusterAccess, Kubeconfig};
-use trireme_rest::{handshake_http1, http1_tls, read_body};
+use trireme_rest::{BufferedResponse, handshake_http1, http1_tls, json_body};
 use trireme_simulation_flags::Common;
 
 /// The field manager of the objects that a live run writes.
@@ -21,7 +18,6 @@ const MAX_RESPONSE_BYTES: usize = 128 << 20;
 
 /// Sends each request on a new HTTP/1.1 connection.
 pub struct RestClient {
-    /// The address and credentials of the cluster.
     pub access: ClusterAccess,
     /// The namespace of the application.
     pub namespace: String,
@@ -31,90 +27,80 @@ impl RestClient {
     /// Selects the cluster and the namespace as kubectl does.
     pub fn from_flags(flags: &Common) -> Result<RestClient> {
         let access = select_cluster(flags)?;
-        let namespace = flags
-            .namespace
-            .as_deref()
-            .unwrap_or(access.namespace())
-            .to_owned();
+        let namespace = flags.namespace.as_deref().unwrap_or(access.namespace());
 
         // The namespace becomes part of request paths.
         let is_valid = namespace
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
         ensure!(is_valid, "invalid namespace {namespace:?}");
+        let namespace = namespace.to_owned();
         Ok(RestClient { access, namespace })
     }
 
-    /// Returns the API path of a subresource of a pod in the application's namespace.
-    pub fn pod_path(&self, pod: &str, subresource: &str) -> String {
-        format!(
-            "/api/v1/namespaces/{}/pods/{pod}/{subresource}",
-            self.namespace
-        )
+    /// Returns the API path of the pods in the application's namespace.
+    pub fn pods_path(&self) -> String {
+        format!("/api/v1/namespaces/{}/pods", self.namespace)
     }
 
     /// Sends a GET request, and returns the response with its complete body.
-    pub async fn get(&self, path: &str) -> Result<Response<Bytes>> {
-        self.exchange(Method::GET, path, &Value::Null).await
+    pub async fn get(&self, path: &str) -> Result<BufferedResponse> {
+        self.exchange(Method::GET, path, None).await
     }
 
-    /// Sends a request with a JSON body, or without one for `Null`. Returns the object in a successful response.
-    pub async fn call(&self, method: Method, path: &str, body: &Value) -> Result<Value> {
+    /// Sends a request, and returns the object in a successful response.
+    pub async fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value> {
         let response = self.exchange(method, path, body).await?;
-        let status = response.status();
-        let object: Value = serde_json::from_slice(response.body()).unwrap_or_default();
-        ensure!(
-            status.is_success(),
-            "{}",
-            object["message"].as_str().unwrap_or(status.as_str())
-        );
-        Ok(object)
+        ensure!(response.status.is_success(), error_message(&response));
+        Ok(response.json_or_null())
     }
 
-    /// Sends a GET request without a timeout, and returns the response as soon as its headers have arrived.
-    pub async fn get_streaming(&self, path: &str) -> Result<Response<Incoming>> {
-        self.send(Method::GET, path, &Value::Null).await
-    }
-
-    async fn exchange(&self, method: Method, path: &str, body: &Value) -> Result<Response<Bytes>> {
-        let exchange = async {
-            let (head, body) = self.send(method, path, body).await?.into_parts();
-            let body = read_body(body, MAX_RESPONSE_BYTES).await?;
-            anyhow::Ok(Response::from_parts(head, body))
-        };
-        let result = match tokio::time::timeout(REQUEST_TIMEOUT, exchange).await {
-            Ok(result) => result,
-            Err(elapsed) => Err(elapsed.into()),
-        };
-        result.with_context(|| format!("failed to read {path} from {}", self.access.address()))
-    }
-
-    async fn send(&self, method: Method, path: &str, body: &Value) -> Result<Response<Incoming>> {
-        let builder = Request::builder()
+    /// Sends a request without a timeout, and returns the response as soon as its headers have arrived.
+    pub async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Response<Incoming>> {
+        let mut builder = Request::builder()
             .method(method)
             .uri(path)
             .header("host", self.access.address());
-        let mut request = match body {
-            Value::Null => builder.body(Full::default())?,
-            _ => builder
-                .header("content-type", "application/json")
-                .body(body.to_string().into())?,
-        };
+        if body.is_some() {
+            builder = builder.header("content-type", "application/json");
+        }
+        let mut request = builder.body(json_body(body))?;
         let credentials = self.access.credentials().headers().await?;
         request.headers_mut().extend((*credentials).clone());
 
-        let mut sender = self.connect().await?;
+        let config = self.access.config(FIELD_MANAGER);
+        let server_name = self.access.server_name().clone();
+        let stream = (config.dialer)(config.servers.concat()).await?;
+        let mut sender = handshake_http1(&http1_tls(&config.tls), server_name, stream).await?;
         Ok(sender.send_request(request).await?)
     }
 
-    async fn connect(&self) -> Result<SendRequest<Full<Bytes>>> {
-        let config = self.access.config(FIELD_MANAGER);
-        let tls = http1_tls(&config.tls);
-        let name = self.access.server_name().clone();
-
-        let stream = (config.dialer)(config.servers.concat()).await?;
-        Ok(handshake_http1(&tls, name, stream).await?)
+    async fn exchange(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<BufferedResponse> {
+        let exchange = async {
+            let response = self.send(method, path, body).await?;
+            anyhow::Ok(BufferedResponse::read(response, MAX_RESPONSE_BYTES).await?)
+        };
+        tokio::time::timeout(REQUEST_TIMEOUT, exchange)
+            .await
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            .with_context(|| format!("failed to read {path} from {}", self.access.address()))
     }
+}
+
+/// Returns the message of a failed request's Status, or else its status code.
+pub fn error_message(response: &BufferedResponse) -> String {
+    let message = response.status_message();
+    message.unwrap_or_else(|| response.status.as_str().into())
 }
 
 /// Returns the cluster of the selected kubeconfig context or, without any kubeconfig, the cluster of this pod.

@@ -27,7 +27,7 @@ pub fn sweep_and_shrink(
     only_faults: Option<&[usize]>,
 ) -> Result<Report> {
     let mut report = sweep(job, seeds, only_faults)?;
-    let is_smallest = job.scenario.mode.steady_time.is_some() || report.simulated.faults.is_empty();
+    let is_smallest = job.isolates_faults() || report.simulated.faults.is_empty();
     if report.passed || only_faults.is_some() || is_smallest {
         return Ok(report);
     }

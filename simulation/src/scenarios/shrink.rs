@@ -1,7 +1,7 @@
 //! Shrinks a failing run to the faults that it needs, by delta debugging.
 
 use anyhow::Result;
-use trireme_scenario::{Outcome, PlannedFault, Run, evaluate};
+use trireme_scenario::{Outcome, Run, evaluate};
 
 use super::child;
 use super::job::Job;
@@ -46,66 +46,38 @@ fn new_failures(run: &Run, job: &Job) -> impl Iterator<Item = bool> {
 
 /// Removes ever smaller groups of faults while the run keeps its first failure, until no single fault can be removed.
 pub fn shrink(job: &Job, failing: Run) -> Result<Run> {
-    let mut group_size = failing.faults.len();
-    let mut shrinker = Shrinker {
-        job,
-        failure: Failure::first_in(&failing, job),
-        smallest: failing,
-        attempts: Vec::new(),
-    };
+    let failure = Failure::first_in(&failing, job);
+    let seed = failing.seed;
+    let mut smallest = failing;
+    let mut attempts = Vec::new();
 
-    while group_size > 1 {
-        shrinker.remove_groups(group_size)?;
-        group_size = group_size.div_ceil(2);
-    }
-    shrinker.remove_groups(1)?;
-
-    clear_progress();
-    Ok(shrinker.smallest)
-}
-
-struct Shrinker<'a> {
-    job: &'a Job,
-    failure: Failure,
-    /// The run with the fewest faults that still has the failure.
-    smallest: Run,
-    /// The faults of each run so far.
-    attempts: Vec<Vec<PlannedFault>>,
-}
-
-impl Shrinker<'_> {
-    /// Tries to remove each group of `group_size` consecutive faults, and starts over after each success.
-    fn remove_groups(&mut self, group_size: usize) -> Result<()> {
+    let halve = |size: &usize| (*size > 1).then(|| size.div_ceil(2));
+    for group_size in std::iter::successors(Some(smallest.faults.len()), halve) {
+        // Try to remove each group of consecutive faults, and start over after each success.
         let mut start = 0;
-        while start < self.smallest.faults.len() && self.attempts.len() < MAX_ATTEMPTS {
-            let mut faults = self.smallest.faults.clone();
+        while start < smallest.faults.len() && attempts.len() < MAX_ATTEMPTS {
+            let mut faults = smallest.faults.clone();
             let end = faults.len().min(start + group_size);
             faults.drain(start..end);
+            start = end;
+            if attempts.contains(&faults) {
+                continue;
+            }
+            attempts.push(faults.clone());
 
-            start = if self.try_faults(faults)? { 0 } else { end };
+            show_progress(&format!(
+                "Shrinking seed {seed}: trying {} of {} fault(s)",
+                faults.len(),
+                smallest.faults.len()
+            ));
+            let run = child::simulate(job, seed, faults)?.swap_remove(0);
+            if failure.occurs_in(&run, job) {
+                smallest = run;
+                start = 0;
+            }
         }
-        Ok(())
     }
 
-    /// Simulates the seed with these faults. Returns true if the run is new and keeps the failure.
-    fn try_faults(&mut self, faults: Vec<PlannedFault>) -> Result<bool> {
-        if self.attempts.contains(&faults) {
-            return Ok(false);
-        }
-        self.attempts.push(faults.clone());
-
-        let seed = self.smallest.seed;
-        show_progress(&format!(
-            "Shrinking seed {seed}: trying {} of {} fault(s)",
-            faults.len(),
-            self.smallest.faults.len()
-        ));
-        let run = child::simulate(self.job, seed, faults)?.swap_remove(0);
-
-        let still_fails = self.failure.occurs_in(&run, self.job);
-        if still_fails {
-            self.smallest = run;
-        }
-        Ok(still_fails)
-    }
+    clear_progress();
+    Ok(smallest)
 }

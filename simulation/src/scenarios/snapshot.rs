@@ -8,15 +8,14 @@ use serde_json::Value;
 use trireme_model::istio::mesh_config;
 use trireme_model::kinds::{Kind, Kinds};
 use trireme_model::{meta, volumes};
-use trireme_scenario::{Manifests, Profile, SIMULATED_KINDS, Source};
+use trireme_scenario::{MESH_NAMESPACE, Manifests, Profile, SIMULATED_KINDS, Source};
 
 use super::api::is_ready;
 use super::load::LOAD_LABEL;
 use super::output::warn;
-use super::rest::RestClient;
+use super::rest::{RestClient, error_message};
 
-const MESH_ROOT_NAMESPACE: &str = "istio-system";
-const SYSTEM_NAMESPACES: [&str; 2] = ["kube-system", MESH_ROOT_NAMESPACE];
+const SYSTEM_NAMESPACES: [&str; 2] = ["kube-system", MESH_NAMESPACE];
 /// Kinds without which a simulation is meaningless. A failure to read any other kind is tolerated.
 const REQUIRED_KINDS: [&str; 5] = ["Node", "Namespace", "Pod", "Service", "Deployment"];
 /// Kinds that are read only to note that they are not simulated.
@@ -91,23 +90,21 @@ pub async fn read(rest: &RestClient, scope: Scope) -> Result<Manifests> {
 
 /// Returns the API paths from which the objects of a kind are read.
 fn request_paths(kind: &Kind, namespace: &str, scope: Scope) -> Vec<String> {
-    let root = if kind.group().is_empty() {
-        "api"
-    } else {
-        "apis"
+    let prefix = match kind.group() {
+        "" => format!("/api/{}", kind.api_version()),
+        _ => format!("/apis/{}", kind.api_version()),
     };
-    let prefix = format!("/{root}/{}", kind.api_version());
     let cluster_wide = format!("{prefix}/{}", kind.plural());
     let in_namespace = |name: &str| format!("{prefix}/namespaces/{name}/{}", kind.plural());
 
     let name = kind.kind();
     match name {
-        "ConfigMap" => vec![in_namespace(MESH_ROOT_NAMESPACE)],
+        "ConfigMap" => vec![in_namespace(MESH_NAMESPACE)],
         _ if scope == Scope::AllNamespaces => vec![cluster_wide],
         "Namespace" => vec![format!("{cluster_wide}/{namespace}")],
         _ if !kind.is_namespaced() => vec![cluster_wide],
         _ if MESH_WIDE_KINDS.contains(&name) => {
-            vec![in_namespace(namespace), in_namespace(MESH_ROOT_NAMESPACE)]
+            vec![in_namespace(namespace), in_namespace(MESH_NAMESPACE)]
         }
         _ => vec![in_namespace(namespace)],
     }
@@ -156,9 +153,7 @@ impl Snapshot {
     /// Adds the object or the list at `path`.
     async fn add(&mut self, rest: &RestClient, kind: &Kind, path: &str) -> Result<()> {
         let response = rest.get(path).await?;
-        let status = response.status();
-        let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
-
+        let status = response.status;
         if !REQUIRED_KINDS.contains(&kind.kind()) {
             if status == StatusCode::FORBIDDEN {
                 self.forbidden_paths.push(path.into());
@@ -171,10 +166,10 @@ impl Snapshot {
         ensure!(
             status.is_success(),
             "failed to read {path}: {}",
-            body["message"].as_str().unwrap_or(status.as_str())
+            error_message(&response)
         );
 
-        for mut object in into_objects(body) {
+        for mut object in into_objects(response.json_or_null()) {
             // The items of a list have no type of their own.
             object["apiVersion"] = kind.api_version().into();
             object["kind"] = kind.kind().into();

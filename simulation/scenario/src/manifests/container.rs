@@ -54,15 +54,7 @@ impl<'a> Container<'a> {
 
     /// Returns the number of a port that is given by its number or by its name.
     pub(crate) fn resolve_port(&self, port: &IntOrString) -> Option<u16> {
-        port_number(port).or_else(|| {
-            let IntOrString::String(name) = port else {
-                return None;
-            };
-            let declared = self
-                .declared_ports()
-                .find(|declared| declared.name.as_ref() == Some(name))?;
-            declared.container_port.try_into().ok()
-        })
+        resolve_port(self.spec, port)
     }
 
     /// Returns the probes, each with the name of its field.
@@ -169,6 +161,18 @@ impl<'a> Container<'a> {
     fn pre_stop(&self) -> Option<&'a core::LifecycleHandler> {
         self.spec.lifecycle.as_ref()?.pre_stop.as_ref()
     }
+}
+
+/// Returns the number of a container's port that is given by its number or by its name.
+pub fn resolve_port(container: &core::Container, port: &IntOrString) -> Option<u16> {
+    port_number(port).or_else(|| {
+        let IntOrString::String(name) = port else {
+            return None;
+        };
+        let mut ports = container.ports.iter().flatten();
+        let declared = ports.find(|declared| declared.name.as_ref() == Some(name))?;
+        declared.container_port.try_into().ok()
+    })
 }
 
 pub(crate) fn port_number(port: &IntOrString) -> Option<u16> {

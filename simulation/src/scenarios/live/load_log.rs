@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use http::Method;
 use http_body_util::BodyExt;
 
 use crate::scenarios::load::CONTAINER_NAME;
@@ -35,11 +36,9 @@ pub async fn record_requests(
     service: &str,
     recorder: &RefCell<Recorder>,
 ) -> Result<()> {
-    let path = rest.pod_path(
-        pod,
-        &format!("log?container={CONTAINER_NAME}&follow=true&tailLines=1"),
-    );
-    let response = rest.get_streaming(&path).await?;
+    let pods = rest.pods_path();
+    let path = format!("{pods}/{pod}/log?container={CONTAINER_NAME}&follow=true&tailLines=1");
+    let response = rest.send(Method::GET, &path, None).await?;
     ensure!(
         response.status().is_success(),
         "failed to read the log of pod {pod}: {}",

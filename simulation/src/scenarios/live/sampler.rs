@@ -70,15 +70,13 @@ impl Sampler<'_> {
     }
 
     async fn scrape(&self, pod: String) {
-        let path = self
-            .rest
-            .pod_path(&format!("{pod}:{METRICS_PORT}"), "proxy/stats/prometheus");
+        let pods = self.rest.pods_path();
+        let path = format!("{pods}/{pod}:{METRICS_PORT}/proxy/stats/prometheus");
         let Ok(Ok(response)) = timeout(REQUEST_TIMEOUT, self.rest.get(&path)).await else {
             return;
         };
 
-        let metrics = String::from_utf8_lossy(response.body());
-        for statistic in metrics.lines().filter_map(parse_statistic) {
+        for statistic in response.text().lines().filter_map(parse_statistic) {
             self.recorder.borrow_mut().record_statistic(&pod, statistic);
         }
     }

@@ -7,11 +7,10 @@ use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::{
     Container, EmptyDirVolumeSource, PodSpec, PodTemplateSpec, Probe, Volume,
 };
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 use trireme_model::ambient;
 use trireme_model::typed::Typed;
-use trireme_scenario::{Application, Bytes, INJECT_LABEL, Workload};
+use trireme_scenario::{Application, Bytes, INJECT_LABEL, Workload, resolve_port};
 
 use crate::scenarios::job::Job;
 
@@ -47,7 +46,7 @@ pub struct PodCopy {
 
 impl PodCopy {
     pub fn new(job: &Job, workload: &Workload) -> Result<PodCopy> {
-        let template = PodTemplateSpec::read(workload.object["spec"]["template"].clone())?;
+        let template = PodTemplateSpec::read(workload.template().clone())?;
         let mut spec = template.spec.context("the pod template has no spec")?;
         let Application {
             container, memory, ..
@@ -65,11 +64,8 @@ impl PodCopy {
             .into_iter()
             .take(MAX_CANDIDATE_PORTS)
             .collect();
-        let first_port = main
-            .ports
-            .iter()
-            .flatten()
-            .find(|port| matches!(port.protocol.as_deref(), None | Some("TCP")));
+        let mut ports = main.ports.iter().flatten();
+        let first_port = ports.find(|port| matches!(port.protocol.as_deref(), None | Some("TCP")));
         let main_port = match job.manifests.port_of(workload) {
             Some(port) => port.try_into().ok(),
             None => first_port.and_then(|port| port.container_port.try_into().ok()),
@@ -79,11 +75,7 @@ impl PodCopy {
             .iter()
             .flat_map(|container| [&container.startup_probe, &container.readiness_probe]);
         let probe_delay = probes.flatten().map(longest_delay).sum::<Duration>() + STATUS_DELAY;
-        let grace_period = Duration::from_secs(
-            spec.termination_grace_period_seconds
-                .unwrap_or(30)
-                .unsigned_abs(),
-        );
+        let grace_period_s = spec.termination_grace_period_seconds.unwrap_or(30);
 
         let name = format!("measure-{:08x}", rand::random::<u32>());
         isolate(&mut spec);
@@ -103,7 +95,7 @@ impl PodCopy {
             liveness_check: plain_request(&main, &main.liveness_probe),
             inferred_memory: memory,
             probe_delay,
-            grace_period,
+            grace_period: Duration::from_secs(grace_period_s.unsigned_abs()),
         })
     }
 }
@@ -121,11 +113,8 @@ fn isolate(spec: &mut PodSpec) {
     }
 
     let mut mounted = BTreeSet::new();
-    for container in spec
-        .containers
-        .iter_mut()
-        .chain(spec.init_containers.iter_mut().flatten())
-    {
+    let init_containers = spec.init_containers.iter_mut().flatten();
+    for container in spec.containers.iter_mut().chain(init_containers) {
         container.liveness_probe = None;
         if let Some(lifecycle) = &mut container.lifecycle {
             lifecycle.pre_stop = None;
@@ -133,13 +122,9 @@ fn isolate(spec: &mut PodSpec) {
         for port in container.ports.iter_mut().flatten() {
             port.host_port = None;
         }
-        mounted.extend(
-            container
-                .volume_mounts
-                .iter()
-                .flatten()
-                .map(|mount| mount.name.clone()),
-        );
+        for mount in container.volume_mounts.iter().flatten() {
+            mounted.insert(mount.name.clone());
+        }
     }
 
     // Every volume that can hold data becomes an empty directory. That includes the claim templates of a StatefulSet.
@@ -181,23 +166,12 @@ fn plain_request(container: &Container, probe: &Option<Probe>) -> Option<(u16, S
     {
         return None;
     }
-    let port = match &request.port {
-        IntOrString::Int(number) => *number,
-        IntOrString::String(name) => {
-            let mut ports = container.ports.iter().flatten();
-            ports
-                .find(|port| port.name.as_ref() == Some(name))?
-                .container_port
-        }
-    };
-    let path = request
-        .path
-        .as_deref()
-        .unwrap_or_default()
-        .trim_start_matches('/');
+    let port = resolve_port(container, &request.port)?;
+    let path = request.path.as_deref().unwrap_or_default();
+    let path = path.trim_start_matches('/');
     // The path becomes part of a request to the API server, and must stay below the pod's proxy.
     let is_plain = path
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"/-_?=&".contains(&byte));
-    is_plain.then_some((port.try_into().ok()?, format!("/{path}")))
+    is_plain.then_some((port, format!("/{path}")))
 }
