@@ -45,6 +45,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use futures_util::future::LocalBoxFuture;
+use k8s_openapi::api::batch::v1::CronJob;
 use rand::SeedableRng;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -411,9 +412,9 @@ impl World {
     async fn set_schedule(&self, fault: &PlannedFault, schedule: Option<&str>) -> Result<()> {
         let owner = self.job.manifests.pod_owner(&fault.target);
         let object = owner.context("unknown workload")?.object;
-        if let Some(original) = object["spec"]["schedule"].as_str() {
+        if let Some(cron_job) = api::decode::<CronJob>(object) {
             let client = self.credentials.client("scenario")?;
-            let patch = json!({"spec": {"schedule": schedule.unwrap_or(original)}});
+            let patch = json!({"spec": {"schedule": schedule.unwrap_or(&cron_job.spec.schedule)}});
             let kind = kinds::CRON_JOB;
             let namespace = meta::namespace(object);
             let name = meta::name(object);

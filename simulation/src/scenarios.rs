@@ -15,6 +15,7 @@ pub mod load;
 pub mod maintenance;
 mod measure;
 pub mod output;
+pub mod pods;
 pub mod readiness;
 pub mod recorder;
 mod render;
@@ -23,6 +24,7 @@ pub mod seeds;
 mod shrink;
 mod snapshot;
 mod symptoms;
+mod workload_status;
 
 use anyhow::{Context, Result};
 use trireme_scenario::{LoadOptions, Manifests, Profile, Severity};

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node as NodeObject;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::spawn_local;
@@ -76,11 +77,7 @@ async fn follow_services(node: Rc<Node>, kind: &'static Kind) {
         let is_update = matches!(change, Change::Upsert(_));
         if let Change::Upsert(slice) = &change
             && let Some(service) = meta::label(slice, "kubernetes.io/service-name")
-            && slice["endpoints"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .any(|endpoint| endpoint["conditions"]["terminating"] == true)
+            && api::decode(slice).is_some_and(has_terminating_endpoint)
         {
             let id = job.manifests.id_in(meta::namespace(slice), service);
             node.terminations
@@ -88,6 +85,11 @@ async fn follow_services(node: Rc<Node>, kind: &'static Kind) {
         }
         line.send(change, is_update);
     }
+}
+
+fn has_terminating_endpoint(slice: EndpointSlice) -> bool {
+    let mut endpoints = slice.endpoints.into_iter().flatten();
+    endpoints.any(|endpoint| endpoint.conditions.unwrap_or_default().terminating == Some(true))
 }
 
 /// Checks the dependencies of the node's pods once, when the application has started.

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::scheduling::v1::PriorityClass;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use trireme_client::{ApplyOptions, Client};
@@ -14,6 +16,7 @@ use trireme_model::istio::mesh_config;
 use trireme_model::json::{items, text};
 use trireme_model::quantity::Quantity;
 use trireme_model::{kinds, meta, volumes};
+use trireme_node_lifecycle::{SpecContainer, containers, resources};
 use trireme_scenario::{
     GATEWAY_SERVICE, INJECT_LABEL, MESH_NAMESPACE, Profile, Source, SymptomKind, WEBHOOK_KINDS,
     pod_spec_pointer,
@@ -22,10 +25,10 @@ use trireme_scenario::{
 use super::network::Sandbox;
 use super::topology::{LOAD_NODE, node_addresses};
 use super::{World, idle, load, sidecar, unused};
-use crate::scenarios::api;
 use crate::scenarios::driver::Driver;
 use crate::scenarios::load::LOAD_LABEL;
 use crate::scenarios::readiness::{self, BEFORE_FAULTS, Shortfall};
+use crate::scenarios::{api, pods};
 
 /// The time in which the controllers act on the objects of one stage, for example by creating ServiceAccounts.
 const STAGE_PAUSE: Duration = Duration::from_secs(1);
@@ -133,7 +136,8 @@ async fn record_failed_start(world: &World, client: &Client, shortfall: &Shortfa
 
     let has_priorities = manifests
         .of_kind("PriorityClass")
-        .any(|class| class["value"] != 0);
+        .filter_map(api::decode::<PriorityClass>)
+        .any(|class| class.value != Some(0));
     let lacks_nodes = [
         "affinity/selector",
         "missing required label",
@@ -253,30 +257,31 @@ fn add_room_for_load(world: &World, quota: &mut Value) {
     let load_pods = recorder
         .pods()
         .map(|pod| &pod.object)
-        .filter(|pod| pod["spec"]["nodeName"] == LOAD_NODE && meta::namespace(pod) == namespace);
-    let parse = |value: &Value| Quantity::parse(value.to_string().trim_matches('"')).ok();
+        .filter(|pod| pods::node(pod) == Some(LOAD_NODE) && pods::namespace(pod) == namespace);
     for pod in load_pods {
-        let containers = [
-            items(&pod["spec"]["containers"]),
-            items(&pod["spec"]["initContainers"]),
-        ]
-        .concat();
         for (name, limit) in meta::map_mut(&mut quota["spec"]["hard"]) {
-            let (section, resource) = name.split_once('.').unwrap_or(("requests", name));
-            let used = containers
-                .iter()
-                .filter_map(|container| parse(&container["resources"][section][resource]));
-            let one_pod =
-                matches!(name.as_str(), "pods" | "count/pods").then(|| Quantity::from_milli(1000));
-            if let Some(hard) = parse(limit) {
-                *limit = used
-                    .chain(one_pod)
-                    .fold(hard, Quantity::add)
-                    .to_string()
-                    .into();
+            if let Ok(hard) = Quantity::parse(limit.to_string().trim_matches('"')) {
+                let used = quota_usage(pod, name).into_iter();
+                *limit = used.fold(hard, Quantity::add).to_string().into();
             }
         }
     }
+}
+
+/// Returns the amounts that a pod and its containers use of the quota's resource with this name.
+fn quota_usage(pod: &Pod, name: &str) -> Vec<Quantity> {
+    if matches!(name, "pods" | "count/pods") {
+        return vec![Quantity::from_milli(1000)];
+    }
+    let usage = |entry: &SpecContainer| {
+        let requirements = entry.container.resources.as_ref();
+        match name.split_once('.').unwrap_or(("requests", name)) {
+            ("requests", resource) => resources::request(requirements, resource),
+            ("limits", resource) => resources::limit(requirements, resource),
+            _ => None,
+        }
+    };
+    containers(pod).iter().filter_map(usage).collect()
 }
 
 /// Keeps only the webhooks that simulated pods serve, so that the API server never calls a real address.

@@ -6,11 +6,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trireme_model::meta;
 use trireme_scenario::{PlannedFault, Requests};
 
 use super::World;
 use super::network::Sandbox;
+use crate::scenarios::pods;
 use crate::scenarios::recorder::{IDLE_SAMPLE_SECONDS, TrackedPod};
 
 /// The start times of the load's unfinished requests.
@@ -63,8 +63,7 @@ pub fn has_steady_requests(world: &World, active: &[PlannedFault]) -> bool {
             .all(is_quiet)
     });
     let is_ready_too_early = |sandbox: &Rc<Sandbox>| {
-        let pod = sandbox.pod();
-        let stored = recorder.pod(pod.metadata.uid.as_deref().unwrap_or_default());
+        let stored = recorder.pod(pods::uid(&sandbox.pod()));
         is_starting(sandbox) && stored.is_some_and(|pod| pod.is_ready)
     };
     has_quiet_requests
@@ -90,9 +89,7 @@ pub fn has_settled_pods(world: &World, active: &[PlannedFault]) -> bool {
         .collect();
     let is_settled = |pod: &TrackedPod| match pod.is_on_any(&lost_nodes) {
         true => !pod.is_active(),
-        false => {
-            pod.is_ready || !pod.is_active() && meta::deletion_timestamp(&pod.object).is_none()
-        }
+        false => pod.is_ready || !pod.is_active() && !pods::is_terminating(&pod.object),
     };
     let ready_counts = recorder.ready_counts();
     let sandboxes = world.network.sandboxes();

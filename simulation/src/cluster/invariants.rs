@@ -16,6 +16,7 @@ use super::topology::SERVERS;
 use super::{World, server};
 use crate::client::Client;
 use crate::record::Record;
+use crate::scenarios::pods;
 use crate::sim::Sim;
 use crate::watcher::WatchClient;
 use crate::{collection, verdict, world};
@@ -58,15 +59,9 @@ impl Drop for Container {
 impl RunningPods {
     /// Checks that no pod of this name runs.
     pub fn add(&self, node: &Node, pod: &Pod) -> Container {
-        let [namespace, name, uid] = [
-            &pod.metadata.namespace,
-            &pod.metadata.name,
-            &pod.metadata.uid,
-        ]
-        .map(|field| field.clone().unwrap_or_default());
         let new = Rc::new(Running {
-            name: format!("{namespace}/{name}"),
-            uid,
+            name: format!("{}/{}", pods::namespace(pod), pods::name(pod)),
+            uid: pods::uid(pod).into(),
             node: node.name.clone(),
         });
         let record = &node.world.record;

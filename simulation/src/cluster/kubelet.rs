@@ -21,6 +21,7 @@ use super::node::Node;
 use super::policies::Peer;
 use super::topology::KUBELET_PORT;
 use super::{stats, upstream};
+use crate::scenarios::pods;
 use crate::sim::TcpListener;
 
 pub async fn serve(node: Rc<Node>) -> std::io::Result<()> {
@@ -61,8 +62,8 @@ fn find_listener(node: &Node, path: &str) -> Option<(Rc<Sandbox>, u16)> {
     let (name, port) = path.rsplit_once('/')?;
     let port = port.parse().ok()?;
     let sandbox = node.world.network.sandboxes().into_iter().find(|sandbox| {
-        let metadata = &sandbox.pod().metadata;
-        metadata.namespace.as_deref().zip(metadata.name.as_deref()) == name.split_once('/')
+        let pod = sandbox.pod();
+        name.split_once('/') == Some((pods::namespace(&pod), pods::name(&pod)))
             && sandbox.is_application_listening()
     })?;
 

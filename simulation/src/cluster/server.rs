@@ -32,6 +32,7 @@ use super::topology::{
 };
 use super::{World, unused};
 use crate::machine::{API_PORT, member, name};
+use crate::scenarios::pods;
 use crate::server::{self, Server};
 use crate::sim::{self, Exit, TcpListener, TcpStream};
 
@@ -259,8 +260,8 @@ async fn serve_connection(
     let (identity, stream): (_, Box<dyn trireme_client::Stream>) = if number == XDS_PORT {
         let pod_ip = stream.read_u32().await.ok()?.into();
         let pod = world.network.sandbox(pod_ip)?.pod();
-        let account = pod.spec.as_ref()?.service_account_name.as_ref()?;
-        let identity = Identity::of_service_account(pod.metadata.namespace.as_ref()?, account, "");
+        let account = pods::service_account(&pod)?;
+        let identity = Identity::of_service_account(pods::namespace(&pod), account, "");
         (identity, Box::new(stream))
     } else {
         let is_peer = |node: &&str| sim::lookup(&node_host(node)) == peer.ip();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use k8s_openapi::api::core::v1::{Node, ServicePort, ServiceSpec};
+use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use rand::seq::IndexedRandom;
 use trireme_agent::portable::{self, NodeTopology, select_endpoints};
 use trireme_client::Change;
@@ -12,6 +12,7 @@ use trireme_model::meta;
 use trireme_scenario::ZONE_LABEL;
 
 use super::topology::LOAD_NODE;
+use crate::scenarios::api;
 
 /// One node's view of the Services. The agent's own code selects their endpoints.
 #[derive(Default)]
@@ -34,7 +35,7 @@ impl Services {
             return;
         }
         if let Change::Upsert(service) = &change
-            && let Some(Ok(ip)) = service["spec"]["clusterIP"].as_str().map(str::parse)
+            && let Some(ip) = api::decode(service).and_then(cluster_ip)
         {
             let key = (meta::namespace(service).into(), meta::name(service).into());
             self.by_address.insert(ip, key);
@@ -85,6 +86,10 @@ impl Services {
         let endpoint = endpoints.choose(&mut rand::rng())?;
         Some(SocketAddrV4::new(endpoint.address, endpoint.port))
     }
+}
+
+fn cluster_ip(service: Service) -> Option<Ipv4Addr> {
+    service.spec?.cluster_ip?.parse().ok()
 }
 
 fn find_port(spec: &ServiceSpec, number: u16) -> Option<&ServicePort> {

@@ -25,6 +25,7 @@ use crate::machine;
 use crate::proxies::proxy::Instance;
 use crate::scenarios::job::Job;
 use crate::scenarios::load::{LOAD_LABEL, LoadGenerator};
+use crate::scenarios::pods;
 use crate::sim::{self, TcpStream};
 
 /// Istio's default `terminationDrainDuration`.
@@ -104,8 +105,8 @@ pub fn scopes(job: &Job, load_groups: &[Vec<LoadGenerator<'_>>]) -> Vec<Value> {
 
 pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
     let pod = sandbox.pod();
-    let [name, namespace] = [&pod.metadata.name, &pod.metadata.namespace]
-        .map(|field| field.clone().unwrap_or_default());
+    let name = pods::name(&pod).to_owned();
+    let namespace = pods::namespace(&pod).to_owned();
     let id = NodeId {
         node_type: match sandbox.role {
             Role::Gateway => NodeType::Router,
@@ -120,11 +121,7 @@ pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
         name,
         namespace,
         labels: pod.metadata.labels.clone().unwrap_or_default(),
-        service_account: pod
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.service_account_name.clone())
-            .unwrap_or_default(),
+        service_account: pods::service_account(&pod).unwrap_or_default().into(),
         node_name: sandbox.node.name.clone(),
         cluster_id: "Kubernetes".into(),
         workload_name: ambient::workload_name(&pod.metadata).into(),

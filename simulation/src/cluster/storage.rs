@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{
+    Node, PersistentVolume, PersistentVolumeClaim, Pod, TopologySelectorLabelRequirement,
+};
+use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttachment};
 use rand::seq::IteratorRandom;
 use serde_json::{Value, json};
 use tokio::task::spawn_local;
@@ -14,7 +17,8 @@ use trireme_model::{kinds, meta, volumes};
 use trireme_scenario::{Manifests, VolumeTopology, ZONE_LABEL, is_shared_claim};
 
 use super::World;
-use crate::scenarios::api::retry;
+use crate::scenarios::api::{decode, retry};
+use crate::scenarios::pods;
 
 const ATTACH_TIME: Duration = Duration::from_secs(2);
 const DRIVER: &str = "simulation.trireme.io";
@@ -27,29 +31,25 @@ impl Disks {
     /// Returns true if all disks of a pod are attached to the node.
     pub fn are_attached(&self, pod: &Pod, node: Option<&Node>) -> bool {
         let disks = self.0.borrow();
-        let namespace = pod.metadata.namespace.clone().unwrap_or_default();
+        let namespace = pods::namespace(pod);
         let attached = node
             .and_then(|node| node.status.as_ref()?.volumes_attached.as_deref())
             .unwrap_or_default();
         pod.spec
             .iter()
             .flat_map(|spec| spec.volumes.iter().flatten())
-            .filter_map(|volume| volumes::claim_of(pod.metadata.name.as_deref()?, volume))
-            .filter_map(|claim| disks.get(&(namespace.clone(), claim.into())))
+            .filter_map(|volume| volumes::claim_of(pods::name(pod), volume))
+            .filter_map(|claim| disks.get(&(namespace.into(), claim.into())))
             .all(|disk| attached.iter().any(|volume| volume.name == *disk))
     }
 
-    fn add(&self, volume: &Value) -> Option<()> {
-        let claim = &volume["spec"]["claimRef"];
-        let csi = &volume["spec"]["csi"];
-        let name = volumes::status_name(csi["driver"].as_str()?, csi["volumeHandle"].as_str()?);
-        self.0.borrow_mut().insert(
-            (
-                claim["namespace"].as_str()?.into(),
-                claim["name"].as_str()?.into(),
-            ),
-            name,
-        );
+    fn add(&self, volume: PersistentVolume) -> Option<()> {
+        let spec = volume.spec?;
+        let claim = spec.claim_ref?;
+        let csi = spec.csi?;
+        let key = (claim.namespace?, claim.name?);
+        let name = volumes::status_name(&csi.driver, &csi.volume_handle);
+        self.0.borrow_mut().insert(key, name);
         Some(())
     }
 }
@@ -83,7 +83,11 @@ async fn reconcile(world: Rc<World>, client: Client, object: Value) -> Option<()
             let create = || client.create(kinds::PERSISTENT_VOLUME, "", &volume);
             retry(create).await.ok().map(drop)
         }
-        "VolumeAttachment" if object["status"]["attached"] != true => {
+        "VolumeAttachment" => {
+            let status = decode::<VolumeAttachment>(&object)?.status;
+            if status.is_some_and(|status| status.attached) {
+                return None;
+            }
             tokio::time::sleep(ATTACH_TIME).await;
             let patch = json!({"status": {"attached": true}});
             let name = meta::name(&object);
@@ -91,24 +95,24 @@ async fn reconcile(world: Rc<World>, client: Client, object: Value) -> Option<()
             let attach = || client.patch(kind, "", name, "status", PatchType::Merge, &patch);
             retry(attach).await.ok().map(drop)
         }
-        _ => world.disks.add(&object),
+        _ => world.disks.add(decode(&object)?),
     }
 }
 
 /// Returns the volume for a claim that waits for an external provisioner.
 fn provision(manifests: &Manifests, claim: &Value) -> Option<Value> {
-    let spec = &claim["spec"];
+    let spec = decode::<PersistentVolumeClaim>(claim)?.spec?;
     let provisioner = meta::annotation(claim, "volume.kubernetes.io/storage-provisioner")?;
-    if provisioner == volumes::LOCAL_PATH || !spec["volumeName"].is_null() {
+    if provisioner == volumes::LOCAL_PATH || spec.volume_name.is_some() {
         return None;
     }
 
     let name = format!("pvc-{}", meta::uid(claim));
     let mut volume = json!({
-        "capacity": spec["resources"]["requests"],
-        "accessModes": spec["accessModes"],
-        "volumeMode": spec["volumeMode"],
-        "storageClassName": spec["storageClassName"],
+        "capacity": spec.resources?.requests,
+        "accessModes": spec.access_modes,
+        "volumeMode": spec.volume_mode,
+        "storageClassName": spec.storage_class_name,
         "claimRef": {"namespace": meta::namespace(claim), "name": meta::name(claim), "uid": meta::uid(claim)},
     });
 
@@ -130,18 +134,16 @@ fn provision(manifests: &Manifests, claim: &Value) -> Option<Value> {
     let node = match meta::annotation(claim, volumes::SELECTED_NODE) {
         Some(name) => manifests.object("Node", name)?,
         None => {
-            let class = manifests.object("StorageClass", spec["storageClassName"].as_str()?)?;
-            let allowed = &class["allowedTopologies"][0]["matchLabelExpressions"][0];
-            let key = allowed["key"].as_str().unwrap_or_default();
+            let class = manifests.object("StorageClass", &spec.storage_class_name?)?;
+            let requirement = decode(class).and_then(first_topology_requirement);
             let is_allowed = |node: &&Value| {
-                allowed["values"]
-                    .as_array()
-                    .is_none_or(|values| values.contains(&node["metadata"]["labels"][key]))
+                requirement.as_ref().is_none_or(|requirement| {
+                    let label = meta::label(node, &requirement.key);
+                    requirement.values.iter().any(|value| label == Some(value))
+                })
             };
-            manifests
-                .nodes()
-                .filter(is_allowed)
-                .choose(&mut rand::rng())?
+            let allowed_nodes = manifests.nodes().filter(is_allowed);
+            allowed_nodes.choose(&mut rand::rng())?
         }
     };
     let key = match topology {
@@ -156,4 +158,9 @@ fn provision(manifests: &Manifests, claim: &Value) -> Option<Value> {
     Some(
         json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": volume}),
     )
+}
+
+fn first_topology_requirement(class: StorageClass) -> Option<TopologySelectorLabelRequirement> {
+    let term = class.allowed_topologies?.into_iter().next()?;
+    term.match_label_expressions?.into_iter().next()
 }

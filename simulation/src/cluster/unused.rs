@@ -11,6 +11,7 @@ use trireme_scenario::FaultType;
 
 use crate::scenarios::api;
 use crate::scenarios::job::Job;
+use crate::scenarios::pods::JOB_NAME_LABEL;
 
 /// The controllers whose results affect neither pods nor requests.
 pub const CONTROLLERS: &[&str] = &[
@@ -134,7 +135,7 @@ fn is_unused_eviction_mark(action: &Action) -> bool {
         return false;
     };
     api::condition(object, "DisruptionTarget")["reason"] == "DeletionByTaintManager"
-        && meta::label(object, "batch.kubernetes.io/job-name").is_none()
+        && meta::label(object, JOB_NAME_LABEL).is_none()
 }
 
 fn remove_routine_writes(plan: &mut Plan) {

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::net::SocketAddrV4;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Service;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 use trireme_proxy::net::Stream;
@@ -11,6 +12,7 @@ use trireme_scenario::Target;
 
 use super::mesh_invariants::CALLER_HEADER;
 use super::network::{APPLICATION, Sandbox};
+use crate::scenarios::{api, pods};
 
 /// Marks a probe. Its value is `request` if the application handles it like one, and otherwise `ping`.
 pub const PROBE_HEADER: &str = "x-probe";
@@ -39,9 +41,14 @@ fn status(head: &str) -> Option<u16> {
     head.strip_prefix("HTTP/1.1 ")?.get(..3)?.parse().ok()
 }
 
+/// Returns true for a Service that routes to hosts outside the cluster.
+fn is_external(service: Service) -> bool {
+    let spec = service.spec.unwrap_or_default();
+    spec.selector.is_none() || spec.type_.as_deref() == Some("ExternalName")
+}
+
 /// A client of one Service.
 pub struct Upstream {
-    /// True for a Service that leads outside the cluster.
     is_external: bool,
     /// If true, a request fails if a NetworkPolicy drops DNS queries.
     needs_dns: bool,
@@ -53,41 +60,27 @@ pub struct Upstream {
 
 impl Upstream {
     pub fn new(target: Target, from: &Sandbox) -> Upstream {
-        let pod = from.pod();
-        let account = pod
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.service_account_name.as_ref())
-            .filter(|_| from.node.world.job.suite.is_some());
-        let caller = pod
-            .metadata
-            .namespace
-            .as_ref()
-            .zip(account)
-            .map(|(namespace, account)| {
-                format!("{CALLER_HEADER}: spiffe://cluster.local/ns/{namespace}/sa/{account}\r\n")
-            });
+        let job = &from.node.world.job;
         let Target {
             host, port, path, ..
         } = &target;
-        let authority = target
-            .route_host
-            .clone()
-            .unwrap_or_else(|| format!("{host}:{port}"));
-        let service = from
-            .node
-            .world
-            .job
-            .manifests
-            .object("Service", &target.service);
+        let mut head = match &target.route_host {
+            Some(route_host) => format!("GET {path} HTTP/1.1\r\nhost: {route_host}\r\n"),
+            None => format!("GET {path} HTTP/1.1\r\nhost: {host}:{port}\r\n"),
+        };
+        let pod = from.pod();
+        if job.suite.is_some()
+            && let Some(account) = pods::service_account(&pod)
+        {
+            let namespace = pods::namespace(&pod);
+            head +=
+                &format!("{CALLER_HEADER}: spiffe://cluster.local/ns/{namespace}/sa/{account}\r\n");
+        }
+
+        let service = job.manifests.object("Service", &target.service);
         Upstream {
-            is_external: service.is_some_and(|service| {
-                service["spec"]["selector"].is_null() || service["spec"]["type"] == "ExternalName"
-            }),
-            request: format!(
-                "GET {path} HTTP/1.1\r\nhost: {authority}\r\n{}\r\n",
-                caller.unwrap_or_default()
-            ),
+            is_external: service.and_then(api::decode).is_some_and(is_external),
+            request: head + "\r\n",
             target,
             needs_dns: true,
             idle: RefCell::default(),

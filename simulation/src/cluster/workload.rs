@@ -4,10 +4,12 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use anyhow::Result;
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use trireme_client::{Client, DeleteOptions, Error, PatchType};
 use trireme_model::kinds::{self, Kind};
+use trireme_model::typed::Typed;
 use trireme_model::{meta, volumes};
 use trireme_reference_model::cluster::World as Model;
 use trireme_scenario::PlannedFault;
@@ -19,8 +21,8 @@ use super::topology::{WORKLOAD_NODES, node_host};
 use crate::logic::action::{CORES, UserAction, key, node_address};
 use crate::logic::drive::Workload;
 use crate::logic::violation::Violation;
-use crate::scenarios::api;
 use crate::scenarios::driver::Driver;
+use crate::scenarios::{api, pods};
 
 /// The duration of one step of a workload's pause.
 const STEP: Duration = Duration::from_millis(50);
@@ -115,15 +117,9 @@ impl User<'_> {
         read(&self.mirror.borrow().model)
     }
 
-    fn all(&self, kind: &Kind, filter: impl Fn(&Value) -> bool) -> Vec<Value> {
-        self.read(|model| {
-            model
-                .all(kind)
-                .into_iter()
-                .filter(|object| filter(object))
-                .cloned()
-                .collect()
-        })
+    fn all<T: Typed>(&self, kind: &Kind) -> Vec<T> {
+        let model = &self.mirror.borrow().model;
+        model.all(kind).into_iter().flat_map(api::decode).collect()
     }
 
     async fn expect(
@@ -196,19 +192,7 @@ impl User<'_> {
                 self.world.outages.borrow_mut().end(Cause::Workload(name));
                 self.add_node(name, CORES).await
             }
-            UserAction::RecycleVolumes => {
-                for volume in self.all(kinds::PERSISTENT_VOLUME, |volume| {
-                    volume["status"]["phase"] == "Released"
-                }) {
-                    self.patch(
-                        kinds::PERSISTENT_VOLUME,
-                        meta::name(&volume),
-                        &json!({"spec": {"claimRef": null}}),
-                    )
-                    .await?;
-                }
-                Ok(true)
-            }
+            UserAction::RecycleVolumes => self.recycle_volumes().await,
             UserAction::SetCpuUsage(app, millicores) => {
                 self.world.cpu_usage.set(app, *millicores);
                 Ok(true)
@@ -221,6 +205,19 @@ impl User<'_> {
                 send(|| client.patch(kind, "", name, "approval", PatchType::Merge, &patch)).await
             }
         }
+    }
+
+    async fn recycle_volumes(&self) -> Result<bool> {
+        let kind = kinds::PERSISTENT_VOLUME;
+        let patch = json!({"spec": {"claimRef": null}});
+        for volume in self.all::<PersistentVolume>(kind) {
+            let phase = volume.status.unwrap_or_default().phase;
+            if phase.as_deref() == Some("Released") {
+                let name = volume.metadata.name.unwrap_or_default();
+                self.patch(kind, &name, &patch).await?;
+            }
+        }
+        Ok(true)
     }
 
     fn fail_node(&self, name: &'static str, effect: Effect) -> Result<bool> {
@@ -265,7 +262,7 @@ impl User<'_> {
         };
         let is_created =
             send(|| self.client.create(&kind, meta::namespace(&object), &object)).await?;
-        Ok(is_created || !self.all(&kind, is_same).is_empty())
+        Ok(is_created || self.read(|model| model.all(&kind).into_iter().any(is_same)))
     }
 
     async fn patch(&self, kind: &Kind, name: &str, patch: &Value) -> Result<bool> {
@@ -289,11 +286,11 @@ impl User<'_> {
         let mut is_empty = self
             .patch(kinds::NODE, node, &json!({"spec": {"unschedulable": true}}))
             .await?;
-        for pod in self.all(kinds::POD, |pod| {
-            pod["spec"]["nodeName"] == node && meta::deletion_timestamp(pod).is_none()
-        }) {
-            let namespace = meta::namespace(&pod);
-            let name = meta::name(&pod);
+        let mut remaining: Vec<Pod> = self.all(kinds::POD);
+        remaining.retain(|pod| pods::node(pod) == Some(node) && !pods::is_terminating(pod));
+        for pod in &remaining {
+            let namespace = pods::namespace(pod);
+            let name = pods::name(pod);
             let eviction =
                 json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}});
             let client = self.client;

@@ -8,7 +8,8 @@ use serde_json::Value;
 use tokio::time::sleep;
 use trireme_client::Error;
 use trireme_model::kinds::{Kind, Kinds};
-use trireme_model::meta;
+use trireme_model::typed::Typed;
+use trireme_model::{json, meta};
 
 /// The interval between two attempts of a request, and between two checks of a condition.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,12 +36,15 @@ pub fn kind_of(object: &Value) -> Result<Kind> {
         .context("unknown kind")
 }
 
+/// Returns an object as the type of its kind, or `None` if it has another kind or is malformed.
+pub fn decode<T: Typed>(object: &Value) -> Option<T> {
+    T::read(object.clone()).ok()
+}
+
 /// Returns the status condition of this type, or `Null` if the object does not have it.
 pub fn condition<'a>(object: &'a Value, condition_type: &str) -> &'a Value {
-    object["status"]["conditions"]
-        .as_array()
-        .into_iter()
-        .flatten()
+    json::items(&object["status"]["conditions"])
+        .iter()
         .find(|condition| condition["type"] == condition_type)
         .unwrap_or(&Value::Null)
 }

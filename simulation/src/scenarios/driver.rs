@@ -19,7 +19,7 @@ use super::load::LoadGenerator;
 use super::maintenance::Maintenance;
 use super::readiness::{self, Shortfall};
 use super::recorder::{Recorder, sleep_until};
-use super::symptoms;
+use super::{pods, symptoms};
 
 /// The time before the first measured second, in which endpoints reach the proxies and connection pools fill.
 const WARM_UP_TIME: Duration = Duration::from_secs(2);
@@ -288,9 +288,7 @@ impl Driver {
         while quiet_seconds < QUIET_SECONDS && Instant::now() < deadline {
             sleep(Duration::from_secs(1)).await;
             let recorder = self.recorder.borrow();
-            let is_terminating = recorder
-                .pods()
-                .any(|pod| meta::deletion_timestamp(&pod.object).is_some());
+            let is_terminating = recorder.pods().any(|pod| pods::is_terminating(&pod.object));
             if !is_terminating && recorder.timeline.seconds.last().is_some_and(is_quiet) {
                 quiet_seconds += 1;
             } else {

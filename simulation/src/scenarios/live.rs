@@ -12,7 +12,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use futures_util::future::{LocalBoxFuture, join_all, try_join_all};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
-use trireme_model::{heartbeat, meta};
+use trireme_model::heartbeat;
 use trireme_scenario::{FaultType, PlannedFault, Report, Run};
 
 use super::driver::{Driver, Platform};
@@ -20,6 +20,7 @@ use super::experiments::Experiment;
 use super::job::Job;
 use super::load::{self, LOAD_LABEL, LoadGenerator};
 use super::output::{clear_progress, show_progress};
+use super::pods;
 use super::readiness::BEFORE_FAULTS;
 use super::recorder::Recorder;
 use super::rest::{FIELD_MANAGER, RestClient};
@@ -178,7 +179,7 @@ impl LiveCluster {
         recorder
             .pods()
             .filter(|pod| pod.is_ready && pod.is_on_any(nodes))
-            .filter(|pod| meta::label(&pod.object, LOAD_LABEL).is_none())
+            .filter(|pod| pods::label(&pod.object, LOAD_LABEL).is_none())
             .map(|pod| pod.name().to_owned())
             .collect()
     }

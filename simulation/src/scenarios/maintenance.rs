@@ -5,15 +5,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
-use serde_json::{Value, json};
+use k8s_openapi::api::core::v1::Node;
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 use trireme_client::{Client, Error, PatchType};
 use trireme_model::{kinds, meta};
 use trireme_scenario::{PlannedFault, SymptomKind, Workload};
 
-use super::api::{condition, kind_of, retry};
+use super::api::{condition, decode, kind_of, retry};
 use super::job::Job;
+use super::pods;
 use super::recorder::{Recorder, TrackedPod};
+use super::workload_status::WorkloadStatus;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between the drains of an upgrade. It is short, because a surge upgrade does not wait for the old node.
@@ -66,10 +69,10 @@ impl Maintenance<'_> {
         let mut last_progress = Instant::now();
         while workload.rolls_out() {
             if let Ok(object) = self.client.get(&kind, namespace, name).await
-                && object["status"]["observedGeneration"] == object["metadata"]["generation"]
+                && let Some(status) = WorkloadStatus::of(&object)
+                && status.observed_generation == Some(meta::generation(&object))
             {
-                let progress = Progress::of(&object);
-                if progress.is_complete() {
+                if status.is_rolled_out() {
                     break;
                 }
                 if condition(&object, "Progressing")["reason"] == "ProgressDeadlineExceeded"
@@ -77,7 +80,7 @@ impl Maintenance<'_> {
                 {
                     return Ok(Some("it exceeded its progress deadline".into()));
                 }
-                if seen.insert(progress) {
+                if seen.insert(status.progress()) {
                     last_progress = Instant::now();
                 }
             }
@@ -123,11 +126,9 @@ impl Maintenance<'_> {
     }
 
     async fn set_unschedulable(&self, node: &str, is_unschedulable: bool) -> Result<()> {
-        let was_cordoned = self
-            .job
-            .manifests
-            .object("Node", node)
-            .is_some_and(|node| node["spec"]["unschedulable"] == true);
+        let manifest = self.job.manifests.object("Node", node);
+        let spec = manifest.and_then(|manifest| decode::<Node>(manifest)?.spec);
+        let was_cordoned = spec.is_some_and(|spec| spec.unschedulable == Some(true));
         if self.may_cordon && !was_cordoned {
             let patch = json!({"spec": {"unschedulable": is_unschedulable}});
             let client = self.client;
@@ -146,7 +147,8 @@ impl Maintenance<'_> {
             })
         };
         let is_replaceable = |pod: &TrackedPod| {
-            meta::controller_of(&pod.object).is_some_and(|owner| owner["kind"] != "DaemonSet")
+            let mut owners = pod.object.metadata.owner_references.iter().flatten();
+            owners.any(|owner| owner.controller == Some(true) && owner.kind != "DaemonSet")
         };
         let nodes = [node.to_owned()];
         recorder
@@ -158,7 +160,7 @@ impl Maintenance<'_> {
                     && is_replaceable(pod)
                     && !is_blocked(pod)
             })
-            .map(|pod| meta::uid(&pod.object).to_owned())
+            .map(|pod| pods::uid(&pod.object).to_owned())
             .collect()
     }
 
@@ -178,9 +180,10 @@ impl Maintenance<'_> {
             sleep(POLL_INTERVAL).await;
             let count = remaining.len();
             remaining.retain(|uid| {
-                self.recorder.borrow().pod(uid).is_some_and(|pod| {
-                    pod.is_active() || meta::deletion_timestamp(&pod.object).is_some()
-                })
+                self.recorder
+                    .borrow()
+                    .pod(uid)
+                    .is_some_and(|pod| pod.is_active() || pods::is_terminating(&pod.object))
             });
             if remaining.len() < count || self.is_disturbed() {
                 last_progress = Instant::now();
@@ -200,7 +203,7 @@ impl Maintenance<'_> {
             "metadata": {"name": pod.name()},
             "deleteOptions": {"preconditions": {"uid": uid}},
         });
-        let namespace = meta::namespace(&pod.object);
+        let namespace = pods::namespace(&pod.object);
         let result = self
             .client
             .create_subresource(kinds::POD, namespace, pod.name(), "eviction", &eviction)
@@ -223,37 +226,4 @@ fn is_webhook_failure(error: &Error) -> bool {
     error
         .status()
         .is_some_and(|status| status.message.contains("failed calling webhook"))
-}
-
-/// The numbers of a workload's pods.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Progress {
-    desired: u64,
-    total: u64,
-    updated: u64,
-    available: u64,
-}
-
-impl Progress {
-    fn of(workload: &Value) -> Progress {
-        let status = |field: &str| workload["status"][field].as_u64().unwrap_or(0);
-        match workload["spec"]["replicas"].as_u64() {
-            Some(desired) => Progress {
-                desired,
-                total: status("replicas"),
-                updated: status("updatedReplicas"),
-                available: status("availableReplicas"),
-            },
-            None => Progress {
-                desired: status("desiredNumberScheduled"),
-                total: status("currentNumberScheduled"),
-                updated: status("updatedNumberScheduled"),
-                available: status("numberAvailable"),
-            },
-        }
-    }
-
-    fn is_complete(&self) -> bool {
-        [self.total, self.updated, self.available] == [self.desired; 3]
-    }
 }

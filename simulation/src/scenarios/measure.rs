@@ -12,18 +12,21 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
+use k8s_openapi::api::core::v1::{ContainerState, Pod as PodObject};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
+use trireme_model::json::items;
 use trireme_model::quantity::Quantity;
+use trireme_model::typed::Typed;
 use trireme_scenario::{Bytes, Millis, Workload};
 use trireme_simulation_flags::Common;
 
-use super::api::{condition, is_ready};
+use super::api::is_ready;
 use super::output::{check_path, clear_progress, show_progress, warn, write_file};
 use super::rest::RestClient;
-use super::{input, snapshot};
+use super::{input, pods, snapshot};
 use copy::{MAX_RUN_TIME, PodCopy};
 
 /// The resolution of the measured times.
@@ -159,7 +162,7 @@ impl Pod<'_> {
 
     /// Returns the time from the start of the main container until it serves. Without a port, that is unknown.
     async fn measure_startup(&self) -> Result<Option<Duration>> {
-        while self.main_status().await?["state"]["running"].is_null() {
+        while self.main_state().await?.running.is_none() {
             sleep(POLL_INTERVAL).await;
         }
         let started = Instant::now();
@@ -174,7 +177,7 @@ impl Pod<'_> {
             if serving_after.is_none() && self.is_serving().await? {
                 serving_after = Some(started.elapsed());
             }
-            self.main_status().await?;
+            self.main_state().await?;
             let has_waited = serving_after.is_some() || self.copy.main_port.is_none();
             if has_waited && is_ready(&self.get(&self.path()).await?) {
                 let by_probe = started.elapsed().saturating_sub(self.copy.probe_delay);
@@ -216,12 +219,8 @@ impl Pod<'_> {
         let deadline = Instant::now() + METRICS_TIMEOUT;
         while Instant::now() < deadline && self.get(&list_path).await.is_ok() {
             let metrics = self.get(&format!("{list_path}/{name}")).await;
-            let usage = find_by_name(
-                &metrics.unwrap_or_default()["containers"],
-                &self.copy.container,
-            )["usage"]["memory"]
-                .clone();
-            if let Some(Ok(quantity)) = usage.as_str().map(Quantity::parse) {
+            if let Some(quantity) = memory_usage(&metrics.unwrap_or_default(), &self.copy.container)
+            {
                 return quantity.value().try_into().ok().map(Bytes);
             }
             sleep(Duration::from_secs(1)).await;
@@ -296,29 +295,28 @@ impl Pod<'_> {
         self.rest.call(Method::GET, path, None).await
     }
 
-    /// Returns the status of the main container. Fails if the pod will not run.
-    async fn main_status(&self) -> Result<Value> {
-        let pod = self.get(&self.path()).await?;
-        let scheduled = condition(&pod, "PodScheduled");
-        ensure!(
-            scheduled["reason"] != "Unschedulable",
-            "its copy cannot be scheduled: {}",
-            scheduled["message"]
-        );
+    /// Returns the state of the main container. Fails if the pod will not run.
+    async fn main_state(&self) -> Result<ContainerState> {
+        let pod = PodObject::read(self.get(&self.path()).await?)?;
+        if let Some(scheduled) = pods::condition(&pod, "PodScheduled")
+            && scheduled.reason.as_deref() == Some("Unschedulable")
+        {
+            bail!("its copy cannot be scheduled: {}", json!(scheduled.message));
+        }
 
-        let status = find_by_name(&pod["status"]["containerStatuses"], &self.copy.container);
-        let exit = &status["state"]["terminated"];
+        let state = pods::container_statuses(&pod)
+            .find(|status| status.name == self.copy.container)
+            .and_then(|status| status.state.clone())
+            .unwrap_or_default();
+        if let Some(exit) = state.terminated {
+            let reason = json!(exit.reason);
+            bail!("its copy exited with code {} ({reason})", exit.exit_code);
+        }
         ensure!(
-            exit.is_null(),
-            "its copy exited with code {} ({})",
-            exit["exitCode"],
-            exit["reason"]
-        );
-        ensure!(
-            pod["status"]["phase"] != "Failed",
+            pods::phase(&pod) != Some("Failed"),
             "an init container of its copy failed"
         );
-        Ok(status.clone())
+        Ok(state)
     }
 
     /// Starts the deletion of the pod. If that fails, the pod ends at its deadline.
@@ -329,9 +327,9 @@ impl Pod<'_> {
     }
 }
 
-fn find_by_name<'a>(list: &'a Value, name: &str) -> &'a Value {
-    let mut entries = list.as_array().into_iter().flatten();
-    entries
-        .find(|entry| entry["name"] == name)
-        .unwrap_or(&Value::Null)
+/// Returns the memory of a container in a PodMetrics object, for which the model has no type.
+fn memory_usage(metrics: &Value, container: &str) -> Option<Quantity> {
+    let mut containers = items(&metrics["containers"]).iter();
+    let entry = containers.find(|entry| entry["name"] == container)?;
+    Quantity::parse(entry["usage"]["memory"].as_str()?).ok()
 }

@@ -3,13 +3,16 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Event;
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 use trireme_client::{Client, ListOptions};
 use trireme_model::{kinds, meta};
 use trireme_scenario::Manifests;
 
-use super::api::{POLL_INTERVAL, condition};
+use super::api::{POLL_INTERVAL, decode};
 use super::job::Job;
+use super::pods;
 use super::recorder::Recorder;
 
 /// A start gets this much more time than a recovery, for the pulls of images and the backoff of crashing containers.
@@ -128,7 +131,7 @@ async fn last_warning(client: &Client, prefix: &str) -> Option<String> {
     let event = events
         .iter()
         .rfind(|event| meta::name(event).starts_with(prefix))?;
-    event["message"].as_str().map(String::from)
+    decode::<Event>(event)?.message
 }
 
 /// Returns the reason in the status of an unready pod whose name starts with `prefix`.
@@ -137,13 +140,15 @@ fn unready_reason(recorder: &Recorder, prefix: &str) -> Option<String> {
         .pods()
         .find(|pod| !pod.is_ready && pod.name().starts_with(prefix))?;
 
-    let message = ["PodScheduled", "Ready"]
-        .into_iter()
-        .find_map(|condition_type| condition(&pod.object, condition_type)["message"].as_str());
-    if let Some(message) = message {
-        return Some(message.into());
+    let message = |condition_type| {
+        pods::condition(&pod.object, condition_type)?
+            .message
+            .clone()
+    };
+    if let Some(message) = ["PodScheduled", "Ready"].into_iter().find_map(message) {
+        return Some(message);
     }
 
-    let scheduler = &pod.object["spec"]["schedulerName"];
+    let scheduler = json!(pod.object.spec.as_ref()?.scheduler_name);
     (!pod.is_scheduled()).then(|| format!("the scheduler {scheduler} is not running"))
 }

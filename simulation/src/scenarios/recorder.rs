@@ -5,17 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{Event, Pod};
 use trireme_client::Change;
 use trireme_model::meta;
+use trireme_model::typed::Typed;
 use trireme_scenario::{
     ClusterStatistic, Impact, Lane, MeshSampler, Millis, PlannedFault, Second, SymptomKind,
     Timeline,
 };
 
-use super::api::{condition, is_ready};
+use super::api::is_ready;
 use super::job::Job;
-use super::symptoms;
+use super::{pods, symptoms};
 
 /// The number of seconds without a change whose requests stand for skipped time.
 pub const IDLE_SAMPLE_SECONDS: usize = 3;
@@ -25,8 +26,7 @@ const PILE_UP_JOBS: usize = 3;
 /// The latest state of a pod.
 #[derive(Clone)]
 pub struct TrackedPod {
-    /// The pod as the API serves it.
-    pub object: Value,
+    pub object: Pod,
     /// The ID of the workload, Job or CronJob that the pod belongs to, if any.
     pub workload: Option<String>,
     /// True if the pod is ready, and is not being deleted.
@@ -34,9 +34,8 @@ pub struct TrackedPod {
 }
 
 impl TrackedPod {
-    /// Returns the name of the pod.
     pub fn name(&self) -> &str {
-        meta::name(&self.object)
+        pods::name(&self.object)
     }
 
     /// Returns true if the pod belongs to the workload with this ID.
@@ -56,22 +55,19 @@ impl TrackedPod {
 
     /// Returns true if the pod has neither finished nor been deleted.
     pub fn is_active(&self) -> bool {
-        !matches!(
-            self.object["status"]["phase"].as_str(),
-            Some("Succeeded" | "Failed")
-        ) && meta::deletion_timestamp(&self.object).is_none()
+        let has_finished = matches!(pods::phase(&self.object), Some("Succeeded" | "Failed"));
+        !has_finished && !pods::is_terminating(&self.object)
     }
 
     fn node(&self) -> &str {
-        self.object["spec"]["nodeName"].as_str().unwrap_or_default()
+        pods::node(&self.object).unwrap_or_default()
     }
 
     /// Returns the scheduler's message if it has found no node for the pod.
     fn unschedulable_message(&self) -> Option<&str> {
-        let scheduled = condition(&self.object, "PodScheduled");
-        scheduled["message"]
-            .as_str()
-            .filter(|_| scheduled["status"] == "False")
+        let scheduled = pods::condition(&self.object, "PodScheduled")?;
+        let message = scheduled.message.as_deref()?;
+        (scheduled.status == "False").then_some(message)
     }
 }
 
@@ -283,7 +279,8 @@ impl Recorder {
             Change::Progress { .. } => return,
         };
 
-        let previous = self.pods_by_uid.remove(meta::uid(&object));
+        let uid = meta::uid(&object).to_owned();
+        let previous = self.pods_by_uid.remove(&uid);
         let was_ready = previous.as_ref().is_some_and(|pod| pod.is_ready);
         let pod = TrackedPod {
             is_ready: !is_deleted && is_ready(&object),
@@ -291,7 +288,7 @@ impl Recorder {
                 Some(previous) => previous.workload,
                 None => self.job.manifests.workload_of(&object),
             },
-            object,
+            object: Pod::read(object).unwrap_or_default(),
         };
 
         if let Some(workload) = &pod.workload {
@@ -315,7 +312,7 @@ impl Recorder {
         }
 
         if !is_deleted {
-            self.pods_by_uid.insert(meta::uid(&pod.object).into(), pod);
+            self.pods_by_uid.insert(uid, pod);
         }
     }
 
@@ -324,20 +321,19 @@ impl Recorder {
         let Change::Upsert(event) = change else {
             return;
         };
-        let field = |name: &str| event["involvedObject"][name].as_str().unwrap_or_default();
-        let workload = match self.pod(field("uid")) {
+        let event = Event::read(event).unwrap_or_default();
+        let involved = &event.involved_object;
+        let workload = match involved.uid.as_ref().and_then(|uid| self.pod(uid)) {
             Some(pod) => pod.workload.clone(),
-            None => self
-                .job
-                .manifests
-                .owner_id(field("kind"), field("namespace"), field("name")),
+            None => self.job.manifests.owner_id(
+                involved.kind.as_deref().unwrap_or_default(),
+                involved.namespace.as_deref().unwrap_or_default(),
+                involved.name.as_deref().unwrap_or_default(),
+            ),
         };
         if let Some((workload, symptom)) = workload.zip(symptoms::of_event(&event)) {
-            self.timeline.add_symptom(
-                &workload,
-                symptom,
-                event["message"].as_str().unwrap_or_default(),
-            );
+            let message = event.message.unwrap_or_default();
+            self.timeline.add_symptom(&workload, symptom, &message);
         }
     }
 
@@ -348,12 +344,11 @@ impl Recorder {
 
     /// Counts the Jobs of a CronJob that have an active pod. `changed` is not among the tracked pods.
     fn active_jobs(&self, changed: &TrackedPod, cron_job: &str) -> usize {
-        let pods = self
+        let jobs: BTreeSet<_> = self
             .pods()
             .chain([changed])
-            .filter(|pod| pod.belongs_to(cron_job) && pod.is_active());
-        let jobs: BTreeSet<_> = pods
-            .map(|pod| meta::label(&pod.object, "batch.kubernetes.io/job-name"))
+            .filter(|pod| pod.belongs_to(cron_job) && pod.is_active())
+            .map(|pod| pods::label(&pod.object, pods::JOB_NAME_LABEL))
             .collect();
         jobs.len()
     }
@@ -362,7 +357,7 @@ impl Recorder {
     fn record_readiness_change(&mut self, pod: &TrackedPod, workload: &str, is_deleted: bool) {
         let state = if pod.is_ready {
             "ready"
-        } else if is_deleted || meta::deletion_timestamp(&pod.object).is_some() {
+        } else if is_deleted || pods::is_terminating(&pod.object) {
             "terminating"
         } else {
             "not ready"

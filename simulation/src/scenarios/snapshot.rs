@@ -4,16 +4,20 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
 use http::StatusCode;
+use k8s_openapi::api::apps::v1::ReplicaSet;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use serde_json::Value;
 use trireme_model::istio::mesh_config;
 use trireme_model::kinds::{Kind, Kinds};
 use trireme_model::{meta, volumes};
 use trireme_scenario::{MESH_NAMESPACE, Manifests, Profile, SIMULATED_KINDS, Source};
 
-use super::api::is_ready;
+use super::api::{decode, is_ready};
 use super::load::LOAD_LABEL;
 use super::output::warn;
+use super::pods;
 use super::rest::{RestClient, error_message};
+use super::workload_status::WorkloadStatus;
 
 const SYSTEM_NAMESPACES: [&str; 2] = ["kube-system", MESH_NAMESPACE];
 /// Kinds without which a simulation is meaningless. A failure to read any other kind is tolerated.
@@ -119,15 +123,7 @@ struct Snapshot {
 impl Snapshot {
     fn workloads_without_ready_pods(&self) -> Vec<String> {
         let is_broken = |object: &&Value| {
-            let status = &object["status"];
-            let (desired, ready) = match meta::kind(object) {
-                "Deployment" | "StatefulSet" => {
-                    (&object["spec"]["replicas"], &status["readyReplicas"])
-                }
-                "DaemonSet" => (&status["desiredNumberScheduled"], &status["numberReady"]),
-                _ => return false,
-            };
-            desired.as_u64() > Some(0) && ready.as_u64().unwrap_or(0) == 0
+            WorkloadStatus::of(object).is_some_and(|status| status.desired > 0 && status.ready == 0)
         };
         let objects = self.sources.iter().map(|source| &source.object);
         objects
@@ -141,8 +137,8 @@ impl Snapshot {
         let bound: BTreeSet<String> = self
             .sources
             .iter()
-            .filter_map(|source| source.object["spec"]["volumeName"].as_str())
-            .map(String::from)
+            .filter_map(|source| decode::<PersistentVolumeClaim>(&source.object))
+            .filter_map(|claim| claim.spec?.volume_name)
             .collect();
         self.sources.retain(|source| {
             meta::kind(&source.object) != "PersistentVolume"
@@ -210,11 +206,16 @@ fn is_simulated(object: &Value) -> bool {
         "PriorityClass" => !name.starts_with("system-"),
         "Service" => namespace != "default" || name != "kubernetes",
         // The claim of an ephemeral volume is created again for the simulated pod.
-        "PersistentVolumeClaim" => object["metadata"]["ownerReferences"][0]["kind"] != "Pod",
-        "ReplicaSet" => object["spec"]["replicas"] != 0,
+        "PersistentVolumeClaim" => {
+            let claim: PersistentVolumeClaim = decode(object).unwrap_or_default();
+            let owners = claim.metadata.owner_references.unwrap_or_default();
+            owners.first().is_none_or(|owner| owner.kind != "Pod")
+        }
+        "ReplicaSet" => decode::<ReplicaSet>(object).and_then(|set| set.spec?.replicas) != Some(0),
         // Running pods are included, so that they keep their nodes.
         "Pod" => {
-            object["status"]["phase"] == "Running" && meta::label(object, LOAD_LABEL).is_none()
+            let pod: Pod = decode(object).unwrap_or_default();
+            pods::phase(&pod) == Some("Running") && pods::label(&pod, LOAD_LABEL).is_none()
         }
         _ => true,
     }

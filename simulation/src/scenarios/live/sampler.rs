@@ -7,12 +7,11 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use serde_json::Value;
 use tokio::time::{sleep, timeout};
 use trireme_client::Client;
-use trireme_model::ambient::PROXY_CONTAINER;
 use trireme_scenario::ClusterStatistic;
 
+use crate::scenarios::pods;
 use crate::scenarios::recorder::Recorder;
 use crate::scenarios::rest::RestClient;
 
@@ -64,7 +63,8 @@ impl Sampler<'_> {
         let recorder = self.recorder.borrow();
         recorder
             .pods()
-            .filter(|pod| pod.object["status"]["phase"] == "Running" && has_sidecar(&pod.object))
+            .filter(|pod| pods::phase(&pod.object) == Some("Running"))
+            .filter(|pod| pods::has_sidecar(&pod.object))
             .map(|pod| pod.name().to_owned())
             .collect()
     }
@@ -80,14 +80,6 @@ impl Sampler<'_> {
             self.recorder.borrow_mut().record_statistic(&pod, statistic);
         }
     }
-}
-
-fn has_sidecar(pod: &Value) -> bool {
-    ["initContainers", "containers"]
-        .into_iter()
-        .filter_map(|field| pod["spec"][field].as_array())
-        .flatten()
-        .any(|container| container["name"] == PROXY_CONTAINER)
 }
 
 /// Parses a line such as `envoy_cluster_NAME{cluster_name="CLUSTER"} VALUE`.
