@@ -1,9 +1,10 @@
 //! The ConfigMaps and Secrets that pods refer to, and the settings that can be read from the manifests.
 
-use k8s_openapi::api::core::v1::{KeyToPath, Volume};
-use serde_json::Value;
+use std::collections::BTreeMap;
 
-use crate::json::{entries, text};
+use k8s_openapi::api::core::v1::{KeyToPath, Volume};
+use serde::Deserialize;
+
 use crate::manifests::Container;
 use crate::{Manifests, Workload};
 
@@ -37,6 +38,32 @@ impl<'a> Reference<'a> {
         items
             .map(move |(index, item)| (format!("{path}.items[{index}].key"), item.key.as_str()))
             .chain(self.key.map(|key| (format!("{path}.key"), key)))
+    }
+}
+
+/// The entries of a ConfigMap, or the keys of a Secret.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Content<'a> {
+    #[serde(borrow)]
+    pub(crate) data: BTreeMap<&'a str, &'a str>,
+    binary_data: BTreeMap<&'a str, &'a str>,
+}
+
+impl<'a> Content<'a> {
+    /// Returns the content of a ConfigMap or a Secret, if it is in the input.
+    pub(crate) fn of(
+        manifests: &'a Manifests,
+        kind: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Option<Self> {
+        let object = manifests.config(kind, namespace, name)?;
+        Some(Content::deserialize(object).unwrap_or_default())
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &'a str> {
+        self.data.keys().chain(self.binary_data.keys()).copied()
     }
 }
 
@@ -184,23 +211,22 @@ pub(crate) fn settings<'a>(manifests: &'a Manifests, workload: &Workload<'a>) ->
         }
     }
 
-    for reference in references(workload)
-        .iter()
-        .filter(|reference| reference.kind == CONFIG_MAP)
-    {
-        let config_map = manifests
-            .config(reference.kind, workload.namespace(), reference.name)
-            .unwrap_or(&Value::Null);
-        let only_key = reference.key;
-        for (key, value) in
-            entries(&config_map["data"]).filter(|(key, _)| only_key.is_none_or(|only| only == *key))
+    for reference in references(workload) {
+        let Reference {
+            kind, name, key, ..
+        } = reference;
+        if kind == CONFIG_MAP
+            && let Some(mut content) = Content::of(manifests, kind, workload.namespace(), name)
         {
-            settings.push(Setting {
+            content
+                .data
+                .retain(|entry, _| key.is_none_or(|key| key == *entry));
+            settings.extend(content.data.into_iter().map(|(entry, value)| Setting {
                 field: reference.path.clone(),
-                name: key,
-                value: text(value),
-                config_map: only_key.is_none().then_some(reference.name),
-            });
+                name: entry,
+                value,
+                config_map: key.is_none().then_some(name),
+            }));
         }
     }
     settings

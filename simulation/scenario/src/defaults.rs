@@ -4,13 +4,9 @@ use serde_json::Value;
 use trireme_model::cron::{self, Schedule};
 
 use crate::finding::StaticFindings;
-
-use crate::limits::MAX_NODES;
 use crate::manifests::{Controller, RouteRule, Service};
 use crate::units::MAX_DURATION;
-use crate::{
-    Check, Expectation, Fault, FaultType, Load, Manifests, Millis, NodeGroup, Scenario, Workload,
-};
+use crate::{Check, Expectation, Fault, FaultType, Load, Manifests, Millis, Scenario, Workload};
 
 /// A lost machine stays away this much longer than the recovery time, so the application must recover without it.
 const FAULT_MARGIN: Millis = Millis::from_secs(10);
@@ -83,20 +79,6 @@ pub(crate) fn fill(
             fault.at = Some(ISOLATED_FAULT_START);
         }
     }
-}
-
-/// Returns three zones with two nodes each, or with more if a workload needs more nodes than that.
-pub(crate) fn node_groups(manifests: &Manifests) -> [NodeGroup; 3] {
-    let exclusive = manifests.workloads().filter(Workload::needs_node_per_pod);
-    let count = match exclusive.map(|workload| workload.replicas()).max() {
-        Some(replicas @ 7..) => (replicas / 3 + 1).min(MAX_NODES / 3),
-        _ => 2,
-    };
-    ["a", "b", "c"].map(|zone| NodeGroup {
-        zone: zone.into(),
-        count: count as u32,
-        ..NodeGroup::default()
-    })
 }
 
 /// Returns a load generator for each Service that has a TCP port and pods, and for each entry point.

@@ -128,9 +128,7 @@ impl Scenario {
         }
 
         let nodes = if self.nodes.is_empty() {
-            let mut nodes = nodes::node_objects(&defaults::node_groups(manifests));
-            nodes::requirements::meet(manifests, &mut nodes, findings);
-            nodes
+            nodes::requirements::default_nodes(manifests, findings)
         } else {
             nodes::node_objects(&self.nodes)
         };

@@ -2,19 +2,9 @@
 
 use serde_json::Value;
 
-/// Returns the items of an array, or none if the value is not an array.
-pub(crate) fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
-}
-
 /// Returns a string, or an empty one if the value is not a string.
 pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
-}
-
-/// Returns the entries of a map, or none if the value is not a map.
-pub(crate) fn entries(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
-    map.as_object().into_iter().flatten()
 }
 
 /// Returns the value of a field such as `spec.ports[0]`, as the manifest spells it, or `Null`.

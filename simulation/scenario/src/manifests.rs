@@ -10,6 +10,7 @@ mod routes;
 mod service;
 mod source;
 mod storage;
+mod webhook;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +25,6 @@ use trireme_rules::defaults;
 use crate::Rule;
 use crate::error::{InputError, Problem};
 use crate::finding::{Finding, StaticFindings, describe};
-use crate::json::entries;
 use crate::target::{self, Target, TargetError};
 pub(crate) use container::{Container, command_of};
 pub use container::{hook_time, resolve_port, sleep_time};
@@ -33,15 +33,17 @@ pub(crate) use decoded::{
     VirtualService, is_empty,
 };
 use decoded::{Entry, unsigned};
-pub(crate) use relations::{Direction, MeshPolicy, Webhook};
-pub use relations::{INJECT_LABEL, MESH_NAMESPACE, WEBHOOK_KINDS};
+pub(crate) use relations::{Direction, MeshPolicy};
+pub use relations::{INJECT_LABEL, MESH_NAMESPACE};
 pub(crate) use routes::{Backend, BackendPort, Route, RouteRule};
 pub use routes::{EntryPoint, GATEWAY_SERVICE};
 pub(crate) use service::{is_tcp, target_port};
 pub(crate) use source::ISTIO_GATEWAY;
 pub use source::{SIMULATED_KINDS, Source};
+pub(crate) use storage::stand_in_claim;
 pub use storage::{VolumeTopology, is_shared_claim};
-pub(crate) use storage::{is_shared, stand_in_claim};
+pub use webhook::WEBHOOK_KINDS;
+pub(crate) use webhook::Webhook;
 use workload::{BATCH_KINDS, WORKLOAD_KINDS};
 pub(crate) use workload::{Controller, Labels, Toleration, parse_selector};
 pub use workload::{Workload, pod_spec_pointer};
@@ -242,9 +244,7 @@ impl Manifests {
                 "Test its effect on a cluster.",
             );
         } else if kind == "Secret" {
-            let keys = entries(&object["data"]).chain(entries(&object["stringData"]));
-            object["data"] = keys.map(|(key, _)| (key.clone(), "")).collect();
-            object["stringData"] = Value::Null;
+            adapt::remove_secret_values(object);
         }
         self.skipped.insert(describe(object), source);
     }

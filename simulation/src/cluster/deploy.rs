@@ -287,7 +287,10 @@ fn quota_usage(pod: &Pod, name: &str) -> Vec<Quantity> {
 /// Keeps only the webhooks that simulated pods serve, so that the API server never calls a real address.
 fn connect_webhooks(world: &World, configuration: &mut Value) {
     let mut webhooks = items(&configuration["webhooks"]).to_vec();
-    webhooks.retain(|webhook| !world.job.manifests.webhook_backends(webhook).is_empty());
+    webhooks.retain(|webhook| {
+        serde_json::from_value(webhook.clone())
+            .is_ok_and(|webhook| !world.job.manifests.webhook_backends(&webhook).is_empty())
+    });
     for webhook in &mut webhooks {
         webhook["clientConfig"]["caBundle"] = BASE64_STANDARD
             .encode(&world.credentials.certificate_pem)

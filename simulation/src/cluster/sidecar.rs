@@ -89,7 +89,7 @@ pub fn scopes(job: &Job, load_groups: &[Vec<LoadGenerator<'_>>]) -> Vec<Value> {
     add(&manifests.namespace, None, json!(["~/*"]));
     for workload in manifests.workloads() {
         if job.scenario.application(&workload.id).is_client() {
-            let labels = Some(json!(meta::labels(workload.template())));
+            let labels = Some(json!(workload.labels()));
             add(meta::namespace(workload.object), labels, json!(["*/*"]));
         }
     }

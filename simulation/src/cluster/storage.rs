@@ -109,14 +109,14 @@ fn provision(manifests: &Manifests, claim: &Value) -> Option<Value> {
 
     let name = format!("pvc-{}", meta::uid(claim));
     let mut volume = json!({
-        "capacity": spec.resources?.requests,
+        "capacity": spec.resources.as_ref()?.requests,
         "accessModes": spec.access_modes,
         "volumeMode": spec.volume_mode,
         "storageClassName": spec.storage_class_name,
         "claimRef": {"namespace": meta::namespace(claim), "name": meta::name(claim), "uid": meta::uid(claim)},
     });
 
-    let assumed = if is_shared_claim(claim) {
+    let assumed = if is_shared_claim(&spec) {
         VolumeTopology::SharedFilesystem
     } else {
         VolumeTopology::Zone

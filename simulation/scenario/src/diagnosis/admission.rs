@@ -29,7 +29,7 @@ pub(super) fn explain_rejection(
         Plugin::Webhook(name) => {
             if let Some(webhook) = manifests
                 .webhooks()
-                .find(|webhook| webhook.spec["name"] == *name)
+                .find(|webhook| webhook.spec.name == *name)
             {
                 return explain_webhook(workload, &webhook, findings);
             }

@@ -8,7 +8,7 @@ use super::{admission, overload};
 use crate::cause::{Predicate, Unschedulable};
 use crate::finding::Findings;
 
-use crate::manifests::{Decoded, is_empty, is_shared};
+use crate::manifests::{Decoded, is_empty, is_shared_claim};
 use crate::{Rule, SymptomKind, Workload};
 
 const OWN_CLAIMS: &str = "Give each pod its own claim. Use ReadWriteMany only if the application supports several writers.";
@@ -222,7 +222,7 @@ pub(super) fn explain_pinning_volumes(
         .claim_templates()
         .iter()
         .flat_map(|template| &template.spec)
-        .filter(|spec| !is_shared(spec));
+        .filter(|spec| !is_shared_claim(spec));
     let specs = claims.iter().map(|claim| claim.spec).chain(templates);
     for class in specs.filter_map(|spec| manifests.class_of(spec)) {
         let (field, suggestion) = if class.spec.volume_binding_mode.as_deref()

@@ -1,12 +1,13 @@
 //! Adapts an object from a file or a live cluster, so that it can run in the simulated cluster.
 
 use serde_json::{Value, json};
+use trireme_model::json::items;
 use trireme_model::meta;
 
 use super::source::{ISTIO_GATEWAY, kind_key};
 use super::workload::{pod_field, pod_spec_pointer};
 use crate::finding::StaticFindings;
-use crate::json::{items, items_mut, remove, text};
+use crate::json::{items_mut, remove, text};
 
 /// The metadata that users write. The API server sets the rest.
 const USER_METADATA: [&str; 5] = ["name", "generateName", "namespace", "labels", "annotations"];
@@ -41,6 +42,14 @@ pub(super) fn remove_server_fields(object: &mut Value) {
     };
     meta::map_mut(&mut object["spec"])
         .retain(|key, _| !assigned_spec_fields.contains(&key.as_str()));
+}
+
+/// Leaves only the keys of a Secret, all of them in its `data`.
+pub(super) fn remove_secret_values(secret: &mut Value) {
+    let mut strings = remove(secret, "stringData");
+    let data = meta::map_mut(&mut secret["data"]);
+    data.append(meta::map_mut(&mut strings));
+    data.values_mut().for_each(|value| *value = "".into());
 }
 
 /// Removes an object's dependencies on what does not run in the simulation. Returns false if nothing remains to simulate.

@@ -25,6 +25,7 @@ use trireme_rules::{defaults, schema, validate};
 
 use super::Manifests;
 use super::source::{Source, kind_key};
+use super::webhook::{self, WEBHOOK_KINDS};
 use super::workload::{Controller, WorkloadSpec};
 use crate::error::{InputError, Problem};
 use crate::json::{items_mut, remove};
@@ -160,6 +161,9 @@ fn decode(object: &Value) -> Result<Option<AnySpec>, Problem> {
         }
         "Job" => Controller::Job(read::<batch::Job>(object)?.spec.unwrap_or_default()),
         "CronJob" => Controller::CronJob(read::<batch::CronJob>(object)?.spec),
+        kind if WEBHOOK_KINDS.contains(&kind) => {
+            return Ok(Some(Arc::new(read::<webhook::Configuration>(object)?)));
+        }
         _ => return decode_spec(object),
     };
     Ok(Some(Arc::new(WorkloadSpec::new(controller))))

@@ -1,5 +1,7 @@
 //! The objects that apply to a workload.
 
+use k8s_openapi::api::rbac::v1::Subject;
+use serde::Deserialize;
 use serde_json::Value;
 use trireme_model::istio::{AuthorizationPolicySpec, MatchLabelsSelector, PeerAuthenticationSpec};
 use trireme_model::{ambient, meta};
@@ -7,26 +9,18 @@ use trireme_model::{ambient, meta};
 use super::decoded::Spec;
 use super::{
     Autoscaler, Budget, Claim, Decoded, DestinationRule, Manifests, NetworkPolicy, Service,
-    Workload, is_empty, is_shared, unsigned,
+    Workload, is_empty, is_shared_claim, unsigned,
 };
-use crate::json::{items, text};
 
 /// The namespace whose policies apply to the whole mesh, and in which the gateway runs.
 pub const MESH_NAMESPACE: &str = "istio-system";
 /// The label or annotation that enables or disables the sidecar of one pod.
 pub const INJECT_LABEL: &str = "sidecar.istio.io/inject";
-/// The kinds that configure admission webhooks.
-pub const WEBHOOK_KINDS: [&str; 2] = [
-    "MutatingWebhookConfiguration",
-    "ValidatingWebhookConfiguration",
-];
 
-/// One entry of a webhook configuration.
-pub(crate) struct Webhook<'a> {
-    pub(crate) configuration: &'a Value,
-    /// The path of the entry.
-    pub(crate) path: String,
-    pub(crate) spec: &'a Value,
+/// The subjects of a RoleBinding or a ClusterRoleBinding.
+#[derive(Deserialize)]
+struct Binding {
+    subjects: Vec<Subject>,
 }
 
 /// The traffic for which a NetworkPolicy isolates pods.
@@ -98,13 +92,12 @@ impl Manifests {
 
     /// Returns true if the input binds a role to the ServiceAccount of a workload.
     pub(crate) fn has_role_binding(&self, workload: &Workload) -> bool {
-        let account = workload.pod_spec().service_account_name.as_deref();
+        let account = workload.pod_spec().service_account_name.as_ref();
         self.skipped
             .values()
-            .flat_map(|source| items(&source.object["subjects"]))
-            .any(|subject| {
-                subject["kind"] == "ServiceAccount" && subject["name"].as_str() == account
-            })
+            .filter_map(|source| Binding::deserialize(&source.object).ok())
+            .flat_map(|binding| binding.subjects)
+            .any(|subject| subject.kind == "ServiceAccount" && Some(&subject.name) == account)
     }
 
     /// Returns the NetworkPolicies that isolate a workload in one direction.
@@ -159,20 +152,18 @@ impl Manifests {
 
     /// Returns true if a sidecar or the node proxy handles the traffic of a workload's pods.
     pub fn is_meshed(&self, workload: &Workload) -> bool {
-        let template = workload.template();
         let namespace = self
             .object("Namespace", workload.namespace())
             .unwrap_or(&Value::Null);
-        let has_sidecar = match meta::label(template, INJECT_LABEL)
-            .or(meta::annotation(template, INJECT_LABEL))
-        {
+        let pod_label = |key| workload.labels().get(key).map(String::as_str);
+        let has_sidecar = match pod_label(INJECT_LABEL).or(workload.annotation(INJECT_LABEL)) {
             Some(value) => value == "true",
             None => {
                 meta::label(namespace, "istio-injection") == Some("enabled")
                     || meta::label(namespace, "istio.io/rev").is_some()
             }
         };
-        let mode = meta::label(template, ambient::LABEL).or(meta::label(namespace, ambient::LABEL));
+        let mode = pod_label(ambient::LABEL).or(meta::label(namespace, ambient::LABEL));
         has_sidecar || mode == Some(ambient::AMBIENT)
     }
 
@@ -221,35 +212,8 @@ impl Manifests {
     /// Returns those of the [`Manifests::claims_of`] a workload whose volumes only one node can use at a time.
     pub(crate) fn exclusive_claims_of(&self, workload: &Workload) -> Vec<Claim<'_>> {
         let mut claims = self.claims_of(workload);
-        claims.retain(|claim| !is_shared(claim.spec));
+        claims.retain(|claim| !is_shared_claim(claim.spec));
         claims
-    }
-
-    pub(crate) fn webhooks(&self) -> impl Iterator<Item = Webhook<'_>> {
-        let configurations = WEBHOOK_KINDS.iter().flat_map(|kind| self.of_kind(kind));
-        configurations.flat_map(|configuration| {
-            let specs = items(&configuration["webhooks"]).iter().enumerate();
-            specs.map(move |(index, spec)| Webhook {
-                configuration,
-                path: format!("webhooks[{index}]"),
-                spec,
-            })
-        })
-    }
-
-    /// Returns the ID of the Service that an entry of a webhook configuration calls.
-    pub(crate) fn webhook_service(&self, webhook: &Value) -> String {
-        let reference = &webhook["clientConfig"]["service"];
-        self.id_in(text(&reference["namespace"]), text(&reference["name"]))
-    }
-
-    /// Returns the workloads that serve an entry of a webhook configuration. A webhook without any is not simulated.
-    pub fn webhook_backends(&self, webhook: &Value) -> Vec<Workload<'_>> {
-        let id = self.webhook_service(webhook);
-        match self.get(&id) {
-            Some(service) if !Service::is_external_name(&service) => self.workloads_behind(&id),
-            _ => Vec::new(),
-        }
     }
 }
 

@@ -1,17 +1,16 @@
 //! Adapts claims and StorageClasses, so that the simulated CSI driver can provide their volumes.
 
-use std::collections::BTreeSet;
-
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimSpec, PersistentVolumeSpec};
 use k8s_openapi::api::storage::v1::StorageClass;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use trireme_model::{meta, volumes};
 
 use super::workload::{pod_field, pod_spec_pointer};
-use super::{Decoded, Manifests};
+use super::{Decoded, Manifests, is_empty};
 use crate::Rule;
 use crate::error::InputError;
-use crate::json::{items, items_mut, remove, text};
+use crate::json::{items_mut, remove};
 
 /// The class of the claims whose own class is not in the input.
 const ASSUMED_CLASS: &str = "simulated";
@@ -68,19 +67,20 @@ impl VolumeTopology {
 }
 
 /// Returns true if a claim's volume can be attached to several nodes at once.
-pub fn is_shared_claim(claim: &Value) -> bool {
-    items(&claim["spec"]["accessModes"])
-        .iter()
-        .any(|mode| text(mode).ends_with("Many"))
+pub fn is_shared_claim(claim: &PersistentVolumeClaimSpec) -> bool {
+    access_modes(claim).any(|mode| mode.ends_with("Many"))
 }
 
-/// Like [`is_shared_claim`], for a typed claim.
-pub(crate) fn is_shared(claim: &PersistentVolumeClaimSpec) -> bool {
-    claim
-        .access_modes
-        .iter()
-        .flatten()
-        .any(|mode| mode.ends_with("Many"))
+fn access_modes(claim: &PersistentVolumeClaimSpec) -> impl Iterator<Item = &String> {
+    claim.access_modes.iter().flatten()
+}
+
+fn class_name(volume: Decoded<'_, PersistentVolumeSpec>) -> &str {
+    volume
+        .spec
+        .storage_class_name
+        .as_deref()
+        .unwrap_or_default()
 }
 
 fn is_default_class(class: &Value) -> bool {
@@ -139,11 +139,6 @@ impl Manifests {
 
     /// Gives every claim a class that exists, unless a PersistentVolume of the input is meant for it.
     pub(super) fn adapt_storage(&mut self) -> Result<(), InputError> {
-        let static_classes: BTreeSet<String> = self
-            .all::<PersistentVolumeSpec>()
-            .map(|volume| volume.spec.storage_class_name.clone().unwrap_or_default())
-            .collect();
-
         let objects: Vec<Value> = self
             .in_creation_order()
             .map(|source| source.object.clone())
@@ -151,7 +146,7 @@ impl Manifests {
         for original in objects {
             let mut object = original.clone();
             visit_claims(&mut object, |path, claim| {
-                self.adapt_claim(&original, path, claim, &static_classes)
+                self.adapt_claim(&original, path, &mut claim["spec"])
             });
             self.replace(object)?;
         }
@@ -171,28 +166,19 @@ impl Manifests {
         Ok(())
     }
 
-    fn adapt_claim(
-        &mut self,
-        owner: &Value,
-        path: &str,
-        claim: &mut Value,
-        static_classes: &BTreeSet<String>,
-    ) {
-        let assumed_class = if is_shared_claim(claim) {
-            ASSUMED_SHARED_CLASS
-        } else {
-            ASSUMED_CLASS
-        };
-        let spec = &mut claim["spec"];
+    /// Rewrites the spec of a claim, which is at `path` in `owner`.
+    fn adapt_claim(&mut self, owner: &Value, path: &str, spec: &mut Value) {
+        let claim = PersistentVolumeClaimSpec::deserialize(&*spec).unwrap_or_default();
+        let requested = claim.storage_class_name.as_deref();
+        let class_field = format!("{path}.storageClassName");
         for field in ["dataSource", "dataSourceRef", "volumeAttributesClassName"] {
             remove(spec, field);
         }
-        if items(&spec["accessModes"]).is_empty() {
+        if is_empty(&claim.access_modes) {
             spec["accessModes"] = json!(["ReadWriteOnce"]);
         }
-        if let Some(volume) = self.get::<PersistentVolumeSpec>(text(&spec["volumeName"])) {
-            let class = volume.spec.storage_class_name.clone().unwrap_or_default();
-            let requested = spec["storageClassName"].as_str();
+        if let Some(volume) = claim.volume_name.as_ref().and_then(|name| self.get(name)) {
+            let class = class_name(volume).to_owned();
             if requested.unwrap_or_default() != class {
                 // A claim without a class gets the cluster's default. Tutorials use `manual` for no class at all.
                 let may_be_default = match self.object("StorageClass", &class) {
@@ -203,7 +189,7 @@ impl Manifests {
                     .mistake(
                         Rule::VolumeBinding,
                         owner,
-                        &format!("{path}.storageClassName"),
+                        &class_field,
                         &format!(
                             "The claim binds its volume only if it has the same class, \"{class}\"."
                         ),
@@ -220,13 +206,9 @@ impl Manifests {
             .of_kind("StorageClass")
             .find(|class| is_default_class(class))
             .map(meta::name);
-        let class = spec["storageClassName"]
-            .as_str()
-            .or(default_class)
-            .unwrap_or_default()
-            .to_owned();
+        let class = requested.or(default_class).unwrap_or_default().to_owned();
         spec["storageClassName"] = class.as_str().into();
-        if static_classes.contains(&class) {
+        if self.all().any(|volume| class_name(volume) == class) {
             return;
         }
         remove(spec, "selector");
@@ -238,24 +220,24 @@ impl Manifests {
         };
         let topology = VolumeTopology::of(provisioner);
         if matches!(provisioner, "" | NO_PROVISIONER) {
-            spec["storageClassName"] = assumed_class.into();
+            spec["storageClassName"] = match is_shared_claim(&claim) {
+                true => ASSUMED_SHARED_CLASS.into(),
+                false => ASSUMED_CLASS.into(),
+            };
         }
 
-        let is_written_by_many = items(&spec["accessModes"])
-            .iter()
-            .any(|mode| mode == "ReadWriteMany");
+        let is_shared_filesystem = access_modes(&claim).any(|mode| mode == "ReadWriteMany")
+            && claim.volume_mode.as_deref() != Some("Block");
         match topology {
             None => {
                 self.findings.assumption(
                     owner,
-                    &format!("{path}.storageClassName"),
+                    &class_field,
                     "The type of storage is unknown. A volume is assumed to be a network disk in one zone, unless it is shared.",
                     "Add the StorageClass or the PersistentVolumes to the input.",
                 );
             }
-            Some(VolumeTopology::Node | VolumeTopology::Zone)
-                if is_written_by_many && spec["volumeMode"] != "Block" =>
-            {
+            Some(VolumeTopology::Node | VolumeTopology::Zone) if is_shared_filesystem => {
                 self.findings.mistake(
                     Rule::AccessMode,
                     owner,

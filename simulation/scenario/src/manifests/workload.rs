@@ -49,6 +49,7 @@ pub(super) struct WorkloadSpec {
     controller: Controller,
     selector: LabelSelector,
     labels: Labels,
+    annotations: BTreeMap<String, String>,
     pod: core::PodSpec,
 }
 
@@ -65,13 +66,11 @@ impl WorkloadSpec {
             ),
         };
         let template = template.cloned().unwrap_or_default();
+        let metadata = template.metadata.unwrap_or_default();
         WorkloadSpec {
             selector: parse_selector(selector),
-            labels: template
-                .metadata
-                .unwrap_or_default()
-                .labels
-                .unwrap_or_default(),
+            labels: metadata.labels.unwrap_or_default(),
+            annotations: metadata.annotations.unwrap_or_default(),
             pod: template.spec.unwrap_or_default(),
             controller,
         }
@@ -177,14 +176,6 @@ impl<'a> Workload<'a> {
         delay.min(Millis::from_secs(MAX_DELAY_S))
     }
 
-    /// Returns the pod template.
-    pub fn template(&self) -> &'a Value {
-        match meta::kind(self.object) {
-            "CronJob" => &self.object["spec"]["jobTemplate"]["spec"]["template"],
-            _ => &self.object["spec"]["template"],
-        }
-    }
-
     pub(crate) fn controller(&self) -> &'a Controller {
         &self.spec.controller
     }
@@ -262,8 +253,13 @@ impl<'a> Workload<'a> {
     }
 
     /// Returns the labels of the pods.
-    pub(crate) fn labels(&self) -> &'a Labels {
+    pub fn labels(&self) -> &'a Labels {
         &self.spec.labels
+    }
+
+    /// Returns an annotation of the pods.
+    pub(super) fn annotation(&self, key: &str) -> Option<&'a str> {
+        self.spec.annotations.get(key).map(String::as_str)
     }
 
     pub(crate) fn pod_spec(&self) -> &'a core::PodSpec {

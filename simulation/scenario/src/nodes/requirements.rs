@@ -1,4 +1,4 @@
-//! Gives the default nodes the labels and the extended resources that the manifests require.
+//! The default nodes, which get the labels and the extended resources that the manifests require.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,10 +7,12 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::Value;
 use trireme_model::meta;
 
-use super::{HOSTNAME_LABEL, ZONE_LABEL};
-use crate::Manifests;
+use super::{HOSTNAME_LABEL, NodeGroup, node_objects};
 use crate::finding::StaticFindings;
+use crate::limits::MAX_NODES;
+use crate::{Manifests, Workload};
 
+const ZONES: [&str; 3] = ["a", "b", "c"];
 /// The amount of each extended resource on a node, such as its GPUs.
 const EXTENDED_RESOURCE_AMOUNT: &str = "8";
 
@@ -80,13 +82,36 @@ fn is_zone_label(key: &str) -> bool {
     key.ends_with("/zone")
 }
 
-/// Changes the default nodes, which are ordered by zone, and records each change as an assumption.
-pub(crate) fn meet(manifests: &Manifests, nodes: &mut [Value], findings: &mut StaticFindings) {
-    let zone_size = nodes
-        .iter()
-        .filter(|node| meta::label(node, ZONE_LABEL) == meta::label(&nodes[0], ZONE_LABEL))
-        .count();
-    let zone_count = nodes.len() / zone_size;
+/// Returns the number of nodes in each zone: two, or more if a workload needs more nodes than that.
+fn zone_size(manifests: &Manifests) -> usize {
+    let exclusive = manifests.workloads().filter(Workload::needs_node_per_pod);
+    match exclusive.map(|workload| workload.replicas()).max() {
+        Some(replicas @ 7..) => (replicas / 3 + 1).min(MAX_NODES / 3) as usize,
+        _ => 2,
+    }
+}
+
+/// Returns the amount of each extended resource that a container uses.
+fn extended_resources(manifests: &Manifests) -> BTreeMap<String, String> {
+    let containers = manifests.pod_owners().flat_map(|owner| owner.containers());
+    containers
+        .flat_map(|container| container.limits())
+        .filter(|(name, _)| name.contains('/'))
+        .map(|(name, _)| (name.into(), EXTENDED_RESOURCE_AMOUNT.into()))
+        .collect()
+}
+
+/// Returns the default nodes, ordered by zone, and records each label and resource that they get as an assumption.
+pub(crate) fn default_nodes(manifests: &Manifests, findings: &mut StaticFindings) -> Vec<Value> {
+    let zone_size = zone_size(manifests);
+    let resources = extended_resources(manifests);
+    let mut nodes = node_objects(&ZONES.map(|zone| NodeGroup {
+        zone: zone.into(),
+        count: zone_size as u32,
+        resources: resources.clone(),
+        ..NodeGroup::default()
+    }));
+
     let mut assume = |name: &str, value: &str, explanation: String| {
         let namespace = manifests
             .object("Namespace", &manifests.namespace)
@@ -112,7 +137,7 @@ pub(crate) fn meet(manifests: &Manifests, nodes: &mut [Value], findings: &mut St
         let values = Vec::from_iter(values);
         for (index, node) in nodes.iter_mut().enumerate() {
             let zone = index / zone_size;
-            let rank = index % zone_size * zone_count + zone;
+            let rank = index % zone_size * ZONES.len() + zone;
             let value = match key {
                 HOSTNAME_LABEL => values.get(rank),
                 _ if is_zone_label(key) => values.get(zone),
@@ -130,20 +155,9 @@ pub(crate) fn meet(manifests: &Manifests, nodes: &mut [Value], findings: &mut St
         );
     }
 
-    let containers = manifests.pod_owners().flat_map(|owner| owner.containers());
-    let resources: BTreeSet<&str> = containers
-        .flat_map(|container| container.limits())
-        .map(|(name, _)| name)
-        .collect();
-    for resource in resources.into_iter().filter(|name| name.contains('/')) {
-        for node in nodes.iter_mut() {
-            node["status"]["capacity"][resource] = EXTENDED_RESOURCE_AMOUNT.into();
-            node["status"]["allocatable"][resource] = EXTENDED_RESOURCE_AMOUNT.into();
-        }
-        assume(
-            resource,
-            EXTENDED_RESOURCE_AMOUNT,
-            format!("Each node is assumed to have {EXTENDED_RESOURCE_AMOUNT} of {resource}."),
-        );
+    for (resource, amount) in &resources {
+        let explanation = format!("Each node is assumed to have {amount} of {resource}.");
+        assume(resource, amount, explanation);
     }
+    nodes
 }

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::VolumeMount;
 
 use super::Checker;
-use crate::json::entries;
+use crate::config::Content;
 use crate::manifests::Container;
 use crate::{Rule, Severity, Workload};
 
@@ -66,15 +66,15 @@ impl Checker<'_> {
             .config_map
             .as_ref()
             .filter(|_| mount.sub_path_expr.is_none())?;
-        let object = self
-            .manifests
-            .config("ConfigMap", workload.namespace(), &source.name)?;
+        let content = Content::of(
+            self.manifests,
+            "ConfigMap",
+            workload.namespace(),
+            &source.name,
+        )?;
         let files: Vec<String> = match &source.items {
             Some(items) => items.iter().map(|item| item.path.clone()).collect(),
-            None => entries(&object["data"])
-                .chain(entries(&object["binaryData"]))
-                .map(|(key, _)| key.clone())
-                .collect(),
+            None => content.keys().map(String::from).collect(),
         };
         (!files.is_empty()).then_some(files)
     }

@@ -7,11 +7,10 @@ use serde_json::json;
 use trireme_model::quantity::Quantity;
 
 use super::{Checker, list};
-use crate::config::{self, Reference};
-use crate::json::entries;
+use crate::config::{self, Content, Reference};
 use crate::manifests::{Claim, Container, is_empty};
 use crate::nodes::HOSTNAME_LABEL;
-use crate::{Application, FaultType, ProbeHandling, Rule, Workload};
+use crate::{Application, FaultType, ProbeHandling, Rule, Workload, pod_spec_pointer};
 
 /// The ConfigMaps that the cluster creates in every namespace.
 const BUILT_IN_CONFIG_MAPS: [&str; 2] = ["kube-root-ca.crt", "istio-ca-root-cert"];
@@ -52,7 +51,7 @@ impl Checker<'_> {
             return;
         }
 
-        let Some(object) = self.manifests.config(kind, workload.namespace(), name) else {
+        let Some(content) = Content::of(self.manifests, kind, workload.namespace(), name) else {
             // Secrets are usually kept out of the repository.
             self.findings
                 .mistake(
@@ -69,9 +68,9 @@ impl Checker<'_> {
         };
 
         for (field, key) in reference.keys() {
-            if object["data"].get(key).is_none() && object["binaryData"].get(key).is_none() {
+            if content.keys().all(|known| known != key) {
                 // A controller fills an empty object.
-                let is_empty = entries(&object["data"]).next().is_none();
+                let is_empty = content.data.is_empty();
                 let explanation = format!(
                     "The {kind} {name} has no key {key}. Without it, the pods do not start."
                 );
@@ -172,13 +171,14 @@ impl Checker<'_> {
     }
 
     fn check_job_sidecars(&mut self, job: &Workload, application: &Application) {
+        let pod_spec = job.object.pointer(pod_spec_pointer(job.object));
         let others = job
             .containers()
             .filter(|container| !container.is_init && container.name() != application.container);
         for container in others {
             let is_proxy = container.image_name().contains("proxy");
             let may_be_stopped = job.pod_spec().share_process_namespace == Some(true)
-                || job.template()["spec"].to_string().contains("quitquitquit")
+                || pod_spec.is_some_and(|spec| spec.to_string().contains("quitquitquit"))
                 || container
                     .arguments()
                     .any(|argument| argument.contains("kill"));

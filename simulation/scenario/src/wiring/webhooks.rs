@@ -1,19 +1,19 @@
 //! Checks an entry of a webhook configuration.
 
-use serde_json::{Value, json};
-use trireme_model::selector::LabelSelector;
+use k8s_openapi::api::admissionregistration::v1::{RuleWithOperations, ServiceReference};
+use serde_json::json;
 
 use super::Checker;
-use crate::json::{items, text};
-use crate::manifests::{Labels, Webhook};
+use crate::manifests::{Webhook, is_empty, parse_selector};
 use crate::{Rule, TargetError, Workload, namespace_labels};
 
-const DEFAULT_WEBHOOK_PORT: u64 = 443;
+const DEFAULT_WEBHOOK_PORT: i32 = 443;
 
 impl Checker<'_> {
     pub(super) fn check_webhook(&mut self, webhook: &Webhook) {
-        self.check_webhook_service(webhook);
-        self.check_webhook_port(webhook);
+        if let Some(reference) = &webhook.spec.client_config.service {
+            self.check_webhook_service(webhook, reference);
+        }
         self.check_deadlock(webhook);
 
         let explanation = match self.manifests.webhook_backends(webhook.spec).is_empty() {
@@ -30,15 +30,13 @@ impl Checker<'_> {
         );
     }
 
-    fn check_webhook_service(&mut self, webhook: &Webhook) {
+    fn check_webhook_service(&mut self, webhook: &Webhook, reference: &ServiceReference) {
         let manifests = self.manifests;
-        let namespace = text(&webhook.spec["clientConfig"]["service"]["namespace"]);
-        let id = manifests.webhook_service(webhook.spec);
-        if webhook.spec["failurePolicy"] != "Ignore"
+        let id = manifests.id_in(&reference.namespace, &reference.name);
+        let is_neighbour = |workload: Workload| workload.namespace() == reference.namespace;
+        if fails_closed(webhook)
             && manifests.object("Service", &id).is_none()
-            && manifests
-                .workloads()
-                .any(|workload| workload.namespace() == namespace)
+            && manifests.workloads().any(is_neighbour)
         {
             self.findings
                 .mistake(
@@ -50,21 +48,14 @@ impl Checker<'_> {
                 )
                 .unless(self.has_operator);
         }
-    }
 
-    fn check_webhook_port(&mut self, webhook: &Webhook) {
-        let id = self.manifests.webhook_service(webhook.spec);
-        let port = webhook.spec["clientConfig"]["service"]["port"]
-            .as_u64()
-            .unwrap_or(DEFAULT_WEBHOOK_PORT);
-        if let Err(error @ TargetError::UnknownPort { .. }) =
-            self.manifests.target(&format!("{id}:{port}"))
-        {
-            let field = format!("{}.clientConfig.service.port", webhook.path);
+        let port = reference.port.unwrap_or(DEFAULT_WEBHOOK_PORT);
+        let target = manifests.target(&format!("{id}:{port}"));
+        if let Err(error @ TargetError::UnknownPort { .. }) = target {
             self.findings.mistake(
                 Rule::ServicePort,
                 webhook.configuration,
-                &field,
+                &format!("{}.clientConfig.service.port", webhook.path),
                 &format!("{error}."),
                 "Use a port of the Service.",
             );
@@ -73,50 +64,51 @@ impl Checker<'_> {
 
     /// A run cannot show this deadlock, because Trireme admits a webhook's own pods while the webhook is down.
     fn check_deadlock(&mut self, webhook: &Webhook) {
-        let spec = webhook.spec;
-        if self.scenario.mode.targets_trireme
-            || spec["failurePolicy"] == "Ignore"
-            || !items(&spec["rules"]).iter().any(matches_pod_creation)
+        let mut rules = webhook.spec.rules.iter().flatten();
+        let backends = self.manifests.webhook_backends(webhook.spec);
+        let is_selected = |backend| self.webhook_selects(webhook, backend);
+        if !self.scenario.mode.targets_trireme
+            && fails_closed(webhook)
+            && rules.any(matches_pod_creation)
+            && backends.iter().any(is_selected)
         {
-            return;
-        }
-
-        let backends = self.manifests.webhook_backends(spec);
-        if backends
-            .iter()
-            .any(|backend| self.webhook_selects(spec, backend))
-        {
-            self.findings.mistake(
-            Rule::WebhookDeadlock,
-            webhook.configuration,
-            &format!("{}.namespaceSelector", webhook.path),
-            "The webhook intercepts its own pods and fails closed. On Kubernetes, it cannot come back once it is down.",
-            "Exclude the webhook's namespace, or its pods with an objectSelector.",
-        ).unless(!items(&spec["matchConditions"]).is_empty());
+            self.findings
+                .mistake(
+                    Rule::WebhookDeadlock,
+                    webhook.configuration,
+                    &format!("{}.namespaceSelector", webhook.path),
+                    "The webhook intercepts its own pods and fails closed. On Kubernetes, it cannot come back once it is down.",
+                    "Exclude the webhook's namespace, or its pods with an objectSelector.",
+                )
+                .unless(!is_empty(&webhook.spec.match_conditions));
         }
     }
 
-    fn webhook_selects(&self, spec: &Value, workload: &Workload) -> bool {
+    fn webhook_selects(&self, webhook: &Webhook, workload: &Workload) -> bool {
         let unlabelled = json!({"metadata": {"name": workload.namespace()}});
         let namespace = self
             .manifests
             .object("Namespace", workload.namespace())
             .unwrap_or(&unlabelled);
-        let selects = |field: &str, labels: &Labels| {
-            spec[field].is_null()
-                || LabelSelector::from_json(&spec[field])
-                    .is_ok_and(|selector| selector.matches(labels))
+        let selects = |selector: &Option<_>, labels| {
+            selector.is_none() || parse_selector(selector.as_ref()).matches(labels)
         };
-        selects("namespaceSelector", &namespace_labels(namespace))
-            && selects("objectSelector", workload.labels())
+        let labels = namespace_labels(namespace);
+        selects(&webhook.spec.namespace_selector, &labels)
+            && selects(&webhook.spec.object_selector, workload.labels())
     }
 }
 
-fn matches_pod_creation(rule: &Value) -> bool {
-    let lists = |field: &str, wanted: &str| {
-        items(&rule[field])
-            .iter()
-            .any(|value| [wanted, "*", "*/*"].contains(&text(value)))
+fn fails_closed(webhook: &Webhook) -> bool {
+    webhook.spec.failure_policy.as_deref() != Some("Ignore")
+}
+
+fn matches_pod_creation(rule: &RuleWithOperations) -> bool {
+    let lists = |values: &Option<Vec<String>>, wanted: &str| {
+        let mut values = values.iter().flatten();
+        values.any(|value| [wanted, "*", "*/*"].contains(&value.as_str()))
     };
-    lists("apiGroups", "") && lists("resources", "pods") && lists("operations", "CREATE")
+    lists(&rule.api_groups, "")
+        && lists(&rule.resources, "pods")
+        && lists(&rule.operations, "CREATE")
 }

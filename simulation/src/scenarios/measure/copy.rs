@@ -46,7 +46,7 @@ pub struct PodCopy {
 
 impl PodCopy {
     pub fn new(job: &Job, workload: &Workload) -> Result<PodCopy> {
-        let template = PodTemplateSpec::read(workload.template().clone())?;
+        let template = PodTemplateSpec::read(workload.object["spec"]["template"].clone())?;
         let mut spec = template.spec.context("the pod template has no spec")?;
         let Application {
             container, memory, ..
