@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use trireme_model::istio::{AuthorizationPolicySpec, AuthorizationRule, AuthorizationSource};
 use trireme_model::meta;
 
+use crate::inference::contains_any;
 use crate::json::{items_mut, remove};
 use crate::manifests::{Direction, is_empty, parse_selector};
 use crate::{Manifests, Workload};
@@ -44,13 +45,12 @@ impl Manifests {
         if peer.namespace_selector.is_none() {
             // The controller is in the policy's own namespace only if its labels suggest so.
             let labels = json!(peer.pod_selector).to_string();
-            return peer.ip_block.is_some()
-                || GATEWAY_NAMESPACES.iter().any(|part| labels.contains(part));
+            return peer.ip_block.is_some() || contains_any(&labels, &GATEWAY_NAMESPACES);
         }
 
         let is_gateway_namespace = |namespace: &&Value| {
             let name = meta::name(namespace);
-            name != self.namespace && GATEWAY_NAMESPACES.iter().any(|part| name.contains(part))
+            name != self.namespace && contains_any(name, &GATEWAY_NAMESPACES)
         };
         let known: Vec<&Value> = self
             .of_kind("Namespace")

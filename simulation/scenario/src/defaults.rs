@@ -92,7 +92,7 @@ fn load(scenario: &Scenario, manifests: &Manifests, findings: &mut StaticFinding
     // A gateway of the input has no main container, and the simulated gateway serves its routes.
     let has_pods = |id: &str| {
         let is_running = |workload: &Workload| {
-            workload.replicas() > 0 && !scenario.application(&workload.id).container.is_empty()
+            workload.has_replicas() && !scenario.application(&workload.id).container.is_empty()
         };
         manifests.workloads_behind(id).iter().any(is_running)
     };
@@ -214,10 +214,7 @@ fn faults(scenario: &Scenario, manifests: &Manifests, isolates_faults: bool) -> 
 
 /// Adds the faults that test liveness probes and CronJobs.
 fn add_application_faults(scenario: &Scenario, manifests: &Manifests, faults: &mut Vec<Fault>) {
-    for workload in manifests
-        .workloads()
-        .filter(|workload| workload.replicas() > 0)
-    {
+    for workload in manifests.workloads().filter(Workload::has_replicas) {
         let main = workload.container(&scenario.application(&workload.id).container);
         if let Some(probe) = &main.spec.liveness_probe
             && (probe.http_get.is_some() || probe.grpc.is_some())
@@ -279,7 +276,7 @@ fn expectations(
 
     for workload in manifests
         .workloads()
-        .filter(|workload| workload.replicas() > 0 && !workload.is_daemon_set())
+        .filter(|workload| workload.has_replicas() && !workload.is_daemon_set())
     {
         let exemption = if is_single_writer(&workload) {
             "The workload is a single writer, so it is allowed to be down during faults, drains and rollouts."

@@ -1,6 +1,6 @@
 //! Infers from the manifests those fields of an application's model that the scenario omits.
 
-mod dependencies;
+pub(crate) mod dependencies;
 
 use std::collections::BTreeSet;
 
@@ -11,11 +11,9 @@ use trireme_model::quantity::Quantity;
 
 use crate::config::{self, Setting};
 use crate::finding::StaticFindings;
-
 use crate::manifests::{Budget, Container, Service, sleep_time, target_port};
 use crate::scenario::KnownFields;
 use crate::{Application, Bytes, Manifests, Millis, Rule, Scenario, Severity, Workload};
-pub(crate) use dependencies::shared_config_maps;
 
 /// Parts of the names of images whose pods keep their own data, so that a second replica would have other data.
 pub(crate) const DATABASE_IMAGES: [&str; 18] = [
@@ -70,7 +68,7 @@ pub(crate) fn fill(
     manifests: &Manifests,
     findings: &mut StaticFindings,
 ) {
-    let shared_config = shared_config_maps(manifests);
+    let shared_config = dependencies::shared_config_maps(manifests);
     for workload in manifests.pod_owners() {
         let is_omitted = |field: &str| written[&workload.id][field].is_null();
         let application = scenario
@@ -112,7 +110,7 @@ pub(crate) fn fill(
 
         if is_omitted("dependencies") {
             application.dependencies =
-                dependencies::find(manifests, &workload, &settings, &shared_config, findings);
+                dependencies::find(manifests, &workload, &shared_config, findings);
         }
         if is_omitted("quorum") {
             infer_quorum(manifests, &workload, application, findings);
@@ -123,28 +121,12 @@ pub(crate) fn fill(
     }
 }
 
-/// Returns the Services that a Job's settings name, as `SERVICE[:PORT]`. The simulation does not call them.
-pub(crate) fn job_dependencies(
-    manifests: &Manifests,
-    job: &Workload,
-    shared_config: &BTreeSet<String>,
-) -> Vec<String> {
-    let settings = config::settings(manifests, job);
-    dependencies::find(
-        manifests,
-        job,
-        &settings,
-        shared_config,
-        &mut StaticFindings::default(),
-    )
-}
-
 /// Returns the name of the container that declares the port of the workload's Service, or else of the first one.
 fn main_container<'a>(manifests: &Manifests, workload: &Workload<'a>) -> &'a str {
     let service_port = manifests.port_of(workload);
     let main = workload
-        .containers()
-        .filter(|container| !container.is_init && container.name() != PROXY_CONTAINER)
+        .app_containers()
+        .filter(|container| container.name() != PROXY_CONTAINER)
         .min_by_key(|container| {
             container
                 .ports()
@@ -159,10 +141,7 @@ fn listening_ports(
     workload: &Workload,
     settings: &[Setting],
 ) -> BTreeSet<u16> {
-    let mut ports: BTreeSet<u16> = workload
-        .containers()
-        .flat_map(|container| container.ports())
-        .collect();
+    let mut ports: BTreeSet<u16> = workload.ports().collect();
     if ports.is_empty() {
         return ports;
     }
@@ -181,8 +160,8 @@ fn listening_ports(
     let targeted = targeted_ports(manifests, workload);
     // The proxy of an Istio gateway opens the ports of its Service.
     if workload
-        .containers()
-        .all(|container| container.is_init || container.name() == PROXY_CONTAINER)
+        .app_containers()
+        .all(|container| container.name() == PROXY_CONTAINER)
     {
         ports.extend(&targeted);
     }
@@ -319,6 +298,10 @@ fn check_heap_margin(
             )
             .with_severity(Severity::Warning);
     }
+}
+
+pub(crate) fn contains_any(text: &str, parts: &[&str]) -> bool {
+    parts.iter().any(|part| text.contains(part))
 }
 
 pub(crate) fn has_image(container: &Container, names: &[&str]) -> bool {

@@ -386,6 +386,11 @@ impl Manifests {
             .assumption(&namespace, topic, explanation, suggestion);
     }
 
+    /// Returns a Namespace. The main one and those of all objects exist; any other is `Null`.
+    pub(crate) fn namespace_object(&self, name: &str) -> &Value {
+        self.object("Namespace", name).unwrap_or(&Value::Null)
+    }
+
     /// Returns the Nodes, ordered by name.
     pub fn nodes(&self) -> impl Iterator<Item = &Value> {
         self.of_kind("Node")
@@ -394,6 +399,12 @@ impl Manifests {
     /// Returns the Deployments, StatefulSets and DaemonSets.
     pub fn workloads(&self) -> impl Iterator<Item = Workload<'_>> {
         self.workloads_of(&WORKLOAD_KINDS)
+    }
+
+    /// Returns the workloads in a namespace.
+    pub(crate) fn workloads_in(&self, namespace: &str) -> impl Iterator<Item = Workload<'_>> {
+        self.workloads()
+            .filter(move |workload| workload.namespace() == namespace)
     }
 
     /// Returns the workloads, Jobs and CronJobs. The IDs of the latter two start with `job/` and `cronjob/`.
@@ -494,10 +505,8 @@ impl Manifests {
             Some(port) => target_port(port),
             // The clients of a Service without ports are assumed to use the first unnamed one of the pods.
             None => {
-                let mut declared = workload
-                    .containers()
-                    .flat_map(|container| container.declared_ports());
-                IntOrString::Int(declared.find(|port| port.name.is_none())?.container_port)
+                let unnamed = workload.declared_ports().find(|port| port.name.is_none())?;
+                IntOrString::Int(unnamed.container_port)
             }
         };
         workload.resolve_port(&port).map(u64::from)

@@ -120,8 +120,7 @@ fn validate_size(scenario: &Scenario, manifests: &Manifests) -> Result<(), Field
     let pods = replicas + scenario.load.len() as u64;
     require_at_most("applications", "pods", pods, MAX_PODS)?;
 
-    let occurrences = scenario.faults.iter().map(Fault::occurrences);
-    let faults = occurrences.map(u64::from).sum();
+    let faults = scenario.fault_count() as u64;
     require_at_most("faults", "faults", faults, MAX_FAULTS)?;
 
     let expectations = scenario.expectations.len() as u64;
@@ -169,8 +168,8 @@ impl Validator<'_> {
         if let Some(owner) = self.manifests.pod_owner(id)
             && !application.container.is_empty()
         {
-            let containers = owner.containers().filter(|container| !container.is_init);
-            let names: Vec<String> = containers
+            let names: Vec<String> = owner
+                .app_containers()
                 .map(|container| container.name().into())
                 .collect();
             field

@@ -21,9 +21,9 @@ use serde_json::{Value, json};
 use trireme_model::meta;
 
 use crate::finding::StaticFindings;
-
+use crate::inference::dependencies;
 use crate::manifests::{BackendPort, stand_in_claim};
-use crate::{InputError, Manifests, Rule, Scenario, inference};
+use crate::{InputError, Manifests, Rule, Scenario, Workload};
 
 /// The inputs and the output of the checks.
 struct Checker<'a> {
@@ -50,7 +50,7 @@ pub(crate) fn check(manifests: &Manifests, scenario: &Scenario, findings: &mut S
 
     let mut checker = Checker {
         routed_ports,
-        shared_config: inference::shared_config_maps(manifests),
+        shared_config: dependencies::shared_config_maps(manifests),
         manifests,
         scenario,
         findings,
@@ -59,10 +59,7 @@ pub(crate) fn check(manifests: &Manifests, scenario: &Scenario, findings: &mut S
     for service in manifests.all() {
         checker.check_service(service);
     }
-    for workload in manifests
-        .pod_owners()
-        .filter(|workload| workload.replicas() > 0)
-    {
+    for workload in manifests.pod_owners().filter(Workload::has_replicas) {
         checker.check_pods(&workload);
         checker.check_start_order(&workload);
         checker.check_bind_addresses(&workload);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::contains_any;
 use crate::config::{self, Setting};
 use crate::finding::StaticFindings;
 use crate::target::TargetError;
@@ -33,18 +34,9 @@ impl Address<'_> {
             .next()
             .and_then(|authority| authority.rsplit('@').next())
             .unwrap_or_default();
-        match authority.split_once(':') {
-            Some((host, port)) => Address {
-                scheme,
-                host,
-                port: port.parse().ok(),
-            },
-            None => Address {
-                scheme,
-                host: authority,
-                port: None,
-            },
-        }
+        let (host, port) = authority.split_once(':').unwrap_or((authority, ""));
+        let port = port.parse().ok();
+        Address { scheme, host, port }
     }
 }
 
@@ -73,10 +65,9 @@ pub(crate) fn shared_config_maps(manifests: &Manifests) -> BTreeSet<String> {
 }
 
 /// Returns the dependencies of a workload as `SERVICE[:PORT]`, and reports the addresses that cannot work.
-pub(super) fn find(
+pub(crate) fn find(
     manifests: &Manifests,
     workload: &Workload,
-    settings: &[Setting],
     shared_config: &BTreeSet<String>,
     findings: &mut StaticFindings,
 ) -> Vec<String> {
@@ -85,15 +76,12 @@ pub(super) fn find(
         |character: char| character.is_whitespace() || "\"',;=()[]<>".contains(character);
 
     let mut dependencies = BTreeSet::new();
-    for setting in settings
-        .iter()
-        .filter(|setting| !setting.config_map.is_some_and(is_shared))
-        .filter(|setting| {
-            !PASSIVE_VARIABLES
-                .iter()
-                .any(|part| setting.name.contains(part))
-        })
-    {
+    for setting in &config::settings(manifests, workload) {
+        if setting.config_map.is_some_and(is_shared)
+            || contains_any(setting.name, &PASSIVE_VARIABLES)
+        {
+            continue;
+        }
         let lines = setting
             .value
             .lines()
@@ -118,10 +106,7 @@ fn resolve(
         .iter()
         .find_map(|suffix| address.host.strip_suffix(suffix));
     let host = qualified.unwrap_or(address.host);
-    let is_variable = word == setting.value
-        && ADDRESS_VARIABLES
-            .iter()
-            .any(|part| setting.name.contains(part));
+    let is_variable = word == setting.value && contains_any(setting.name, &ADDRESS_VARIABLES);
     let is_certain = is_variable || qualified.is_some() || address.scheme.is_some();
     if !is_certain && address.port.is_none() || host.matches('.').count() > 1 {
         return None;
@@ -154,7 +139,7 @@ fn resolve(
     if has_no_pods
         && is_certain
         && word == setting.value
-        && workload.replicas() > 0
+        && workload.has_replicas()
         && let Some(backend) = backends.first()
     {
         findings

@@ -175,7 +175,7 @@ pub fn resolve_port(container: &core::Container, port: &IntOrString) -> Option<u
     })
 }
 
-pub(crate) fn port_number(port: &IntOrString) -> Option<u16> {
+pub(super) fn port_number(port: &IntOrString) -> Option<u16> {
     match port {
         IntOrString::String(digits) => digits.parse().ok(),
         IntOrString::Int(number) => (*number).try_into().ok(),

@@ -13,7 +13,7 @@ use super::{
 };
 
 /// The namespace whose policies apply to the whole mesh, and in which the gateway runs.
-pub const MESH_NAMESPACE: &str = "istio-system";
+pub const MESH_NAMESPACE: &str = trireme_model::istio::mesh_config::NAMESPACE;
 /// The label or annotation that enables or disables the sidecar of one pod.
 pub const INJECT_LABEL: &str = "sidecar.istio.io/inject";
 
@@ -152,9 +152,7 @@ impl Manifests {
 
     /// Returns true if a sidecar or the node proxy handles the traffic of a workload's pods.
     pub fn is_meshed(&self, workload: &Workload) -> bool {
-        let namespace = self
-            .object("Namespace", workload.namespace())
-            .unwrap_or(&Value::Null);
+        let namespace = self.namespace_object(workload.namespace());
         let pod_label = |key| workload.labels().get(key).map(String::as_str);
         let has_sidecar = match pod_label(INJECT_LABEL).or(workload.annotation(INJECT_LABEL)) {
             Some(value) => value == "true",
@@ -185,7 +183,7 @@ impl Manifests {
     pub fn min_replicas(&self, workload: &Workload) -> u64 {
         match self.autoscaler_of(workload) {
             // An autoscaler ignores a workload without replicas.
-            Some(autoscaler) if workload.replicas() > 0 => {
+            Some(autoscaler) if workload.has_replicas() => {
                 unsigned(autoscaler.spec.min_replicas).unwrap_or(1)
             }
             _ => workload.replicas(),

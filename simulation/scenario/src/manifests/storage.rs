@@ -37,32 +37,22 @@ pub enum VolumeTopology {
 impl VolumeTopology {
     /// Returns the topology of a well-known provisioner.
     pub fn of(provisioner: &str) -> Option<VolumeTopology> {
-        let patterns: [(VolumeTopology, &[&str]); 4] = [
-            (
-                VolumeTopology::SharedFilesystem,
-                &["nfs", "efs", "file", "cephfs", "smb", "gluster"],
-            ),
-            (
-                VolumeTopology::Node,
-                &["local", "hostpath", "lvm", "zfs.csi"],
-            ),
-            (
-                VolumeTopology::Cluster,
-                &[
-                    "rbd", "longhorn", "iscsi", "linstor", "portworx", "vsphere", "openebs",
-                ],
-            ),
-            (
-                VolumeTopology::Zone,
-                &[
-                    "ebs", "gce-pd", "pd.csi", "disk", "cinder", "hetzner", "dobs",
-                ],
-            ),
-        ];
-        let (topology, _) = patterns
-            .into_iter()
-            .find(|(_, parts)| parts.iter().any(|part| provisioner.contains(part)))?;
-        Some(topology)
+        let has_part = |parts: &[&str]| parts.iter().any(|part| provisioner.contains(part));
+        if has_part(&["nfs", "efs", "file", "cephfs", "smb", "gluster"]) {
+            Some(VolumeTopology::SharedFilesystem)
+        } else if has_part(&["local", "hostpath", "lvm", "zfs.csi"]) {
+            Some(VolumeTopology::Node)
+        } else if has_part(&[
+            "rbd", "longhorn", "iscsi", "linstor", "portworx", "vsphere", "openebs",
+        ]) {
+            Some(VolumeTopology::Cluster)
+        } else if has_part(&[
+            "ebs", "gce-pd", "pd.csi", "disk", "cinder", "hetzner", "dobs",
+        ]) {
+            Some(VolumeTopology::Zone)
+        } else {
+            None
+        }
     }
 }
 

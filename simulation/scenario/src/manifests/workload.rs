@@ -129,6 +129,10 @@ impl<'a> Workload<'a> {
         }
     }
 
+    pub(crate) fn has_replicas(&self) -> bool {
+        self.replicas() > 0
+    }
+
     /// Returns true if the workload is a DaemonSet.
     pub fn is_daemon_set(&self) -> bool {
         matches!(self.controller(), Controller::DaemonSet(_))
@@ -294,23 +298,35 @@ impl<'a> Workload<'a> {
     /// Returns the containers, and then the init containers.
     pub(crate) fn containers(&self) -> impl Iterator<Item = Container<'a>> + use<'a> {
         let object = self.object;
-        let pod_spec = self.pod_spec();
-        let init_containers = pod_spec.init_containers.as_deref().unwrap_or_default();
-        [
-            ("containers", &pod_spec.containers[..]),
-            ("initContainers", init_containers),
-        ]
-        .into_iter()
-        .flat_map(move |(list, specs)| {
+        let list = move |name: &'static str, specs: &'a [core::Container]| {
             specs
                 .iter()
                 .enumerate()
                 .map(move |(index, spec)| Container {
-                    path: pod_field(object, &format!("{list}[{index}]")),
+                    path: pod_field(object, &format!("{name}[{index}]")),
                     spec,
-                    is_init: list == "initContainers",
+                    is_init: name == "initContainers",
                 })
-        })
+        };
+        let pod_spec = self.pod_spec();
+        let init_containers = pod_spec.init_containers.as_deref().unwrap_or_default();
+        list("containers", &pod_spec.containers).chain(list("initContainers", init_containers))
+    }
+
+    /// Returns the containers that are not init containers.
+    pub(crate) fn app_containers(&self) -> impl Iterator<Item = Container<'a>> + use<'a> {
+        self.containers().filter(|container| !container.is_init)
+    }
+
+    /// Returns the ports that the containers declare, of all protocols.
+    pub(crate) fn declared_ports(&self) -> impl Iterator<Item = &'a core::ContainerPort> + use<'a> {
+        self.containers()
+            .flat_map(|container| container.declared_ports())
+    }
+
+    /// Returns the declared TCP ports.
+    pub(crate) fn ports(&self) -> impl Iterator<Item = u16> + use<'a> {
+        self.containers().flat_map(|container| container.ports())
     }
 
     /// Returns the named container. One that is not in the template, such as an injected sidecar, has no fields.

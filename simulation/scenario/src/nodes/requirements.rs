@@ -113,9 +113,7 @@ pub(crate) fn default_nodes(manifests: &Manifests, findings: &mut StaticFindings
     }));
 
     let mut assume = |name: &str, value: &str, explanation: String| {
-        let namespace = manifests
-            .object("Namespace", &manifests.namespace)
-            .unwrap_or(&Value::Null);
+        let namespace = manifests.namespace_object(&manifests.namespace);
         findings
             .assumption(
                 namespace,

@@ -2,7 +2,6 @@
 
 use super::Checker;
 use crate::inference::DATABASE_PORTS;
-
 use crate::manifests::{Container, Service, target_port};
 use crate::{Rule, Workload, config};
 

@@ -118,7 +118,7 @@ impl Checker<'_> {
 
     fn check_shared_ports(&mut self, workload: &Workload) {
         let mut taken = BTreeSet::new();
-        for container in workload.containers().filter(|container| !container.is_init) {
+        for container in workload.app_containers() {
             if let Some(port) = container.ports().find(|port| taken.contains(port)) {
                 self.findings
                     .mistake(
@@ -173,8 +173,8 @@ impl Checker<'_> {
     fn check_job_sidecars(&mut self, job: &Workload, application: &Application) {
         let pod_spec = job.object.pointer(pod_spec_pointer(job.object));
         let others = job
-            .containers()
-            .filter(|container| !container.is_init && container.name() != application.container);
+            .app_containers()
+            .filter(|container| container.name() != application.container);
         for container in others {
             let is_proxy = container.image_name().contains("proxy");
             let may_be_stopped = job.pod_spec().share_process_namespace == Some(true)

@@ -7,7 +7,6 @@ use trireme_model::istio::{AuthorizationAction, AuthorizationPolicySpec, PeerAut
 use trireme_model::meta;
 
 use super::Checker;
-
 use crate::manifests::{
     Autoscaler, Budget, Controller, Decoded, Direction, MeshPolicy, NetworkPolicy, Service,
     is_empty,
@@ -209,11 +208,8 @@ impl<'a> Checker<'a> {
     }
 
     fn check_autoscaler(&mut self, autoscaler: Autoscaler) {
-        let Autoscaler {
-            object: autoscaler,
-            spec,
-        } = autoscaler;
-        let Some(workload) = self.manifests.scale_target(autoscaler) else {
+        let Autoscaler { object, spec } = autoscaler;
+        let Some(workload) = self.manifests.scale_target(object) else {
             let is_built_in = matches!(
                 spec.scale_target_ref.kind.as_str(),
                 "Deployment" | "StatefulSet"
@@ -221,7 +217,7 @@ impl<'a> Checker<'a> {
             self.findings
                 .mistake(
                     Rule::Autoscaler,
-                    autoscaler,
+                    object,
                     "spec.scaleTargetRef.name",
                     "The target is not a workload of the input.",
                     "Correct its kind and name.",
@@ -233,11 +229,11 @@ impl<'a> Checker<'a> {
         if self
             .manifests
             .autoscaler_of(&workload)
-            .is_none_or(|first| first.object != autoscaler)
+            .is_none_or(|first| first.object != object)
         {
             self.findings.mistake(
                 Rule::Autoscaler,
-                autoscaler,
+                object,
                 "spec.scaleTargetRef.name",
                 "Another autoscaler has the same target, so neither scales it.",
                 "Put all metrics into one autoscaler.",
@@ -251,14 +247,14 @@ impl<'a> Checker<'a> {
             .any(|metric| !metric.type_.ends_with("Resource"))
         {
             self.findings.assumption(
-                autoscaler,
+                object,
                 "spec.metrics",
                 "Only CPU and memory metrics are simulated.",
                 "Test the others on a cluster.",
             );
         } else if self.scenario.application(&workload.id).cpu == Millis::ZERO {
             self.findings.assumption(
-                autoscaler,
+                object,
                 "spec.metrics",
                 "Requests are assumed to take no CPU, so the autoscaler adds no pods for them.",
                 "Set the application's cpu and the load in the scenario.",

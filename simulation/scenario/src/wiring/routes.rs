@@ -204,7 +204,7 @@ impl Checker<'_> {
         let workloads = self.manifests.workloads_behind(service);
         if !workloads
             .iter()
-            .any(|workload| workload.has_labels(labels) && workload.replicas() > 0)
+            .any(|workload| workload.has_labels(labels) && workload.has_replicas())
         {
             self.findings
                 .mistake(

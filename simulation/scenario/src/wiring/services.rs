@@ -6,6 +6,7 @@ use trireme_model::meta;
 use trireme_model::selector::LabelSelector;
 
 use super::{Checker, list};
+use crate::inference::contains_any;
 use crate::manifests::{Labels, Service, is_tcp, target_port};
 use crate::{Rule, Workload};
 
@@ -36,17 +37,16 @@ impl Checker<'_> {
         let id = self.manifests.id(service.object);
         let mut workloads = self.manifests.workloads_behind(&id);
         if workloads.is_empty() {
-            workloads.extend(self.manifests.workloads().filter(|set| {
-                set.namespace() == service.namespace() && selects_member(selector, set)
-            }));
+            let neighbours = self.manifests.workloads_in(service.namespace());
+            workloads.extend(neighbours.filter(|set| selects_member(selector, set)));
         }
         if workloads.is_empty() {
             return self.report_unmatched_selector(service, selector, &id);
         }
-        if workloads.iter().all(|workload| workload.replicas() == 0) {
+        if !workloads.iter().any(Workload::has_replicas) {
             return self.report_zero_replicas(&id, &workloads[0]);
         }
-        workloads.retain(|workload| workload.replicas() > 0);
+        workloads.retain(Workload::has_replicas);
 
         for (index, port) in service.ports().iter().enumerate() {
             if is_tcp(&port.protocol) {
@@ -85,12 +85,9 @@ impl Checker<'_> {
         let number = workload.resolve_port(&target);
 
         // Containers often declare a port that serves both protocols only once. That works unless it is used by name.
-        let has_tcp_port = workload
-            .containers()
-            .any(|container| container.ports().any(|tcp| Some(tcp) == number));
+        let has_tcp_port = workload.ports().any(|tcp| Some(tcp) == number);
         let is_declared = workload
-            .containers()
-            .flat_map(|container| container.declared_ports())
+            .declared_ports()
             .any(|declared| declared.protocol == port.protocol);
         let serves_both = matches!(target, IntOrString::Int(_))
             && service
@@ -132,26 +129,17 @@ impl Checker<'_> {
             .flatten()
             .any(|routed| routed.matches(port));
         let is_declared = workload
-            .containers()
-            .flat_map(|container| container.declared_ports())
+            .declared_ports()
             .any(|declared| port.name.is_some() && declared.name == port.name);
         is_routed || !service.is_headless() && (index == 0 || is_declared)
     }
 
     fn report_unmatched_selector(&mut self, service: Service, selector: &Labels, id: &str) {
         let namespace = service.namespace();
-        let neighbours: Vec<Workload> = self
-            .manifests
-            .workloads()
-            .filter(|workload| workload.namespace() == namespace)
-            .collect();
+        let neighbours: Vec<Workload> = self.manifests.workloads_in(namespace).collect();
 
-        let is_dynamic = |key: &str| {
-            self.has_operator
-                || DYNAMIC_LABELS
-                    .iter()
-                    .any(|part| key.to_lowercase().contains(part))
-        };
+        let is_dynamic =
+            |key: &str| self.has_operator || contains_any(&key.to_lowercase(), &DYNAMIC_LABELS);
         let may_gain_labels = |workload: &Workload| {
             workload.is_stateful_set()
                 && selector
@@ -211,7 +199,7 @@ impl Checker<'_> {
             let mut selected = self
                 .manifests
                 .pod_owners()
-                .filter(|owner| owner.is_behind(service) && owner.replicas() > 0);
+                .filter(|owner| owner.is_behind(service) && owner.has_replicas());
             if let IntOrString::Int(target) = target
                 && let Some(other) = selected.find(|owner| !serves(owner))
             {

@@ -6,10 +6,10 @@ use serde_json::Value;
 use trireme_model::meta;
 
 use super::Checker;
-use crate::finding::describe;
-
+use crate::finding::{StaticFindings, describe};
+use crate::inference::dependencies;
 use crate::manifests::Container;
-use crate::{Millis, Rule, Workload, config, inference, sleep_time};
+use crate::{Millis, Rule, Workload, config, sleep_time};
 
 /// The programs with which an init container waits until a Service has a ready pod.
 const CLIENT_PROGRAMS: [&str; 3] = ["nc", "curl", "wget"];
@@ -111,7 +111,9 @@ impl Checker<'_> {
             manifests.input_object("ServiceAccount", &account),
         );
 
-        for dependency in inference::job_dependencies(manifests, job, &self.shared_config) {
+        // The simulation does not call the Services of a Job, so it makes no assumption about their addresses.
+        let mut ignored = StaticFindings::default();
+        for dependency in dependencies::find(manifests, job, &self.shared_config, &mut ignored) {
             if let Ok(target) = manifests.target(&dependency) {
                 require(
                     "metadata.annotations",

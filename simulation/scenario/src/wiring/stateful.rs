@@ -4,10 +4,12 @@ use k8s_openapi::api::core::v1::{Probe, Volume};
 use trireme_model::meta;
 
 use super::Checker;
-use crate::inference::{DATABASE_IMAGES, has_image, may_drop_connections};
-
+use crate::inference::{DATABASE_IMAGES, contains_any, has_image, may_drop_connections};
 use crate::manifests::{Container, Service, command_of};
 use crate::{Check, ProbeHandling, Rule, Workload, config};
+
+/// Parts of the commands of etcd, Consul and ZooKeeper that fail without a leader.
+const QUORUM_CHECKS: [&str; 3] = ["endpoint health", "/v1/status/leader", "zkServer.sh status"];
 
 impl<'a> Checker<'a> {
     pub(super) fn check_state(&mut self, workload: &Workload) {
@@ -136,7 +138,5 @@ fn probes_quorum(container: &Container, probe: &Probe) -> bool {
     let command = Vec::from_iter(command_of(&probe.exec)).join(" ");
     let path = probe.http_get.as_ref().and_then(|get| get.path.as_deref());
     has_image(container, &["etcd"]) && matches!(path, Some("/health" | "/readyz"))
-        || ["endpoint health", "/v1/status/leader", "zkServer.sh status"]
-            .iter()
-            .any(|check| command.contains(check))
+        || contains_any(&command, &QUORUM_CHECKS)
 }

@@ -1,7 +1,6 @@
 //! Checks an entry of a webhook configuration.
 
 use k8s_openapi::api::admissionregistration::v1::{RuleWithOperations, ServiceReference};
-use serde_json::json;
 
 use super::Checker;
 use crate::manifests::{Webhook, is_empty, parse_selector};
@@ -33,10 +32,9 @@ impl Checker<'_> {
     fn check_webhook_service(&mut self, webhook: &Webhook, reference: &ServiceReference) {
         let manifests = self.manifests;
         let id = manifests.id_in(&reference.namespace, &reference.name);
-        let is_neighbour = |workload: Workload| workload.namespace() == reference.namespace;
         if fails_closed(webhook)
             && manifests.object("Service", &id).is_none()
-            && manifests.workloads().any(is_neighbour)
+            && manifests.workloads_in(&reference.namespace).count() > 0
         {
             self.findings
                 .mistake(
@@ -85,11 +83,7 @@ impl Checker<'_> {
     }
 
     fn webhook_selects(&self, webhook: &Webhook, workload: &Workload) -> bool {
-        let unlabelled = json!({"metadata": {"name": workload.namespace()}});
-        let namespace = self
-            .manifests
-            .object("Namespace", workload.namespace())
-            .unwrap_or(&unlabelled);
+        let namespace = self.manifests.namespace_object(workload.namespace());
         let selects = |selector: &Option<_>, labels| {
             selector.is_none() || parse_selector(selector.as_ref()).matches(labels)
         };
