@@ -12,17 +12,19 @@ mod overload;
 mod pods;
 mod services;
 mod sizes;
+mod suspect;
 mod workloads;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::finding::Findings;
 use crate::timeline::total_requests;
 use crate::{
     Check, Expectation, Finding, Manifests, Rule, Run, Scenario, Second, Severity, Status,
-    SymptomKind, Verdict, Workload,
+    SymptomKind, Verdict,
 };
 use evidence::Evidence;
+use suspect::Suspect;
 
 /// The result of one expectation in one run.
 #[derive(Clone, Debug)]
@@ -53,8 +55,7 @@ pub fn evaluate(
     let evidence = Evidence::new(manifests, scenario, run, steady);
     if !run.timeline.has_started() {
         // No suppression applies, because no fault was tried.
-        let mut findings = Findings::default();
-        findings.extend(checks::explain_unready(&evidence, &SymptomKind::NotStarted));
+        let mut findings = checks::explain_unready(&evidence, &SymptomKind::NotStarted);
         findings.extend(manifests.findings.mistakes());
         let outcome = Outcome {
             verdict: Verdict::no_data(),
@@ -120,7 +121,7 @@ fn diagnose(evidence: &Evidence, expectation: &Expectation) -> Option<(Verdict, 
     let failed_before = evidence
         .steady
         .is_some_and(|steady| !expectation.verdict(&steady.seconds).passed);
-    if failed_before || evidence.faults.iter().any(|fault| fault.allows_outage) {
+    if failed_before || evidence.allows_outage() {
         return None;
     }
 
@@ -130,88 +131,77 @@ fn diagnose(evidence: &Evidence, expectation: &Expectation) -> Option<(Verdict, 
         verdict.observed = "did not recover until the node returned".into();
     }
 
-    let mut findings = Findings::default();
-    if !verdict.passed {
-        match expectation.ready_replicas {
-            Some(required) => {
-                explain_workload(evidence, expectation.subject(), required, &mut findings)
-            }
-            None => explain_service(evidence, expectation.subject(), &mut findings),
-        }
-    }
-    let sizes = sizes::of_expectation(evidence, expectation);
-    Some((verdict, sizes::attach(findings, sizes).collect()))
-}
-
-fn explain_workload(evidence: &Evidence, id: &str, required: u64, findings: &mut Findings) {
-    let Some(workload) = evidence.manifests.workload(id) else {
-        return;
+    let findings = match expectation.ready_replicas {
+        _ if verdict.passed => Findings::default(),
+        Some(required) => explain_workload(evidence, expectation.subject(), required),
+        None => explain_service(evidence, expectation.subject()),
     };
-    workloads::explain_availability(evidence, &workload, required, findings);
-    if findings.is_empty() {
-        let explanation = format!(
-            "{id} had fewer than {required} ready pods{}, and no single field explains it.",
-            evidence.occasion()
-        );
-        findings.add(
-            Rule::Unexplained,
-            workload.object,
-            "spec",
-            &explanation,
-            "Use --report to see the pods over time.",
-        );
-    }
+    let sizes = sizes::of_expectation(evidence, expectation);
+    Some((verdict, sizes::attach(findings, sizes)))
 }
 
-/// Explains why requests to a Service or an entry point failed or were slow. `findings` must be empty.
-fn explain_service(evidence: &Evidence, service: &str, findings: &mut Findings) {
+/// Explains why a workload had fewer than `required` ready pods.
+fn explain_workload(evidence: &Evidence, id: &str, required: u64) -> Findings {
+    let mut findings = Findings::default();
+    let Some(workload) = evidence.manifests.workload(id) else {
+        return findings;
+    };
+    let workload = Suspect::new(evidence, workload);
+    workloads::explain_availability(&workload, required, &mut findings);
+    if findings.is_empty() {
+        let occasion = evidence.occasion();
+        findings
+            .add(Rule::Unexplained, workload.object, "spec")
+            .because(format!("{id} had fewer than {required} ready pods{occasion}, and no single field explains it."))
+            .suggest("Use --report to see the pods over time.");
+    }
+    findings
+}
+
+/// Explains why requests to a Service or an entry point failed or were slow.
+fn explain_service(evidence: &Evidence, service: &str) -> Findings {
+    let mut findings = Findings::default();
     let suspects = Suspects::find(evidence, service);
     let mut severity = Rule::Unexplained.severity();
     if has_failures(evidence.seconds_before_faults(), service) {
         severity = Severity::Error;
-        connectivity::explain(evidence, &suspects, findings);
+        connectivity::explain(evidence, &suspects, &mut findings);
         if !findings.is_empty() {
-            return;
+            return findings;
         }
     }
 
     for service in &suspects.services {
-        services::diagnose(evidence, service, findings);
+        services::diagnose(evidence, service, &mut findings);
     }
-    let workloads = suspects.workloads(evidence.manifests);
-    for workload in &workloads {
-        let required = evidence.application(workload).quorum.max(1);
-        workloads::explain_availability(evidence, workload, required, findings);
-        workloads::explain_slow_failover(evidence, workload, findings);
-        maintenance::explain_lost_requests(evidence, service, workload, findings);
-        overload::explain_throttling(evidence, workload, findings);
+    for workload in suspects.workloads.values() {
+        let required = workload.application.quorum.max(1);
+        workloads::explain_availability(workload, required, &mut findings);
+        workloads::explain_slow_failover(workload, &mut findings);
+        maintenance::explain_lost_requests(workload, service, &mut findings);
+        overload::explain_throttling(workload, &mut findings);
     }
 
     // The application's model is blamed only if the configuration explains nothing.
     if findings.is_empty() {
-        for workload in &workloads {
-            overload::explain_application(evidence, workload, findings);
+        for workload in suspects.workloads.values() {
+            overload::explain_application(workload, &mut findings);
         }
     }
     if findings.is_empty() {
         let requests = total_requests(&evidence.timeline.seconds, service);
-        let explanation = format!(
-            "{} requests to {service} failed{}, the p99 latency was {}, and no single field explains it.",
-            requests.failed,
-            evidence.occasion(),
-            requests.latency_p99().unwrap_or_default()
-        );
-        let suggestion = "Use --report to see the requests and the pods over time.";
-        let destination = evidence.destination(service);
-        let finding = Finding::new(
-            Rule::Unexplained,
-            destination,
-            "spec",
-            &explanation,
-            suggestion,
-        );
-        findings.insert(finding.with_severity(severity));
+        findings
+            .add(Rule::Unexplained, evidence.destination(service), "spec")
+            .with_severity(severity)
+            .because(format!(
+                "{} requests to {service} failed{}, the p99 latency was {}, and no single field explains it.",
+                requests.failed,
+                evidence.occasion(),
+                requests.latency_p99().unwrap_or_default()
+            ))
+            .suggest("Use --report to see the requests and the pods over time.");
     }
+    findings
 }
 
 fn has_failures(seconds: &[Second], service: &str) -> bool {
@@ -221,22 +211,15 @@ fn has_failures(seconds: &[Second], service: &str) -> bool {
         .any(|requests| requests.failed > 0)
 }
 
-/// The IDs of the entry points, Services and workloads that take part in serving the requests to one destination.
+/// The entry points, Services and workloads that take part in serving the requests to one destination, by their IDs.
 #[derive(Default)]
-struct Suspects {
+struct Suspects<'a> {
     services: BTreeSet<String>,
-    workloads: BTreeSet<String>,
+    workloads: BTreeMap<String, Suspect<'a>>,
 }
 
-impl Suspects {
-    fn workloads<'a>(&self, manifests: &'a Manifests) -> Vec<Workload<'a>> {
-        self.workloads
-            .iter()
-            .filter_map(|id| manifests.workload(id))
-            .collect()
-    }
-
-    fn find(evidence: &Evidence, destination: &str) -> Suspects {
+impl<'a> Suspects<'a> {
+    fn find(evidence: &'a Evidence, destination: &str) -> Suspects<'a> {
         let manifests = evidence.manifests;
         let rules = manifests.rules();
         let mut suspects = Suspects::default();
@@ -246,24 +229,18 @@ impl Suspects {
             if !suspects.services.insert(service.clone()) {
                 continue;
             }
-            pending.extend(
-                manifests
-                    .entry_point(&service)
-                    .into_iter()
-                    .flat_map(|entry| entry.services.clone()),
-            );
-            let mesh_rules = rules
-                .iter()
-                .filter(|rule| manifests.routes_mesh_traffic(rule.route, &service));
-            pending.extend(
-                mesh_rules
-                    .flat_map(|rule| &rule.backends)
-                    .map(|backend| backend.service.clone()),
-            );
+            if let Some(entry) = manifests.entry_point(&service) {
+                pending.extend(entry.services.iter().cloned());
+            }
+            for rule in &rules {
+                if manifests.routes_mesh_traffic(rule.route, &service) {
+                    pending.extend(rule.backends.iter().map(|backend| backend.service.clone()));
+                }
+            }
 
-            for workload in manifests.workloads_behind(&service) {
-                pending.extend(evidence.called_services(&workload));
-                suspects.workloads.insert(workload.id);
+            for workload in evidence.workloads_behind(&service) {
+                pending.extend(workload.called_services());
+                suspects.workloads.insert(workload.id.clone(), workload);
             }
         }
         suspects

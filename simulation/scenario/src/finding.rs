@@ -7,7 +7,7 @@ use serde_json::Value;
 use trireme_model::meta;
 
 use crate::suppression::without_indices;
-use crate::{Metric, Rule, Severity, Size, Suppression};
+use crate::{Metric, Rule, Severity, Size, Suppression, json};
 
 /// A field that contributed to a failure or that a verdict makes an assumption about, with a suggested change.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -35,7 +35,8 @@ pub struct Finding {
     pub suggestion: String,
     /// The reason why the finding does not fail the run, if a suppression or the baseline accepts it.
     pub suppressed: Option<String>,
-    /// The sizes of the failures that the finding explains. There are none if only the manifests show it.
+    /// The sizes of the failures that the finding explains. A mistake that only the manifests show has a size only if
+    /// several fields repeat its reference.
     pub sizes: Vec<Size>,
     /// The largest of those failures, with its fault.
     pub evidence: Option<String>,
@@ -69,8 +70,7 @@ fn reference_in(object: &Value, field: &str) -> Option<String> {
     {
         return None;
     }
-    let pointer = format!("/{}", field.replace(['.', '['], "/").replace(']', ""));
-    match object.pointer(&pointer)? {
+    match json::field(object, field) {
         Value::Null => None,
         Value::String(name) => Some(name.clone()),
         other => Some(other.to_string()),
@@ -119,10 +119,6 @@ impl Finding {
             replay: None,
             is_static: false,
         }
-    }
-
-    pub(crate) fn with_severity(self, severity: Severity) -> Finding {
-        Finding { severity, ..self }
     }
 
     /// Returns the kind of the finding's object.
@@ -210,30 +206,12 @@ impl Finding {
 pub(crate) struct Findings(Vec<Finding>);
 
 impl Findings {
-    pub(crate) fn add(
-        &mut self,
-        rule: Rule,
-        object: &Value,
-        field: &str,
-        explanation: &str,
-        suggestion: &str,
-    ) {
-        self.insert(Finding::new(rule, object, field, explanation, suggestion));
-    }
-
-    /// Adds a finding about one of the peers that a field affects.
-    pub(crate) fn add_for_peer(
-        &mut self,
-        rule: Rule,
-        peer: &str,
-        object: &Value,
-        field: &str,
-        explanation: &str,
-        suggestion: &str,
-    ) {
-        let mut finding = Finding::new(rule, object, field, explanation, suggestion);
-        finding.reference = Some(peer.into());
-        self.insert(finding);
+    /// Starts a finding about a field. [`Draft::suggest`] completes it.
+    pub(crate) fn add(&mut self, rule: Rule, object: &Value, field: &str) -> Draft<'_> {
+        Draft {
+            finding: Finding::new(rule, object, field, "", ""),
+            findings: self,
+        }
     }
 
     pub(crate) fn insert(&mut self, finding: Finding) {
@@ -247,11 +225,8 @@ impl Findings {
     }
 
     /// Changes each finding.
-    pub(crate) fn map(
-        self,
-        change: impl FnMut(Finding) -> Finding,
-    ) -> impl Iterator<Item = Finding> {
-        self.0.into_iter().map(change)
+    pub(crate) fn map(self, change: impl FnMut(Finding) -> Finding) -> Vec<Finding> {
+        self.0.into_iter().map(change).collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -260,6 +235,46 @@ impl Findings {
 
     pub(crate) fn into_vec(self) -> Vec<Finding> {
         self.0
+    }
+}
+
+/// An incomplete finding of a run.
+#[must_use = "only `suggest` adds the finding"]
+pub(crate) struct Draft<'a> {
+    finding: Finding,
+    findings: &'a mut Findings,
+}
+
+impl Draft<'_> {
+    /// Names the peer that the finding is about, if the field affects several.
+    pub(crate) fn for_peer(mut self, peer: &str) -> Self {
+        self.finding.reference = Some(peer.into());
+        self
+    }
+
+    pub(crate) fn with_severity(mut self, severity: Severity) -> Self {
+        self.finding.severity = severity;
+        self
+    }
+
+    /// Makes the finding a warning if the field may be right, or a choice.
+    pub(crate) fn warning_if(self, is_uncertain: bool) -> Self {
+        match is_uncertain {
+            true => self.with_severity(Severity::Warning),
+            false => self,
+        }
+    }
+
+    /// Sets the [explanation](Finding::explanation).
+    pub(crate) fn because(mut self, explanation: impl Into<String>) -> Self {
+        self.finding.explanation = explanation.into();
+        self
+    }
+
+    /// Sets the [suggestion](Finding::suggestion), and adds the finding.
+    pub(crate) fn suggest(mut self, suggestion: impl Into<String>) {
+        self.finding.suggestion = suggestion.into();
+        self.findings.insert(self.finding);
     }
 }
 

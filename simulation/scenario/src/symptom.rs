@@ -110,6 +110,13 @@ pub enum SymptomKind {
     RouteRejected(String),
 }
 
+impl SymptomKind {
+    /// Returns true if a container was killed by a probe or for its memory.
+    pub(crate) fn is_kill(&self) -> bool {
+        matches!(self, Self::ProbeRestart(_) | Self::OomKilled(_))
+    }
+}
+
 /// Identifies a probe within a pod.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ProbeName {

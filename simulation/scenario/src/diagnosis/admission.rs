@@ -2,75 +2,57 @@
 
 use k8s_openapi::api::core::v1::LimitRangeSpec;
 
-use super::evidence::Evidence;
+use super::Suspect;
 use crate::cause::{Cause, Constraint, Plugin, RejectedField, Rejection};
 use crate::finding::Findings;
-
-use crate::manifests::Webhook;
-use crate::{Rule, Symptom, Workload};
+use crate::{Rule, Symptom};
 
 /// Explains why admission rejected a request about a workload's pods, if that is the cause of a symptom.
-pub(super) fn explain_rejection(
-    evidence: &Evidence,
-    workload: &Workload,
-    symptom: &Symptom,
-    findings: &mut Findings,
-) {
+pub(super) fn explain_rejection(workload: &Suspect, symptom: &Symptom, findings: &mut Findings) {
     let Cause::Rejection(rejection) = &symptom.cause else {
         return;
     };
-    let manifests = evidence.manifests;
-    let explanation = format!(
-        "A pod of {} was rejected: {}.",
-        workload.id, rejection.reason
-    );
+    let manifests = workload.evidence.manifests;
+    let id = &workload.id;
+    let explanation = format!("A pod of {id} was rejected: {}.", rejection.reason);
 
     match &rejection.plugin {
         Plugin::Webhook(name) => {
-            if let Some(webhook) = manifests
-                .webhooks()
-                .find(|webhook| webhook.spec.name == *name)
-            {
-                return explain_webhook(workload, &webhook, findings);
+            let mut webhooks = manifests.webhooks();
+            if let Some(webhook) = webhooks.find(|webhook| webhook.spec.name == *name) {
+                let field = format!("{}.failurePolicy", webhook.path);
+                return findings
+                    .add(Rule::WebhookOutage, webhook.configuration, &field)
+                    .because(format!("The webhook was unavailable, so requests for the pods of {id} were rejected."))
+                    .suggest("Keep the webhook reachable, or narrow its rules. Use Ignore only if it enforces no security policy.");
             }
         }
         Plugin::ResourceQuota(name) => {
-            let id = manifests.id_in(workload.namespace(), name);
-            if let Some(quota) = manifests.object("ResourceQuota", &id) {
-                let suggestion =
-                    "Leave room for the additional pods of a rollout and of a failover.";
-                return findings.add(
-                    Rule::Admission,
-                    quota,
-                    "spec.hard",
-                    &explanation,
-                    suggestion,
-                );
+            let quota_id = manifests.id_in(workload.namespace(), name);
+            if let Some(quota) = manifests.object("ResourceQuota", &quota_id) {
+                return findings
+                    .add(Rule::Admission, quota, "spec.hard")
+                    .because(explanation)
+                    .suggest("Leave room for the additional pods of a rollout and of a failover.");
             }
         }
         Plugin::LimitRanger(violations) => {
             for range in manifests.all_in(workload.namespace()) {
                 if let Some(field) = violated_field(range.spec, violations) {
-                    let suggestion = "Change either this value or the pod's resources.";
-                    return findings.add(
-                        Rule::Admission,
-                        range.object,
-                        &field,
-                        &explanation,
-                        suggestion,
-                    );
+                    return findings
+                        .add(Rule::Admission, range.object, &field)
+                        .because(explanation)
+                        .suggest("Change either this value or the pod's resources.");
                 }
             }
         }
         Plugin::Other => {}
     }
-    findings.add(
-        Rule::Admission,
-        workload.object,
-        &rejected_field(evidence, workload, rejection),
-        &explanation,
-        "Make the pods meet that requirement.",
-    );
+    let field = rejected_field(workload, rejection);
+    findings
+        .add(Rule::Admission, workload.object, &field)
+        .because(explanation)
+        .suggest("Make the pods meet that requirement.");
 }
 
 /// Returns the first field of a LimitRange that sets one of the violated constraints.
@@ -94,11 +76,11 @@ fn violated_field(range: &LimitRangeSpec, violations: &[(Constraint, String)]) -
 }
 
 /// Returns the field of the pod template that a rejection is about.
-fn rejected_field(evidence: &Evidence, workload: &Workload, rejection: &Rejection) -> String {
+fn rejected_field(workload: &Suspect, rejection: &Rejection) -> String {
     let container = workload
         .containers()
         .find(|container| rejection.names.iter().any(|name| name == container.name()))
-        .unwrap_or_else(|| evidence.main_container(workload));
+        .unwrap_or_else(|| workload.main_container());
     match rejection.field {
         RejectedField::PodSecurityContext => workload.pod_field("securityContext"),
         RejectedField::SecurityContext(field) => {
@@ -108,14 +90,4 @@ fn rejected_field(evidence: &Evidence, workload: &Workload, rejection: &Rejectio
         RejectedField::Requests => container.field("resources.requests"),
         RejectedField::Unknown => container.path,
     }
-}
-
-fn explain_webhook(workload: &Workload, webhook: &Webhook, findings: &mut Findings) {
-    findings.add(
-        Rule::WebhookOutage,
-        webhook.configuration,
-        &format!("{}.failurePolicy", webhook.path),
-        &format!("The webhook was unavailable, so requests for the pods of {} were rejected.", workload.id),
-        "Keep the webhook reachable, or narrow its rules. Use Ignore only if it enforces no security policy.",
-    );
 }

@@ -7,7 +7,8 @@ use trireme_model::meta;
 
 use super::evidence::{Evidence, second_of};
 use super::{
-    Suspects, connectivity, explain_service, has_failures, maintenance, overload, pods, sizes,
+    Suspect, Suspects, connectivity, explain_service, has_failures, maintenance, overload, pods,
+    sizes,
 };
 use crate::finding::Findings;
 use crate::inference::may_drop_connections;
@@ -23,7 +24,7 @@ pub(super) fn run(evidence: &Evidence, check: Check) -> Vec<Finding> {
         Check::Wiring => findings.extend(evidence.manifests.findings.mistakes()),
         Check::ZeroDowntime => check_zero_downtime(evidence, &mut findings),
         Check::Convergence => {
-            findings.extend(explain_unready(evidence, &SymptomKind::NotRecovered));
+            findings = explain_unready(evidence, &SymptomKind::NotRecovered);
             check_lasting_outages(evidence, &mut findings);
             check_bare_pods(evidence, &mut findings);
         }
@@ -31,7 +32,7 @@ pub(super) fn run(evidence: &Evidence, check: Check) -> Vec<Finding> {
         Check::Completion => {}
     }
     for (workload, symptom) in evidence.workload_symptoms() {
-        let causes = explain_symptom(evidence, check, &workload, symptom);
+        let causes = explain_symptom(check, &workload, symptom);
         match check {
             Check::Completion => findings.extend(causes.map(into_error)),
             _ => findings.extend(causes.into_vec()),
@@ -41,57 +42,49 @@ pub(super) fn run(evidence: &Evidence, check: Check) -> Vec<Finding> {
 }
 
 /// Raises the severity of a finding whose effect never ends.
-fn into_error(finding: Finding) -> Finding {
-    finding.with_severity(Severity::Error)
+fn into_error(mut finding: Finding) -> Finding {
+    finding.severity = Severity::Error;
+    finding
 }
 
 /// Returns the findings for a symptom if it violates the check.
-fn explain_symptom(
-    evidence: &Evidence,
-    check: Check,
-    workload: &Workload,
-    symptom: &Symptom,
-) -> Findings {
+fn explain_symptom(check: Check, workload: &Suspect, symptom: &Symptom) -> Findings {
     let mut result = Findings::default();
     let findings = &mut result;
 
     match (check, &symptom.kind) {
         (Check::Wiring, SymptomKind::Unreachable(service) | SymptomKind::Forbidden(service)) => {
-            connectivity::explain_dependency(evidence, workload, service, findings);
+            connectivity::explain_dependency(workload, service, findings);
         }
         (Check::Wiring, SymptomKind::DnsDenied) => {
-            connectivity::explain_network_policies(evidence, workload, findings)
+            connectivity::explain_network_policies(workload, findings)
         }
         (Check::Wiring, SymptomKind::AutoscalerFailed) => {
             overload::explain_failed_autoscaler(workload, symptom, findings)
         }
         (Check::Wiring, SymptomKind::CreateRejected)
-            if workload.is_batch() && evidence.faults.is_empty() =>
+            if workload.is_batch() && workload.evidence.faults.is_empty() =>
         {
-            pods::explain_missing_pods(evidence, workload, findings);
+            pods::explain_missing_pods(workload, findings);
         }
         (Check::Completion, SymptomKind::StuckRollout) => {
-            maintenance::explain_stuck_rollout(evidence, workload, symptom, findings)
+            maintenance::explain_stuck_rollout(workload, symptom, findings)
         }
         (Check::Completion, SymptomKind::StuckDrain) => {
-            maintenance::explain_stuck_drain(evidence, workload, symptom, findings)
+            maintenance::explain_stuck_drain(workload, symptom, findings)
         }
         (Check::ZeroDowntime, SymptomKind::QuorumLost) => {
-            maintenance::explain_lost_quorum(evidence, workload, findings)
+            maintenance::explain_lost_quorum(workload, findings)
         }
-        (Check::Stability, SymptomKind::ProbeRestart(_) | SymptomKind::OomKilled(_)) => {
-            overload::explain_kills(evidence, workload, findings)
-        }
-        (Check::Stability, SymptomKind::JobsPileUp) => {
-            explain_pile_up(evidence, workload, findings)
-        }
+        (Check::Stability, kind) if kind.is_kill() => overload::explain_kills(workload, findings),
+        (Check::Stability, SymptomKind::JobsPileUp) => explain_pile_up(workload, findings),
         _ => {}
     }
     result
 }
 
 /// Explains why each workload with this symptom lacks ready pods.
-pub(super) fn explain_unready(evidence: &Evidence, kind: &SymptomKind) -> Vec<Finding> {
+pub(super) fn explain_unready(evidence: &Evidence, kind: &SymptomKind) -> Findings {
     let mut findings = Findings::default();
     for (workload, symptom) in evidence
         .workload_symptoms()
@@ -100,20 +93,17 @@ pub(super) fn explain_unready(evidence: &Evidence, kind: &SymptomKind) -> Vec<Fi
         let mut causes = Findings::default();
         causes.extend(evidence.manifests.findings.about(&workload.id));
         if causes.is_empty() {
-            pods::explain_missing_pods(evidence, &workload, &mut causes);
+            pods::explain_missing_pods(&workload, &mut causes);
         }
         if causes.is_empty() {
-            causes.add(
-                Rule::Unexplained,
-                workload.object,
-                "spec.template",
-                &symptom.message,
-                "Compare the pod template with that message.",
-            );
+            causes
+                .add(Rule::Unexplained, workload.object, "spec.template")
+                .because(&symptom.message)
+                .suggest("Compare the pod template with that message.");
         }
         findings.extend(causes.map(into_error));
     }
-    findings.into_vec()
+    findings
 }
 
 /// Explains each Service that still fails after an isolated fault, although its pods may be ready.
@@ -129,41 +119,30 @@ fn check_lasting_outages(evidence: &Evidence, findings: &mut Findings) {
     }
 }
 
-fn explain_failing_service(evidence: &Evidence, service: &str) -> impl Iterator<Item = Finding> {
-    let mut causes = Findings::default();
-    explain_service(evidence, service, &mut causes);
+fn explain_failing_service(evidence: &Evidence, service: &str) -> Vec<Finding> {
+    let causes = explain_service(evidence, service);
     sizes::attach(causes, sizes::of_outage(evidence, service))
 }
 
 /// Reports the long-running pods that nothing replaces after a drain or the loss of their node.
 fn check_bare_pods(evidence: &Evidence, findings: &mut Findings) {
     let manifests = evidence.manifests;
+    let hits_nodes = |fault: &PlannedFault| !fault.nodes(manifests).is_empty();
     // A snapshot omits the owners that are not simulated.
-    if manifests.snapshot_of.is_some()
-        || evidence
-            .faults
-            .iter()
-            .all(|fault| fault.nodes(manifests).is_empty())
-    {
+    if manifests.snapshot_of.is_some() || !evidence.faults.iter().any(hits_nodes) {
         return;
     }
     for pod in manifests.all::<PodSpec>() {
-        let runs_to_completion = matches!(
-            pod.spec.restart_policy.as_deref(),
-            Some("Never" | "OnFailure")
-        );
+        let restart_policy = pod.spec.restart_policy.as_deref();
+        let runs_to_completion = matches!(restart_policy, Some("Never" | "OnFailure"));
         if !runs_to_completion && manifests.workload_of(pod.object).is_none() {
-            let explanation = format!(
-                "Nothing replaces {} after a drain or the loss of its node.",
-                meta::name(pod.object)
-            );
-            findings.add(
-                Rule::BarePod,
-                pod.object,
-                "kind",
-                &explanation,
-                "Use a Deployment or a StatefulSet.",
-            );
+            let name = meta::name(pod.object);
+            findings
+                .add(Rule::BarePod, pod.object, "kind")
+                .because(format!(
+                    "Nothing replaces {name} after a drain or the loss of its node."
+                ))
+                .suggest("Use a Deployment or a StatefulSet.");
         }
     }
 }
@@ -188,26 +167,22 @@ fn check_blocked_schedules(evidence: &Evidence, findings: &mut Findings) {
             && spec.concurrency_policy.as_deref() == Some("Forbid")
             && !has_deadline(&cron_job)
         {
-            findings.add(
-                Rule::JobHang,
-                cron_job.object,
-                "spec.jobTemplate.spec.activeDeadlineSeconds",
-                "A Job that hangs never ends, and Forbid then skips every later run.",
-                "Set a deadline.",
-            );
+            let field = "spec.jobTemplate.spec.activeDeadlineSeconds";
+            findings
+                .add(Rule::JobHang, cron_job.object, field)
+                .because("A Job that hangs never ends, and Forbid then skips every later run.")
+                .suggest("Set a deadline.");
         }
     }
 }
 
-fn explain_pile_up(evidence: &Evidence, cron_job: &Workload, findings: &mut Findings) {
+fn explain_pile_up(cron_job: &Suspect, findings: &mut Findings) {
     if !has_deadline(cron_job) {
-        findings.add(
-            Rule::JobHang,
-            cron_job.object,
-            "spec.concurrencyPolicy",
-            &format!("New Jobs started while the earlier ones still ran{}, and nothing limits their number.", evidence.occasion()),
-            "Set it to Forbid or Replace, and set the Job's activeDeadlineSeconds.",
-        );
+        let occasion = cron_job.evidence.occasion();
+        findings
+            .add(Rule::JobHang, cron_job.object, "spec.concurrencyPolicy")
+            .because(format!("New Jobs started while the earlier ones still ran{occasion}, and nothing limits their number."))
+            .suggest("Set it to Forbid or Replace, and set the Job's activeDeadlineSeconds.");
     }
 }
 
@@ -224,10 +199,8 @@ fn check_zero_downtime(evidence: &Evidence, findings: &mut Findings) {
             .steady
             .is_some_and(|steady| has_failures(&steady.seconds, service));
         let suspects = Suspects::find(evidence, service);
-        let fails_by_design = suspects
-            .workloads
-            .iter()
-            .any(|id| evidence.scenario.application(id).error_rate.0 > 0.0);
+        let mut workloads = suspects.workloads.values();
+        let fails_by_design = workloads.any(|workload| workload.application.error_rate.0 > 0.0);
         if failed_before || fails_by_design {
             continue;
         }
@@ -235,15 +208,12 @@ fn check_zero_downtime(evidence: &Evidence, findings: &mut Findings) {
         let must_stay_up = must_stay_up(evidence, service, &suspects);
         let excuses = |fault: &PlannedFault, second: usize| {
             let start = second_of(fault.at);
+            let recovered = fault.at + fault.length + evidence.scenario.profile.recovery_time();
             match fault.fault_type {
                 FaultType::JobHang => false,
                 fault_type if fault_type.is_maintenance() => !must_stay_up && second >= start,
                 _ if evidence.steady.is_some() || !must_stay_up => second >= start,
-                _ => (start
-                    ..=second_of(
-                        fault.at + fault.length + evidence.scenario.profile.recovery_time(),
-                    ))
-                    .contains(&second),
+                _ => (start..=second_of(recovered)).contains(&second),
             }
         };
         let mut failed_seconds =
@@ -257,18 +227,16 @@ fn check_zero_downtime(evidence: &Evidence, findings: &mut Findings) {
 
 /// Returns false for a Service whose clients expect to lose a connection in a drain or a rollout.
 fn must_stay_up(evidence: &Evidence, service: &str, suspects: &Suspects) -> bool {
-    let has_lost_quorum = |id: &String| evidence.has_symptom(id, &SymptomKind::NoQuorum);
-    if evidence.has_only_maintenance() && suspects.workloads.iter().any(has_lost_quorum) {
+    let workloads = || suspects.workloads.values();
+    let has_lost_quorum = workloads().any(|workload| workload.has_symptom(&SymptomKind::NoQuorum));
+    if evidence.has_only_maintenance() && has_lost_quorum {
         return true;
     }
 
-    let workloads = suspects.workloads(evidence.manifests);
     let is_exempt = |service: Service| {
         let port_name = service.ports().first().and_then(|port| port.name.as_ref());
         service.is_headless() || port_name.is_some_and(|name| name.contains("metrics"))
     };
     !evidence.manifests.get(service).is_some_and(is_exempt)
-        && !workloads
-            .iter()
-            .any(|workload| may_drop_connections(workload, &evidence.application(workload)))
+        && !workloads().any(|workload| may_drop_connections(workload, &workload.application))
 }

@@ -7,42 +7,38 @@ use trireme_model::istio::{
 };
 use trireme_model::meta;
 
-use super::Suspects;
 use super::evidence::Evidence;
 use super::services::policy_setting;
+use super::{Suspect, Suspects};
 use crate::finding::{Findings, describe};
 use crate::manifests::{Direction, NetworkPolicy, Route, VirtualService};
-use crate::{Finding, Rule, Severity, SymptomKind, Workload};
+use crate::{Rule, SymptomKind};
 
 const STATUS_FORBIDDEN: u16 = 403;
 const STATUS_NOT_FOUND: u16 = 404;
 
 /// Applies all rules to the suspects of one failing destination.
 pub(super) fn explain(evidence: &Evidence, suspects: &Suspects, findings: &mut Findings) {
-    let manifests = evidence.manifests;
     let has_status = |status| {
-        let all_requests = evidence
-            .timeline
-            .seconds
-            .iter()
-            .flat_map(|second| &second.requests);
-        all_requests
+        let seconds = evidence.timeline.seconds.iter();
+        seconds
+            .flat_map(|second| &second.requests)
             .filter(|(service, _)| suspects.services.contains(*service))
             .any(|(_, requests)| requests.statuses.contains_key(&status))
     };
 
     for service in &suspects.services {
-        findings.extend(manifests.findings.about(service));
+        findings.extend(evidence.manifests.findings.about(service));
         explain_client_tls(evidence, service, findings);
         explain_injected_faults(evidence, service, findings);
         if has_status(STATUS_FORBIDDEN) {
             explain_denial(evidence, service, "the load or one of its calls", findings);
         }
     }
-    for workload in &suspects.workloads(manifests) {
-        explain_network_policies(evidence, workload, findings);
-        for service in evidence.called_services(workload) {
-            explain_plaintext_client(evidence, workload, &service, findings);
+    for workload in suspects.workloads.values() {
+        explain_network_policies(workload, findings);
+        for service in workload.called_services() {
+            explain_plaintext_client(workload, &service, findings);
         }
     }
 
@@ -54,46 +50,44 @@ pub(super) fn explain(evidence: &Evidence, suspects: &Suspects, findings: &mut F
 }
 
 /// Explains why a workload cannot use a Service that it depends on.
-pub(super) fn explain_dependency(
-    evidence: &Evidence,
-    client: &Workload,
-    service: &str,
-    findings: &mut Findings,
-) {
-    if evidence.has_symptom(&client.id, &SymptomKind::Forbidden(service.into())) {
-        explain_denial(evidence, service, &client.id, findings);
+pub(super) fn explain_dependency(client: &Suspect, service: &str, findings: &mut Findings) {
+    let evidence = client.evidence;
+    let id = &client.id;
+    if client.has_symptom(&SymptomKind::Forbidden(service.into())) {
+        explain_denial(evidence, service, id, findings);
     }
-    explain_network_policies(evidence, client, findings);
-    explain_plaintext_client(evidence, client, service, findings);
+    explain_network_policies(client, findings);
+    explain_plaintext_client(client, service, findings);
     explain(evidence, &Suspects::find(evidence, service), findings);
     if !findings.is_empty() {
         return;
     }
 
-    let explanation = format!(
-        "The requests of {} to its dependency {service} fail without a fault.",
-        client.id
-    );
-    match evidence.manifests.in_namespace("Sidecar", client.namespace()).next() {
-        Some(sidecar) => findings.add_for_peer(Rule::Unreachable, service, sidecar, "spec.egress", &explanation, "Add the Service to the egress hosts."),
-        None => findings.add_for_peer(Rule::Unreachable, service,
-            client.object,
-            &format!("applications.{}.dependencies", client.id),
-            &explanation,
-            "Fix that Service first. If the workload does not use it, set the dependencies in the scenario.",
-        ),
+    let explanation =
+        format!("The requests of {id} to its dependency {service} fail without a fault.");
+    let mut sidecars = evidence
+        .manifests
+        .in_namespace("Sidecar", client.namespace());
+    if let Some(sidecar) = sidecars.next() {
+        return findings
+            .add(Rule::Unreachable, sidecar, "spec.egress")
+            .for_peer(service)
+            .because(explanation)
+            .suggest("Add the Service to the egress hosts.");
     }
+    findings
+        .add(Rule::Unreachable, client.object, &format!("applications.{id}.dependencies"))
+        .for_peer(service)
+        .because(explanation)
+        .suggest("Fix that Service first. If the workload does not use it, set the dependencies in the scenario.");
 }
 
 /// Names the NetworkPolicies of a workload that have dropped a connection.
-pub(super) fn explain_network_policies(
-    evidence: &Evidence,
-    workload: &Workload,
-    findings: &mut Findings,
-) {
+pub(super) fn explain_network_policies(workload: &Suspect, findings: &mut Findings) {
     const ALLOW_PEER: &str =
         "Allow that peer and port. A policy sees the pod's port, not the Service's.";
-    for symptom in evidence.symptoms_of(&workload.id) {
+    let manifests = workload.evidence.manifests;
+    for symptom in workload.symptoms() {
         let (direction, suggestion) = match symptom.kind {
             SymptomKind::IngressDenied(_) => (Direction::Ingress, ALLOW_PEER),
             SymptomKind::EgressDenied(_) => (Direction::Egress, ALLOW_PEER),
@@ -110,26 +104,19 @@ pub(super) fn explain_network_policies(
         };
 
         // A policy with rules is more likely to be wrong than one that denies everything.
-        let mut policies = evidence.manifests.network_policies_of(workload, direction);
+        let mut policies = manifests.network_policies_of(workload, direction);
         if policies.iter().any(|policy| policy.has_rules(direction)) {
             policies.retain(|policy| policy.has_rules(direction));
         }
-        let may_be_allowed = evidence.manifests.has_plugin_policies()
+        let may_be_allowed = manifests.has_plugin_policies()
             || symptom.kind == SymptomKind::DnsDenied && policies.iter().any(allows_other_dns);
         for policy in policies {
-            let explanation = format!("No rule allows {}.", symptom.message);
-            let mut finding = Finding::new(
-                Rule::NetworkPolicy,
-                policy.object,
-                field,
-                &explanation,
-                suggestion,
-            );
-            finding.reference = Some(symptom.message.clone());
-            if may_be_allowed {
-                finding.severity = Severity::Warning;
-            }
-            findings.insert(finding);
+            findings
+                .add(Rule::NetworkPolicy, policy.object, field)
+                .for_peer(&symptom.message)
+                .warning_if(may_be_allowed)
+                .because(format!("No rule allows {}.", symptom.message))
+                .suggest(suggestion);
         }
     }
 }
@@ -146,14 +133,10 @@ fn allows_other_dns(policy: &NetworkPolicy) -> bool {
 }
 
 /// Returns the PeerAuthentication that decides a workload's mTLS mode, and that mode.
-fn server_tls_mode<'a>(
-    evidence: &Evidence<'a>,
-    server: &Workload,
-) -> Option<(&'a Value, MutualTlsMode)> {
-    let policies = evidence
-        .manifests
-        .mesh_policies_of::<PeerAuthenticationSpec>(server);
-    policies
+fn server_tls_mode<'a>(server: &Suspect<'a>) -> Option<(&'a Value, MutualTlsMode)> {
+    let manifests = server.evidence.manifests;
+    manifests
+        .mesh_policies_of::<PeerAuthenticationSpec>(server)
         .into_iter()
         .filter_map(|policy| Some((policy.object, policy.spec.mtls.as_ref()?.mode)))
         .find(|(_, mode)| *mode != MutualTlsMode::Unset)
@@ -166,8 +149,8 @@ fn explain_client_tls(evidence: &Evidence, service: &str, findings: &mut Finding
     let Some(client_mode) = tls.value.map(|settings| settings.mode) else {
         return;
     };
-    for server in evidence.manifests.workloads_behind(service) {
-        let server_mode = server_tls_mode(evidence, &server).map(|(_, mode)| mode);
+    for server in evidence.workloads_behind(service) {
+        let server_mode = server_tls_mode(&server).map(|(_, mode)| mode);
         let is_meshed = evidence.manifests.is_meshed(&server);
         let conflict = match (client_mode, server_mode) {
             (ClientTlsMode::IstioMutual, _) if !is_meshed => "is not in the mesh",
@@ -179,60 +162,46 @@ fn explain_client_tls(evidence: &Evidence, service: &str, findings: &mut Finding
             (ClientTlsMode::Disable, _) => continue,
             _ => "is modelled as a server of plain HTTP",
         };
-        findings.add(
-            Rule::MeshPolicy,
-            tls.rule,
-            &format!("{}.mode", tls.path),
-            &format!(
+        findings
+            .add(Rule::MeshPolicy, tls.rule, &format!("{}.mode", tls.path))
+            .because(format!(
                 "Clients use the TLS mode {}, but {} {conflict}.",
                 ClientTlsMode::NAMES[client_mode as usize],
                 server.id
-            ),
-            "Remove the tls settings, so that clients follow the server's mode.",
-        );
+            ))
+            .suggest("Remove the tls settings, so that clients follow the server's mode.");
     }
 }
 
-fn explain_plaintext_client(
-    evidence: &Evidence,
-    client: &Workload,
-    service: &str,
-    findings: &mut Findings,
-) {
-    let manifests = evidence.manifests;
-    for server in manifests.workloads_behind(service) {
-        if let Some((policy, MutualTlsMode::Strict)) = server_tls_mode(evidence, &server)
+fn explain_plaintext_client(client: &Suspect, service: &str, findings: &mut Findings) {
+    let manifests = client.evidence.manifests;
+    for server in client.evidence.workloads_behind(service) {
+        if let Some((policy, MutualTlsMode::Strict)) = server_tls_mode(&server)
             && manifests.is_meshed(&server)
             && !manifests.is_meshed(client)
         {
-            findings.add_for_peer(
-                Rule::MeshPolicy,
-                &client.id,
-                policy,
-                "spec.mtls.mode",
-                &format!(
+            findings
+                .add(Rule::MeshPolicy, policy, "spec.mtls.mode")
+                .for_peer(&client.id)
+                .because(format!(
                     "{} requires mTLS, but its client {} is not in the mesh.",
                     server.id, client.id
-                ),
-                "Give the client a sidecar.",
-            );
+                ))
+                .suggest("Give the client a sidecar.");
         }
     }
 }
 
 fn explain_denial(evidence: &Evidence, service: &str, client: &str, findings: &mut Findings) {
-    for server in evidence.manifests.workloads_behind(service) {
-        for policy in evidence
-            .manifests
-            .mesh_policies_of::<AuthorizationPolicySpec>(&server)
-        {
-            findings.add_for_peer(Rule::MeshPolicy, client, policy.object, "spec.rules",
-                &format!(
-                    "This policy selects the pods of {}, and the requests of {client} were denied.",
-                    server.id
-                ),
-                "Allow the caller, its path and the pod's port, or set the load's serviceAccount to one that is allowed.",
-            );
+    let manifests = evidence.manifests;
+    for server in manifests.workloads_behind(service) {
+        let id = &server.id;
+        for policy in manifests.mesh_policies_of::<AuthorizationPolicySpec>(&server) {
+            findings
+                .add(Rule::MeshPolicy, policy.object, "spec.rules")
+                .for_peer(client)
+                .because(format!("This policy selects the pods of {id}, and the requests of {client} were denied."))
+                .suggest("Allow the caller, its path and the pod's port, or set the load's serviceAccount to one that is allowed.");
         }
     }
 }
@@ -246,13 +215,11 @@ fn explain_injected_faults(evidence: &Evidence, service: &str, findings: &mut Fi
     for route in manifests.all().filter(applies) {
         for (index, rule) in route.spec.http.iter().enumerate() {
             if rule.fault.is_some() {
-                findings.add(
-                    Rule::Route,
-                    route.object,
-                    &format!("spec.http[{index}].fault"),
-                    "The route injects faults into requests.",
-                    "Remove it after the test.",
-                );
+                let field = format!("spec.http[{index}].fault");
+                findings
+                    .add(Rule::Route, route.object, &field)
+                    .because("The route injects faults into requests.")
+                    .suggest("Remove it after the test.");
             }
         }
     }
@@ -278,13 +245,13 @@ fn explain_route(evidence: &Evidence, service: &str, was_not_found: bool, findin
                 "NoMatchingParent" => ("spec.parentRefs", "Correct the sectionName and the port."),
                 _ => ("spec.rules", "Correct what the message names."),
             };
-            let explanation = format!(
-                "{} has the status {reason}: {}",
-                describe(route),
-                symptom.message
-            );
             let (object, field) = permission_for(evidence, route, reason).unwrap_or((route, field));
-            findings.add(Rule::Route, object, field, &explanation, suggestion);
+            let name = describe(route);
+            let message = &symptom.message;
+            findings
+                .add(Rule::Route, object, field)
+                .because(format!("{name} has the status {reason}: {message}"))
+                .suggest(suggestion);
         }
     }
     if !was_not_found || !findings.is_empty() {
@@ -293,22 +260,16 @@ fn explain_route(evidence: &Evidence, service: &str, was_not_found: bool, findin
 
     let explanation = format!("No route matches the requests to {service}, so they get a 404.");
     if meta::kind(route) == "VirtualService" {
-        findings.add(
-            Rule::Route,
-            route,
-            "spec.hosts",
-            &explanation,
-            "Use the full host name that clients send. A server of the Gateway must list it for this namespace.",
-        );
+        findings
+            .add(Rule::Route, route, "spec.hosts")
+            .because(&explanation)
+            .suggest("Use the full host name that clients send. A server of the Gateway must list it for this namespace.");
     }
     for route in evidence.manifests.virtual_services_of(service) {
-        findings.add(
-            Rule::Route,
-            route.object,
-            "spec.http",
-            &explanation,
-            "Add a last route without a match.",
-        );
+        findings
+            .add(Rule::Route, route.object, "spec.http")
+            .because(&explanation)
+            .suggest("Add a last route without a match.");
     }
 }
 
@@ -331,10 +292,8 @@ fn permission_for<'a>(
         "NotAllowedByListeners" => {
             let parent = route.spec.parent_refs.first()?;
             let id = manifests.id_in(parent.namespace_or(route.namespace()), &parent.name);
-            Some((
-                manifests.object("Gateway", &id)?,
-                "spec.listeners[*].allowedRoutes",
-            ))
+            let gateway = manifests.object("Gateway", &id)?;
+            Some((gateway, "spec.listeners[*].allowedRoutes"))
         }
         _ => None,
     }

@@ -2,10 +2,9 @@
 
 use serde_json::Value;
 
-use crate::manifests::Container;
+use super::Suspect;
 use crate::{
-    Application, FaultType, Impact, Manifests, Millis, PlannedFault, Run, Scenario, Second,
-    Symptom, SymptomKind, Timeline, Workload, mesh,
+    Manifests, Millis, PlannedFault, Run, Scenario, Second, Symptom, SymptomKind, Timeline, mesh,
 };
 
 pub(super) struct Evidence<'a> {
@@ -15,12 +14,6 @@ pub(super) struct Evidence<'a> {
     pub(super) timeline: &'a Timeline,
     /// The timeline without faults from which this one continues.
     pub(super) steady: Option<&'a Timeline>,
-}
-
-/// A fault, and its effect on one workload.
-pub(super) struct Disruption<'a> {
-    pub(super) fault: &'a PlannedFault,
-    pub(super) impact: &'a Impact,
 }
 
 /// Returns the index of the second that contains a time.
@@ -51,45 +44,24 @@ impl<'a> Evidence<'a> {
             .filter(move |symptom| symptom.subject == subject)
     }
 
-    pub(super) fn symptom(&self, subject: &str, kind: &SymptomKind) -> Option<&'a Symptom> {
-        self.symptoms_of(subject)
-            .find(|symptom| symptom.kind == *kind)
-    }
-
-    pub(super) fn has_symptom(&self, subject: &str, kind: &SymptomKind) -> bool {
-        self.symptom(subject, kind).is_some()
-    }
-
     /// Returns true if a Service or an entry point did not recover while the lost nodes stayed away.
     pub(super) fn needs_lost_node(&self, service: &str) -> bool {
-        self.has_symptom(service, &SymptomKind::NeedsLostNode)
+        self.symptoms_of(service)
+            .any(|symptom| symptom.kind == SymptomKind::NeedsLostNode)
     }
 
     /// Returns the symptoms of workloads, Jobs and CronJobs.
-    pub(super) fn workload_symptoms(&self) -> impl Iterator<Item = (Workload<'a>, &'a Symptom)> {
-        let symptoms = self.timeline.symptoms.iter();
-        symptoms.filter_map(|symptom| Some((self.manifests.pod_owner(&symptom.subject)?, symptom)))
+    pub(super) fn workload_symptoms(&self) -> impl Iterator<Item = (Suspect<'_>, &Symptom)> {
+        self.timeline.symptoms.iter().filter_map(|symptom| {
+            let owner = self.manifests.pod_owner(&symptom.subject)?;
+            Some((Suspect::new(self, owner), symptom))
+        })
     }
 
-    /// Returns true if requests to a workload had to wait for its capacity or its CPU quota.
-    pub(super) fn is_overloaded(&self, workload: &str) -> bool {
-        self.timeline.queued.contains_key(workload)
-            || self.has_symptom(workload, &SymptomKind::Throttled)
-    }
-
-    pub(super) fn application(&self, workload: &Workload) -> Application {
-        self.scenario.application(&workload.id)
-    }
-
-    /// Returns the IDs of the Services that a workload calls for each request.
-    pub(super) fn called_services(&self, workload: &Workload) -> Vec<String> {
-        let calls = self.application(workload).calls;
-        let targets = calls.iter().flat_map(|call| self.manifests.target(call));
-        targets.map(|target| target.service).collect()
-    }
-
-    pub(super) fn main_container<'w>(&self, workload: &Workload<'w>) -> Container<'w> {
-        workload.container(&self.application(workload).container)
+    /// Returns the workloads behind a Service or an entry point.
+    pub(super) fn workloads_behind(&self, service: &str) -> impl Iterator<Item = Suspect<'_>> {
+        let workloads = self.manifests.workloads_behind(service).into_iter();
+        workloads.map(|workload| Suspect::new(self, workload))
     }
 
     /// Returns the Service with this ID, or the route of the entry point with this URL.
@@ -101,11 +73,9 @@ impl<'a> Evidence<'a> {
         object.unwrap_or(&Value::Null)
     }
 
-    /// Returns true if the run has a fault of this type in a workload.
-    pub(super) fn has_fault(&self, fault_type: FaultType, workload: &Workload) -> bool {
-        self.faults
-            .iter()
-            .any(|fault| fault.fault_type == fault_type && fault.target == workload.id)
+    /// Returns true if requests may fail during one of the run's faults.
+    pub(super) fn allows_outage(&self) -> bool {
+        self.faults.iter().any(|fault| fault.allows_outage)
     }
 
     /// Returns true if the run has no faults other than drains and rollouts.
@@ -113,17 +83,6 @@ impl<'a> Evidence<'a> {
         self.faults
             .iter()
             .all(|fault| fault.fault_type.is_maintenance())
-    }
-
-    /// Returns the drains and rollouts that hit ready pods of a workload, in time order.
-    pub(super) fn maintenance_of(
-        &self,
-        workload: &Workload,
-    ) -> impl Iterator<Item = &'a PlannedFault> + use<'a> {
-        self.disruptions(&workload.id)
-            .into_iter()
-            .map(|disruption| disruption.fault)
-            .filter(|fault| fault.fault_type.is_maintenance())
     }
 
     /// Returns a phrase that names the run's only fault, with a leading space. It is empty if there are several.
@@ -161,22 +120,6 @@ impl<'a> Evidence<'a> {
     /// Adds up the named proxy statistics of a Service over the whole run.
     pub(super) fn mesh_total(&self, service: &str, names: &[&str]) -> u64 {
         mesh::total(&self.timeline.seconds, service, names)
-    }
-
-    /// Returns the faults that hit ready pods of a workload, in time order.
-    pub(super) fn disruptions(&self, workload: &str) -> Vec<Disruption<'a>> {
-        self.timeline
-            .impacts
-            .iter()
-            .filter(|impact| impact.workload == workload)
-            .filter_map(|impact| {
-                let fault = self
-                    .faults
-                    .iter()
-                    .find(|fault| fault.number == impact.fault)?;
-                Some(Disruption { fault, impact })
-            })
-            .collect()
     }
 }
 

@@ -6,7 +6,8 @@ use trireme_model::istio::{
     VirtualServiceSpec,
 };
 
-use super::evidence::{Disruption, Evidence};
+use super::evidence::Evidence;
+use super::suspect::{Disruption, Suspect};
 use crate::finding::Findings;
 use crate::inference::is_data_store;
 use crate::json;
@@ -15,7 +16,7 @@ use crate::mesh::{
     self, ACTIVE_OVERFLOWS, EJECTED_HOSTS, HOST_ERRORS, PENDING_OVERFLOWS, RETRY_OVERFLOWS,
     TIMEOUTS,
 };
-use crate::{FaultType, Manifests, Rule, SymptomKind, Workload};
+use crate::{FaultType, Manifests, Rule, SymptomKind};
 
 /// Retries count as a storm from this many attempts per request, within `STORM_WINDOW_S`.
 const STORM_AMPLIFICATION: f64 = 2.0;
@@ -25,10 +26,18 @@ const DEFAULT_MAX_EJECTION_PERCENT: u64 = 10;
 
 /// Applies all rules to the Service with this ID.
 pub(super) fn diagnose(evidence: &Evidence, service: &str, findings: &mut Findings) {
+    let workloads: Vec<Suspect> = evidence.workloads_behind(service).collect();
     let rules = ServiceRules {
         evidence,
         service,
-        workloads: evidence.manifests.workloads_behind(service),
+        hosts: workloads.iter().map(|workload| workload.replicas()).sum(),
+        workloads,
+        outlier_detection: policy_setting(
+            evidence.manifests,
+            service,
+            "outlierDetection",
+            |policy| policy.outlier_detection,
+        ),
     };
     rules.check_routes(findings);
     rules.check_circuit_breakers(findings);
@@ -40,7 +49,10 @@ struct ServiceRules<'a> {
     evidence: &'a Evidence<'a>,
     service: &'a str,
     /// The workloads behind the Service.
-    workloads: Vec<Workload<'a>>,
+    workloads: Vec<Suspect<'a>>,
+    /// The number of their pods.
+    hosts: u64,
+    outlier_detection: Option<PolicySetting<'a, OutlierDetection>>,
 }
 
 /// One setting of a DestinationRule's traffic policy.
@@ -77,7 +89,7 @@ impl<'a> ServiceRules<'a> {
         let peak_amplification = self.peak_retry_amplification();
         let timeouts = self.evidence.mesh_total(service, &[TIMEOUTS]);
 
-        for virtual_service in self.manifests().all::<VirtualServiceSpec>() {
+        for virtual_service in self.evidence.manifests.all::<VirtualServiceSpec>() {
             for (index, route) in virtual_service.spec.http.iter().enumerate() {
                 if !self.is_destination_of(virtual_service, route) {
                     continue;
@@ -88,25 +100,20 @@ impl<'a> ServiceRules<'a> {
                 {
                     // A window can contain the retries of earlier requests.
                     let factor = peak_amplification.min(attempts as f64 + 1.0);
-                    findings.add(
-                        Rule::RetryStorm,
-                        virtual_service.object,
-                        &format!("spec.http[{index}].retries.attempts"),
-                        &format!("With attempts: {attempts}, retries multiplied the load on {service} by up to {factor:.1} while it was already failing."),
-                        "Lower attempts, or cap concurrent retries with connectionPool.http.maxRetries in a DestinationRule.",
-                    );
+                    let field = format!("spec.http[{index}].retries.attempts");
+                    findings
+                        .add(Rule::RetryStorm, virtual_service.object, &field)
+                        .because(format!("With attempts: {attempts}, retries multiplied the load on {service} by up to {factor:.1} while it was already failing."))
+                        .suggest("Lower attempts, or cap concurrent retries with connectionPool.http.maxRetries in a DestinationRule.");
                 }
 
                 if route.timeout.is_some() && timeouts > 0 {
                     let field = format!("spec.http[{index}].timeout");
                     let timeout = json::text(json::field(virtual_service.object, &field));
-                    findings.add(
-                        Rule::MeshLimit,
-                        virtual_service.object,
-                        &field,
-                        &format!("{timeouts} requests to {service} reached the timeout of {timeout}."),
-                        "Raise it, or set a shorter retries.perTryTimeout so that another pod is tried in time.",
-                    );
+                    findings
+                        .add(Rule::MeshLimit, virtual_service.object, &field)
+                        .because(format!("{timeouts} requests to {service} reached the timeout of {timeout}."))
+                        .suggest("Raise it, or set a shorter retries.perTryTimeout so that another pod is tried in time.");
                 }
             }
         }
@@ -121,13 +128,14 @@ impl<'a> ServiceRules<'a> {
     }
 
     fn check_circuit_breakers(&self, findings: &mut Findings) {
-        let Some(pool) =
-            policy_setting(self.manifests(), self.service, "connectionPool", |policy| {
-                policy.connection_pool
-            })
-        else {
-            return;
-        };
+        let service = self.service;
+        let pool = policy_setting(
+            self.evidence.manifests,
+            service,
+            "connectionPool",
+            |policy| policy.connection_pool,
+        );
+        let Some(pool) = pool else { return };
         let Some(http) = pool.value.and_then(|pool| pool.http.as_ref()) else {
             return;
         };
@@ -146,25 +154,20 @@ impl<'a> ServiceRules<'a> {
             ("maxRetries", http.max_retries, RETRY_OVERFLOWS),
         ];
 
-        let service = self.service;
         for (field, limit, statistic) in circuit_breakers {
             let rejected = self.evidence.mesh_total(service, &[statistic]);
             if limit > 0 && rejected > 0 {
-                findings.add(
-                    Rule::MeshLimit,
-                    pool.rule,
-                    &format!("{}.http.{field}", pool.path),
-                    &format!("The circuit breaker {field}: {limit} rejected {rejected} attempts to reach {service}."),
-                    "Raise the limit if the pods have spare capacity.",
-                );
+                findings
+                    .add(Rule::MeshLimit, pool.rule, &format!("{}.http.{field}", pool.path))
+                    .because(format!("The circuit breaker {field}: {limit} rejected {rejected} attempts to reach {service}."))
+                    .suggest("Raise the limit if the pods have spare capacity.");
             }
         }
     }
 
     fn check_outlier_detection(&self, findings: &mut Findings) {
-        let service = self.service;
-        let hosts: u64 = self.workloads.iter().map(Workload::replicas).sum();
-        let Some(Disruption { fault, impact }) = self.worst_ejectable_disruption(hosts) else {
+        let ServiceRules { service, hosts, .. } = *self;
+        let Some(Disruption { fault, impact }) = self.worst_ejectable_disruption() else {
             return;
         };
         let failing = impact.lost;
@@ -176,10 +179,9 @@ impl<'a> ServiceRules<'a> {
             rule,
             path,
             value: Some(detection),
-        }) = self.outlier_detection()
+        }) = &self.outlier_detection
         else {
-            self.suggest_outlier_detection(&symptom, findings);
-            return;
+            return self.suggest_outlier_detection(&symptom, findings);
         };
 
         let percent = match detection.max_ejection_percent {
@@ -192,115 +194,87 @@ impl<'a> ServiceRules<'a> {
                 0 => "can never eject a host".into(),
                 _ => format!("can eject only {ejectable}"),
             };
-            findings.add(
-                Rule::OutlierDetection,
-                rule,
-                &format!("{path}.maxEjectionPercent"),
-                &format!("maxEjectionPercent: {percent} with {hosts} replicas {effect}. {symptom}"),
-                &format!("Set it to at least {}.", (100 * failing).div_ceil(hosts)),
-            );
+            let field = format!("{path}.maxEjectionPercent");
+            let needed_percent = (100 * failing).div_ceil(hosts);
+            findings
+                .add(Rule::OutlierDetection, rule, &field)
+                .because(format!(
+                    "maxEjectionPercent: {percent} with {hosts} replicas {effect}. {symptom}"
+                ))
+                .suggest(format!("Set it to at least {needed_percent}."));
         } else if self.evidence.mesh_total(service, &[EJECTED_HOSTS]) == 0 {
             let errors = self.evidence.mesh_total(service, &HOST_ERRORS);
-            findings.add(
-                Rule::OutlierDetection,
-                rule,
-                &format!("{path}.consecutive5xxErrors"),
-                &format!("{symptom} The proxies counted {errors} errors and ejected no host."),
-                "Lower the threshold, and set a route timeout so that slow responses count as errors.",
-            );
+            findings
+                .add(Rule::OutlierDetection, rule, &format!("{path}.consecutive5xxErrors"))
+                .because(format!("{symptom} The proxies counted {errors} errors and ejected no host."))
+                .suggest("Lower the threshold, and set a route timeout so that slow responses count as errors.");
         }
     }
 
     fn check_total_ejection(&self, findings: &mut Findings) {
-        let service = self.service;
-        let hosts: u64 = self.workloads.iter().map(Workload::replicas).sum();
+        let ServiceRules { service, hosts, .. } = *self;
         let mut seconds = self.evidence.timeline.seconds.chunks(1);
         if seconds.any(|second| mesh::total(second, service, &[EJECTED_HOSTS]) >= hosts.max(1))
-            && let Some(PolicySetting { rule, path, .. }) = self.outlier_detection()
+            && let Some(PolicySetting { rule, path, .. }) = &self.outlier_detection
         {
-            findings.add(
-                Rule::OutlierDetection,
-                rule,
-                &format!("{path}.maxEjectionPercent"),
-                &format!("All {hosts} pods of {service} were ejected, and got no requests after they had recovered."),
-                "Lower it to 50, or set minHealthPercent.",
-            );
+            findings
+                .add(Rule::OutlierDetection, rule, &format!("{path}.maxEjectionPercent"))
+                .because(format!("All {hosts} pods of {service} were ejected, and got no requests after they had recovered."))
+                .suggest("Lower it to 50, or set minHealthPercent.");
         }
     }
 
     fn suggest_outlier_detection(&self, symptom: &str, findings: &mut Findings) {
-        let is_stateless =
-            |workload: &Workload| !is_data_store(workload, &self.evidence.application(workload));
-        if let Some(service) = self.manifests().get(self.service) {
-            if Service::publishes_unready_pods(&service) {
-                let suggestion = "Set it only on a headless Service for peer discovery.";
-                return findings.add(
-                    Rule::UnreadyEndpoints,
-                    service.object,
-                    "spec.publishNotReadyAddresses",
-                    symptom,
-                    suggestion,
-                );
-            }
-
-            // A proxy cannot choose another pod for a client that addresses one, and retries only HTTP.
-            let suggestion = match !service.is_headless() && self.workloads.iter().all(is_stateless)
-            {
-                true => {
-                    "Add a VirtualService with retries and a perTryTimeout, and a DestinationRule with outlierDetection. Clients must be in the mesh."
-                }
-                false => "Give the clients a short timeout, after which they try another pod.",
-            };
-            findings.add(
-                Rule::OutlierDetection,
-                service.object,
-                "spec.selector",
-                &format!("{symptom} No outlier detection removes failing endpoints."),
-                suggestion,
-            );
+        let Some(service) = self.evidence.manifests.get(self.service) else {
+            return;
+        };
+        if Service::publishes_unready_pods(&service) {
+            let field = "spec.publishNotReadyAddresses";
+            return findings
+                .add(Rule::UnreadyEndpoints, service.object, field)
+                .because(symptom)
+                .suggest("Set it only on a headless Service for peer discovery.");
         }
+
+        // A proxy cannot choose another pod for a client that addresses one, and retries only HTTP.
+        let is_stateless = |workload: &Suspect| !is_data_store(workload, &workload.application);
+        let suggestion = if !service.is_headless() && self.workloads.iter().all(is_stateless) {
+            "Add a VirtualService with retries and a perTryTimeout, and a DestinationRule with outlierDetection. Clients must be in the mesh."
+        } else {
+            "Give the clients a short timeout, after which they try another pod."
+        };
+        findings
+            .add(Rule::OutlierDetection, service.object, "spec.selector")
+            .because(format!(
+                "{symptom} No outlier detection removes failing endpoints."
+            ))
+            .suggest(suggestion);
     }
 
-    /// Returns the largest disruption against which ejection helps: some of the `hosts` fail while they are still
+    /// Returns the largest disruption against which ejection helps: some of the hosts fail while they are still
     /// endpoints, and others are healthy.
-    fn worst_ejectable_disruption(&self, hosts: u64) -> Option<Disruption<'a>> {
+    fn worst_ejectable_disruption(&self) -> Option<Disruption<'a>> {
         let keeps_endpoints = |fault_type: FaultType| {
             fault_type.affects_nodes()
                 || matches!(fault_type, FaultType::Errors | FaultType::Latency)
         };
         self.workloads
             .iter()
-            .filter(|workload| {
-                !self
-                    .evidence
-                    .has_symptom(&workload.id, &SymptomKind::NoQuorum)
-            })
-            .flat_map(|workload| self.evidence.disruptions(&workload.id))
+            .filter(|workload| !workload.has_symptom(&SymptomKind::NoQuorum))
+            .flat_map(Suspect::disruptions)
             .filter(|disruption| keeps_endpoints(disruption.fault.fault_type))
-            .filter(|disruption| disruption.impact.lost < hosts)
+            .filter(|disruption| disruption.impact.lost < self.hosts)
             .max_by_key(|disruption| disruption.impact.lost)
     }
 
     /// Returns true if an HTTP route of a VirtualService sends requests to the Service.
     fn is_destination_of(&self, virtual_service: VirtualService, route: &HttpRoute) -> bool {
-        route.route.iter().any(|weighted| {
-            self.manifests()
-                .id_of_host(&weighted.destination.host, virtual_service.namespace())
-                == self.service
-        })
-    }
-
-    fn outlier_detection(&self) -> Option<PolicySetting<'a, OutlierDetection>> {
-        policy_setting(
-            self.manifests(),
-            self.service,
-            "outlierDetection",
-            |policy| policy.outlier_detection,
-        )
-    }
-
-    fn manifests(&self) -> &'a Manifests {
-        self.evidence.manifests
+        let manifests = self.evidence.manifests;
+        let mut hosts = route
+            .route
+            .iter()
+            .map(|weighted| &weighted.destination.host);
+        hosts.any(|host| manifests.id_of_host(host, virtual_service.namespace()) == self.service)
     }
 }
 

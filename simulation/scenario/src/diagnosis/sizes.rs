@@ -8,8 +8,8 @@ use crate::verdict::Outages;
 use crate::{Expectation, Finding, Metric, Size};
 
 /// Returns the findings, each with the sizes of the failure that they explain.
-pub(super) fn attach(findings: Findings, sizes: Vec<Size>) -> impl Iterator<Item = Finding> {
-    findings.map(move |finding| Finding {
+pub(super) fn attach(findings: Findings, sizes: Vec<Size>) -> Vec<Finding> {
+    findings.map(|finding| Finding {
         sizes: sizes.clone(),
         ..finding
     })
@@ -46,14 +46,10 @@ pub(super) fn of_outage(evidence: &Evidence, service: &str) -> Vec<Size> {
     let failing = seconds
         .chunks(1)
         .filter(|second| super::has_failures(second, service));
-    let mut sizes = vec![size(
-        evidence,
-        service,
-        Metric::FailingSeconds,
-        failing.count() as u64,
-    )];
+    let size = |metric, value| size(evidence, service, metric, value);
+    let mut sizes = vec![size(Metric::FailingSeconds, failing.count() as u64)];
     if Outages::of(seconds, service).is_ongoing || evidence.needs_lost_node(service) {
-        sizes.push(size(evidence, service, Metric::PermanentOutage, 1));
+        sizes.push(size(Metric::PermanentOutage, 1));
     }
     sizes
 }

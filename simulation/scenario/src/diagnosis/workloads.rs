@@ -1,6 +1,7 @@
 //! Diagnosis rules for a workload's number of replicas and their placement.
 
-use super::evidence::{Disruption, Evidence, ready_counts};
+use super::evidence::ready_counts;
+use super::suspect::{Disruption, Suspect};
 use super::{maintenance, overload, pods};
 use crate::finding::Findings;
 use crate::inference::is_data_store;
@@ -11,117 +12,103 @@ use crate::{
 };
 
 /// Explains why a workload had fewer than `required` ready pods, if it had.
-pub(super) fn explain_availability(
-    evidence: &Evidence,
-    workload: &Workload,
-    required: u64,
-    findings: &mut Findings,
-) {
+pub(super) fn explain_availability(workload: &Suspect, required: u64, findings: &mut Findings) {
+    let evidence = workload.evidence;
     let falls_short = |seconds| ready_counts(seconds, &workload.id).any(|ready| ready < required);
-    for disruption in evidence.disruptions(&workload.id) {
+    for disruption in workload.disruptions() {
         let fault = disruption.fault;
         let mut causes = Findings::default();
         match fault.fault_type {
             FaultType::Rollout | FaultType::Drain | FaultType::NodeUpgrade => {
                 if disruption.impact.ready >= required && falls_short(evidence.seconds_of(fault)) {
-                    maintenance::explain_shortage(evidence, workload, fault, required, &mut causes);
+                    maintenance::explain_shortage(workload, fault, required, &mut causes);
                 }
             }
             // These faults take no pod away.
             FaultType::Latency | FaultType::Errors | FaultType::Slowdown | FaultType::JobHang => {}
-            _ => explain_lost_replicas(evidence, workload, &disruption, required, &mut causes),
+            _ => explain_lost_replicas(workload, &disruption, required, &mut causes),
         }
-        findings.extend(grade_quorum(evidence, workload, fault, causes));
+        findings.extend(grade_quorum(workload, fault, causes));
     }
 
-    if falls_short(&evidence.timeline.seconds) || evidence.is_overloaded(&workload.id) {
-        pods::explain_missing_pods(evidence, workload, findings);
+    if falls_short(&evidence.timeline.seconds) || workload.is_overloaded() {
+        pods::explain_missing_pods(workload, findings);
     } else {
-        overload::explain_kills(evidence, workload, findings);
+        overload::explain_kills(workload, findings);
     }
 }
 
 /// Turns the causes of a fault's effect on a workload into those of a lost quorum, if the workload has lost one.
 pub(super) fn grade_quorum(
-    evidence: &Evidence,
-    workload: &Workload,
+    workload: &Suspect,
     fault: &PlannedFault,
     causes: Findings,
-) -> impl Iterator<Item = Finding> {
-    let application = evidence.application(workload);
-    let is_lost = evidence.has_symptom(&workload.id, &SymptomKind::QuorumLost)
-        || ready_counts(&evidence.timeline.seconds, &workload.id)
-            .any(|ready| ready < application.quorum);
+) -> Vec<Finding> {
+    let quorum = workload.application.quorum;
+    let seconds = &workload.evidence.timeline.seconds;
+    let is_lost = workload.has_symptom(&SymptomKind::QuorumLost)
+        || ready_counts(seconds, &workload.id).any(|ready| ready < quorum);
+    if !is_lost {
+        return causes.into_vec();
+    }
+
     // Few teams expect to survive the loss of a zone without having planned for it.
-    let severity = match application.known.quorum && fault.fault_type != FaultType::ZoneLoss {
+    let is_known = workload.application.known.quorum;
+    let severity = match is_known && fault.fault_type != FaultType::ZoneLoss {
         true => Severity::Error,
         false => Severity::Warning,
     };
-    causes.map(move |finding| match is_lost {
-        true => Finding {
-            rule: Rule::QuorumLost,
-            severity,
-            explanation: format!(
-                "{} The quorum of {} was lost.",
-                finding.explanation, application.quorum
-            ),
-            ..finding
-        },
-        false => finding,
+    causes.map(|finding| Finding {
+        rule: Rule::QuorumLost,
+        severity,
+        explanation: format!("{} The quorum of {quorum} was lost.", finding.explanation),
+        ..finding
     })
 }
 
 /// Explains why the replacements for the pods of a lost node came late.
-pub(super) fn explain_slow_failover(
-    evidence: &Evidence,
-    workload: &Workload,
-    findings: &mut Findings,
-) {
-    let profile = evidence.scenario.profile;
-    let takes_all = |disruption: &Disruption| {
-        disruption.fault.fault_type.affects_nodes()
-            && disruption.impact.lost == disruption.impact.ready
+pub(super) fn explain_slow_failover(workload: &Suspect, findings: &mut Findings) {
+    let scenario = workload.evidence.scenario;
+    let takes_all = |Disruption { fault, impact }| {
+        fault.fault_type.affects_nodes() && impact.lost == impact.ready
     };
     let waiting_time = match workload.lost_node_toleration() {
         Toleration::Forever => "ever".into(),
         Toleration::For(time) => time.to_string(),
-        Toleration::Default if profile == Profile::Kubernetes => {
-            profile.default_toleration().to_string()
+        Toleration::Default if scenario.profile == Profile::Kubernetes => {
+            scenario.profile.default_toleration().to_string()
         }
         Toleration::Default => return,
     };
 
     // More replicas or their spreading would remove the outage, unless the scenario allows for one.
-    if evidence.scenario.mode.has_own_expectations
+    if scenario.mode.has_own_expectations
         && workload.is_deployment()
-        && can_add_replicas(evidence, workload)
-        && evidence.disruptions(&workload.id).iter().any(takes_all)
+        && can_add_replicas(workload)
+        && workload.disruptions().any(takes_all)
     {
-        findings.add(
-            Rule::SlowFailover,
-            workload.object,
-            &workload.pod_field("tolerations"),
-            &format!("The pods of a lost node stay on it for {waiting_time} before they are replaced."),
-            "Tolerate node.kubernetes.io/unreachable and not-ready with a shorter tolerationSeconds.",
-        );
+        findings
+            .add(Rule::SlowFailover, workload.object, &workload.pod_field("tolerations"))
+            .because(format!("The pods of a lost node stay on it for {waiting_time} before they are replaced."))
+            .suggest("Tolerate node.kubernetes.io/unreachable and not-ready with a shorter tolerationSeconds.");
     }
 }
 
 /// Returns true if another replica would share the work. That of a database would have its own data, or corrupt shared data.
-pub(super) fn can_add_replicas(evidence: &Evidence, workload: &Workload) -> bool {
-    !workload.is_daemon_set() && !is_data_store(workload, &evidence.application(workload))
+pub(super) fn can_add_replicas(workload: &Suspect) -> bool {
+    !workload.is_daemon_set() && !is_data_store(workload, &workload.application)
 }
 
 /// Suggests `count` replicas if that is safe, and otherwise the nearest remedy that is.
 pub(super) fn suggest_replicas(
-    evidence: &Evidence,
-    workload: &Workload,
+    workload: &Suspect,
     explanation: &str,
     count: u64,
     findings: &mut Findings,
 ) {
     let mut add = |rule, object, field: &str, suggestion: &str| {
-        findings.add(rule, object, field, explanation, suggestion)
+        let finding = Finding::new(rule, object, field, explanation, suggestion);
+        findings.insert(finding);
     };
     let object = workload.object;
     let rule = match workload.replicas() {
@@ -129,18 +116,18 @@ pub(super) fn suggest_replicas(
         _ => Rule::TooFewReplicas,
     };
 
-    if evidence.application(workload).quorum > 0 {
+    if workload.application.quorum > 0 {
         let suggestion = "Run an odd number of members, at least 3, in at least 3 zones.";
         add(Rule::TooFewReplicas, object, "spec.replicas", suggestion);
     } else if workload.is_daemon_set() {
         let field = workload.pod_field("nodeSelector");
         let suggestion = "Run the DaemonSet on nodes in several zones.";
         add(Rule::TooFewReplicas, object, &field, suggestion);
-    } else if !can_add_replicas(evidence, workload) {
+    } else if !can_add_replicas(workload) {
         let field = pods::storage_field(workload);
         let suggestion = "Do not scale a single writer. Use the application's own failover, or accept the downtime with a suppression.";
         add(Rule::SingleReplica, object, &field, suggestion);
-    } else if let Some(autoscaler) = evidence.manifests.autoscaler_of(workload) {
+    } else if let Some(autoscaler) = workload.autoscaler() {
         let suggestion = format!("Set it to at least {count}.");
         add(rule, autoscaler.object, "spec.minReplicas", &suggestion);
     } else if workload.replicas() == 1 {
@@ -156,8 +143,7 @@ pub(super) fn suggest_replicas(
 
 /// Checks a fault that left too few ready pods: they were either spread unevenly, or too few to begin with.
 fn explain_lost_replicas(
-    evidence: &Evidence,
-    workload: &Workload,
+    workload: &Suspect,
     disruption: &Disruption,
     required: u64,
     findings: &mut Findings,
@@ -173,29 +159,23 @@ fn explain_lost_replicas(
         "The {fault} took {} of the {} ready replicas of {}.",
         impact.lost, impact.ready, workload.id
     );
-    let failure_domains = fault.fault_type.targets(evidence.manifests).len().max(1);
-    let even_share = impact.ready.div_ceil(failure_domains as u64);
+    let failure_domains = fault.fault_type.targets(workload.evidence.manifests);
+    let even_share = impact.ready.div_ceil(failure_domains.len().max(1) as u64);
     if fault.fault_type.affects_nodes() && impact.lost > even_share {
-        suggest_spreading(evidence, workload, fault.fault_type, &explanation, findings);
+        suggest_spreading(workload, fault.fault_type, &explanation, findings);
     } else {
-        suggest_replicas(
-            evidence,
-            workload,
-            &explanation,
-            (required + impact.lost).max(replicas + 1),
-            findings,
-        );
+        let count = (required + impact.lost).max(replicas + 1);
+        suggest_replicas(workload, &explanation, count, findings);
     }
 }
 
 fn suggest_spreading(
-    evidence: &Evidence,
-    workload: &Workload,
+    workload: &Suspect,
     fault_type: FaultType,
     explanation: &str,
     findings: &mut Findings,
 ) {
-    if pods::explain_pinning_volumes(evidence, workload, explanation, findings) {
+    if pods::explain_pinning_volumes(workload, explanation, findings) {
         return;
     }
 
@@ -203,18 +183,14 @@ fn suggest_spreading(
         FaultType::ZoneLoss => ZONE_LABEL,
         _ => HOSTNAME_LABEL,
     };
-    let restriction = placement_restriction(workload);
-    let action = match restriction {
-        Some(_) => "Relax this restriction, and add",
-        None => "Add",
+    let (field, action) = match placement_restriction(workload) {
+        Some(restriction) => (restriction, "Relax this restriction, and add"),
+        None => ("topologySpreadConstraints", "Add"),
     };
-    findings.add(
-        Rule::Spreading,
-        workload.object,
-        &workload.pod_field(restriction.unwrap_or("topologySpreadConstraints")),
-        explanation,
-        &format!("{action} a topologySpreadConstraints entry with topologyKey: {topology_key}, maxSkew: 1 and DoNotSchedule."),
-    );
+    findings
+        .add(Rule::Spreading, workload.object, &workload.pod_field(field))
+        .because(explanation)
+        .suggest(format!("{action} a topologySpreadConstraints entry with topologyKey: {topology_key}, maxSkew: 1 and DoNotSchedule."));
 }
 
 /// Returns the first field of a pod spec that restricts its placement to more than an OS or a CPU architecture.
