@@ -1,15 +1,14 @@
 //! Typed causes, parsed from the messages of the cluster.
 //!
-//! Events and conditions give most causes only in their messages, whose texts are those of Kubernetes. A message is parsed
-//! when it enters a [`Timeline`](crate::Timeline). Only its text is serialized.
+//! Events and conditions give most causes only in their messages, whose texts are those of Kubernetes. A
+//! [`Timeline`](crate::Timeline) stores the messages, and the diagnosis parses them.
 
 mod admission;
 mod scheduler;
 
 use crate::SymptomKind;
 pub(crate) use admission::{Constraint, Plugin, RejectedField, Rejection};
-pub(crate) use scheduler::Predicate;
-pub use scheduler::Unschedulable;
+pub(crate) use scheduler::{Predicate, Unschedulable};
 
 /// The cause that the message of a symptom states.
 #[derive(Clone, Debug, PartialEq)]
@@ -26,6 +25,7 @@ pub(crate) enum Cause {
 
 impl Cause {
     pub(crate) fn parse(kind: &SymptomKind, message: &str) -> Cause {
+        let name_after = |phrase| word_after(message, phrase).unwrap_or_default().to_owned();
         match kind {
             SymptomKind::CreateRejected | SymptomKind::StuckDrain => {
                 Cause::Rejection(Rejection::parse(message))
@@ -35,12 +35,8 @@ impl Cause {
             }
             SymptomKind::ProbeFailed(_) if message.contains("statuscode") => Cause::ErrorStatus,
             SymptomKind::AutoscalerFailed => Cause::MissingRequest {
-                container: word_after(message, "in container ")
-                    .unwrap_or_default()
-                    .into(),
-                resource: word_after(message, "missing request for ")
-                    .unwrap_or_default()
-                    .into(),
+                container: name_after("in container "),
+                resource: name_after("missing request for "),
             },
             _ => Cause::Other,
         }
@@ -60,19 +56,6 @@ fn word_after<'a>(message: &'a str, phrase: &str) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Timeline;
-
-    #[test]
-    fn causes_survive_serialization_as_text() {
-        let message = "0/3 nodes are available: 3 Insufficient cpu.";
-        let mut timeline = Timeline::default();
-        timeline.unschedulable.insert("web".into(), message.into());
-        timeline.add_symptom("web", SymptomKind::CreateRejected, "exceeded quota: few,");
-
-        let json = serde_json::to_value(&timeline).unwrap();
-        assert_eq!(json["unschedulable"]["web"], message);
-        assert_eq!(serde_json::from_value::<Timeline>(json).unwrap(), timeline);
-    }
 
     #[test]
     fn workload_named_webhook_is_no_webhook_rejection() {

@@ -18,10 +18,10 @@ mod workloads;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::finding::Findings;
-use crate::timeline::total_requests;
+use crate::timeline::{has_failures, total_requests};
 use crate::{
-    Check, Expectation, Finding, Manifests, Rule, Run, Scenario, Second, Severity, Status,
-    SymptomKind, Verdict,
+    Check, Expectation, Finding, Manifests, Rule, Run, Scenario, Severity, Status, SymptomKind,
+    Verdict,
 };
 use evidence::Evidence;
 use suspect::Suspect;
@@ -202,13 +202,6 @@ fn explain_service(evidence: &Evidence, service: &str) -> Findings {
             .suggest("Use --report to see the requests and the pods over time.");
     }
     findings
-}
-
-fn has_failures(seconds: &[Second], service: &str) -> bool {
-    seconds
-        .iter()
-        .filter_map(|second| second.requests.get(service))
-        .any(|requests| requests.failed > 0)
 }
 
 /// The entry points, Services and workloads that take part in serving the requests to one destination, by their IDs.

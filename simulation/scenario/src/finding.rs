@@ -64,10 +64,8 @@ const REFERENCE_FIELDS: [&str; 11] = [
 
 /// Returns the value of a field that refers to another object, a key or a port.
 fn reference_in(object: &Value, field: &str) -> Option<String> {
-    if !REFERENCE_FIELDS
-        .iter()
-        .any(|suffix| field.ends_with(suffix))
-    {
+    let has_suffix = |suffix| field.ends_with(suffix);
+    if !REFERENCE_FIELDS.into_iter().any(has_suffix) {
         return None;
     }
     match json::field(object, field) {
@@ -329,13 +327,11 @@ impl StaticFindings {
         explanation: &str,
         suggestion: &str,
     ) -> &mut StaticFinding {
-        let index = self.0.len();
-        self.0.push(StaticFinding {
+        self.0.push_mut(StaticFinding {
             finding: Finding::new(rule, object, field, explanation, suggestion),
             is_mistake: true,
             subject: None,
-        });
-        &mut self.0[index]
+        })
     }
 
     pub(crate) fn assumption(
@@ -385,6 +381,11 @@ impl StaticFindings {
                 ..finding.clone()
             }
         })
+    }
+
+    pub(crate) fn assumptions(&self) -> impl Iterator<Item = &Finding> {
+        let assumptions = self.0.iter().filter(|entry| !entry.is_mistake);
+        assumptions.map(|entry| &entry.finding)
     }
 
     /// Returns the findings that would explain a failure of this Service or workload.

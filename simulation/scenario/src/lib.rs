@@ -49,7 +49,6 @@ mod verdict;
 mod wiring;
 
 pub use access::{OutsideClient, namespace_labels};
-pub use cause::Unschedulable;
 pub use diagnosis::{Outcome, evaluate};
 pub use error::InputError;
 pub use expectation::{Check, Expectation};

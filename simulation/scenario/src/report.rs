@@ -13,7 +13,8 @@ use serde::Serialize;
 
 use crate::diagnosis::unchecked_findings;
 use crate::{
-    Finding, Manifests, Outcome, Profile, Run, Scenario, Severity, Suppression, Verdict, evaluate,
+    Finding, Manifests, Outcome, Profile, Run, Scenario, Severity, Suppression, Symptom,
+    SymptomKind, Verdict, evaluate,
 };
 pub use text::Detail;
 
@@ -125,14 +126,11 @@ struct TitledRun<'a> {
 }
 
 impl Summary {
-    fn new(expectation: String, first_verdict: Verdict) -> Summary {
-        Summary {
-            expectation,
-            failed_seeds: 0,
-            simulated: first_verdict,
-            live: None,
-            status: Status::Pass,
-            findings: Vec::new(),
+    /// Adds the causes of a failure to the expectation, and to the `findings` of the report.
+    fn add_causes(&mut self, causes: Vec<Finding>, findings: &mut Vec<Finding>) {
+        for cause in causes {
+            cause.clone().merge_into(&mut self.findings);
+            cause.merge_into(findings);
         }
     }
 }
@@ -149,12 +147,8 @@ impl Report {
         let mut first_failure = None;
         let mut failed_expectations = BTreeSet::new();
         for (run_index, run) in runs.iter().enumerate() {
-            let outcomes = evaluate(
-                manifests,
-                scenario,
-                run,
-                runs.first().filter(|_| run_index > 0),
-            );
+            let steady = runs.first().filter(|_| run_index > 0);
+            let outcomes = evaluate(manifests, scenario, run, steady);
             if !run.timeline.violations.is_empty()
                 || outcomes.iter().flatten().any(Outcome::is_new_failure)
             {
@@ -195,10 +189,14 @@ impl Report {
     fn add_outcome(&mut self, scenario: &Scenario, index: usize, outcome: Outcome) {
         let expectation = &scenario.expectations[index];
         if index == self.expectations.len() {
-            self.expectations.push(Summary::new(
-                expectation.to_string(),
-                outcome.verdict.clone(),
-            ));
+            self.expectations.push(Summary {
+                expectation: expectation.to_string(),
+                failed_seeds: 0,
+                simulated: outcome.verdict.clone(),
+                live: None,
+                status: Status::Pass,
+                findings: Vec::new(),
+            });
         }
 
         let summary = &mut self.expectations[index];
@@ -206,10 +204,7 @@ impl Report {
         if expectation.is_worse(&outcome.verdict, &summary.simulated) {
             summary.simulated = outcome.verdict;
         }
-        for finding in outcome.findings {
-            finding.clone().merge_into(&mut summary.findings);
-            finding.merge_into(&mut self.findings);
-        }
+        summary.add_causes(outcome.findings, &mut self.findings);
     }
 
     /// Makes a shrunk run the evidence of its findings, and moves those to the front.
@@ -240,25 +235,21 @@ impl Report {
     fn keep_evidence(&mut self, replay: &str, run: &Run) {
         self.sort_findings();
 
-        let needed: BTreeSet<String> = self
-            .evidence_replays()
-            .into_iter()
-            .map(String::from)
-            .collect();
+        let needed = self.evidence_replays();
         self.evidence.retain(|replay, _| needed.contains(replay));
-        if needed.contains(replay) {
+        if needed.iter().any(|needed| needed == replay) {
             self.evidence.insert(replay.into(), run.clone());
         }
     }
 
     /// Returns the replay flags of the runs that the report should show, in the order of their findings.
-    fn evidence_replays(&self) -> Vec<&str> {
+    fn evidence_replays(&self) -> Vec<String> {
         let mut seen = BTreeSet::new();
         self.findings
             .iter()
             .filter(|finding| !finding.is_static)
-            .filter_map(|finding| finding.replay.as_deref())
-            .filter(|replay| seen.insert(*replay))
+            .filter_map(|finding| finding.replay.clone())
+            .filter(|replay| seen.insert(replay.clone()))
             .take(MAX_TIMELINES)
             .collect()
     }
@@ -272,19 +263,13 @@ impl Report {
         aborted: Option<String>,
     ) {
         self.passed = aborted.is_none();
-        for (summary, outcome) in self
-            .expectations
-            .iter_mut()
-            .zip(evaluate(manifests, scenario, &run, None))
-        {
+        let outcomes = evaluate(manifests, scenario, &run, None);
+        for (summary, outcome) in self.expectations.iter_mut().zip(outcomes) {
             let Some(outcome) = outcome else { continue };
             self.passed &= !outcome.is_new_failure();
             summary.status = outcome.status;
             summary.live = Some(outcome.verdict);
-            for finding in outcome.findings {
-                finding.clone().merge_into(&mut summary.findings);
-                finding.merge_into(&mut self.findings);
-            }
+            summary.add_causes(outcome.findings, &mut self.findings);
         }
         self.live = Some(run);
         self.aborted = aborted;
@@ -294,24 +279,17 @@ impl Report {
     pub fn finish(&mut self, manifests: &Manifests, scenario: &Scenario) {
         self.profile = scenario.profile;
         self.fail_on = scenario.mode.fail_on;
-        for entry in manifests
-            .findings
-            .0
-            .iter()
-            .filter(|entry| !entry.is_mistake)
-        {
-            entry.finding.clone().merge_into(&mut self.assumptions);
+        for assumption in manifests.findings.assumptions() {
+            assumption.clone().merge_into(&mut self.assumptions);
         }
-        self.assumptions.retain(|assumption| {
-            !self
-                .findings
-                .iter()
-                .any(|finding| finding.has_same_field(assumption))
-        });
+        for finding in &self.findings {
+            self.assumptions
+                .retain(|assumption| !assumption.has_same_field(finding));
+        }
         for assumption in &mut self.assumptions {
             assumption.apply(&scenario.suppressions);
         }
-        self.passed &= self.strict_failures() == 0;
+        self.passed &= self.failing_assumptions().count() == 0;
 
         self.sort_findings();
         manifests.locate(self.findings.iter_mut().chain(&mut self.assumptions));
@@ -322,20 +300,13 @@ impl Report {
             .map(|assumption| &assumption.explanation)
             .collect();
         self.notes.extend(explanations.into_iter().cloned());
-        if scenario
-            .suppressions
-            .iter()
-            .any(|entry| entry.is_generated && entry.rule.is_none())
-        {
+        let is_old = |entry: &Suppression| entry.is_generated && entry.rule.is_none();
+        if scenario.suppressions.iter().any(is_old) {
             self.notes.push(OLD_BASELINE_NOTE.into());
         }
         for suppression in &scenario.suppressions {
-            if !self
-                .findings
-                .iter()
-                .chain(&self.assumptions)
-                .any(|finding| suppression.matches(finding))
-            {
+            let mut findings = self.findings.iter().chain(&self.assumptions);
+            if !findings.any(|finding| suppression.matches(finding)) {
                 self.notes.push(format!(
                     "The suppression of {}: {} matches nothing in this run.",
                     suppression.object, suppression.field
@@ -346,17 +317,14 @@ impl Report {
 
     /// Returns the entries of a baseline that accepts this report. Those of the `previous` one keep their reasons.
     pub fn baseline(&self, previous: &[Suppression]) -> BTreeSet<Suppression> {
-        let assumptions = self.assumptions.iter().filter(|_| self.strict);
         let entry = |finding: &Finding| {
             let earlier = previous.iter().find(|entry| entry.matches(finding));
-            Suppression::of(
-                finding,
-                earlier.map_or(BASELINE_REASON, |entry| &entry.reason),
-            )
+            let reason = earlier.map_or(BASELINE_REASON, |entry| &entry.reason);
+            Suppression::of(finding, reason)
         };
         self.findings
             .iter()
-            .chain(assumptions)
+            .chain(self.failing_assumptions())
             .filter(|finding| finding.suppressed.is_none())
             .map(entry)
             .collect()
@@ -376,8 +344,9 @@ impl Report {
             .filter(|assumption| assumption.suppressed.is_none())
     }
 
-    fn strict_failures(&self) -> usize {
-        self.open_assumptions().filter(|_| self.strict).count()
+    /// Returns the assumptions that fail the run, because it is strict.
+    fn failing_assumptions(&self) -> impl Iterator<Item = &Finding> {
+        self.open_assumptions().filter(|_| self.strict)
     }
 
     /// Returns the notes that repeat no assumption.
@@ -413,8 +382,8 @@ impl Report {
 
     /// Returns the runs that show the findings, in the order of those.
     fn evidence_runs(&self) -> Vec<TitledRun<'_>> {
-        let titled = |replay: &str| {
-            let run = self.evidence.get(replay)?;
+        let titled = |replay: String| {
+            let run = self.evidence.get(&replay)?;
             let title = format!("Run with {replay}");
             Some(TitledRun { title, run })
         };
@@ -426,26 +395,17 @@ impl Report {
 
     /// Returns the failures that belong to no expectation.
     fn other_failures(&self) -> Vec<String> {
-        let violations = &self.simulated.timeline.violations;
-        let mut failures: Vec<String> = violations
-            .iter()
-            .map(|violation| format!("Cluster invariant violated: {violation}"))
-            .collect();
-        if self.live.is_none() {
-            let not_started = self
-                .simulated
-                .timeline
-                .symptoms
-                .iter()
-                .filter(|symptom| symptom.kind == crate::SymptomKind::NotStarted);
-            failures.extend(not_started.map(|symptom| {
-                format!(
-                    "{} did not start, so no fault was injected",
-                    symptom.subject
-                )
-            }));
+        let timeline = &self.simulated.timeline;
+        let mut failures = Vec::new();
+        for violation in &timeline.violations {
+            failures.push(format!("Cluster invariant violated: {violation}"));
         }
-        if let count @ 1.. = self.strict_failures() {
+        for Symptom { subject, kind, .. } in &timeline.symptoms {
+            if *kind == SymptomKind::NotStarted && self.live.is_none() {
+                failures.push(format!("{subject} did not start, so no fault was injected"));
+            }
+        }
+        if let count @ 1.. = self.failing_assumptions().count() {
             failures.push(format!(
                 "--strict allows no assumption, and the verdict depends on {count}"
             ));

@@ -1,10 +1,10 @@
 //! One simulated or live run, with the availability of each Service.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::timeline::total_requests;
+use crate::timeline::{loaded_services, total_requests};
 use crate::verdict::Outages;
 use crate::{Lane, Millis, PlannedFault, Second, Timeline};
 
@@ -49,11 +49,7 @@ impl Run {
     /// Creates a run from its timeline, and computes the result of each Service.
     pub fn new(seed: u64, faults: Vec<PlannedFault>, timeline: Timeline) -> Run {
         let seconds = &timeline.seconds;
-        let service_ids: BTreeSet<&String> = seconds
-            .iter()
-            .flat_map(|second| second.requests.keys())
-            .collect();
-        let services = service_ids
+        let services = loaded_services(seconds)
             .into_iter()
             .map(|id| (id.clone(), ServiceResult::new(seconds, id)))
             .collect();

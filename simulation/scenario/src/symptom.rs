@@ -6,7 +6,6 @@ use crate::cause::Cause;
 
 /// An observation about one workload or entry point.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(from = "Observation")]
 pub struct Symptom {
     /// The ID of the workload, or the URL of the entry point.
     pub subject: String,
@@ -14,26 +13,11 @@ pub struct Symptom {
     pub kind: SymptomKind,
     /// The details of the latest occurrence, such as the message of an Event.
     pub message: String,
-    #[serde(skip)]
-    pub(crate) cause: Cause,
 }
 
-/// A [`Symptom`] whose message has not been parsed.
-#[derive(Deserialize)]
-pub(crate) struct Observation {
-    pub(crate) subject: String,
-    pub(crate) kind: SymptomKind,
-    pub(crate) message: String,
-}
-
-impl From<Observation> for Symptom {
-    fn from(observation: Observation) -> Symptom {
-        Symptom {
-            cause: Cause::parse(&observation.kind, &observation.message),
-            subject: observation.subject,
-            kind: observation.kind,
-            message: observation.message,
-        }
+impl Symptom {
+    pub(crate) fn cause(&self) -> Cause {
+        Cause::parse(&self.kind, &self.message)
     }
 }
 

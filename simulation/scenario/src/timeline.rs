@@ -1,11 +1,10 @@
 //! The events and per-second measurements of one run.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::symptom::Observation;
-use crate::{Millis, Requests, Symptom, SymptomKind, Unschedulable};
+use crate::{Millis, Requests, Symptom, SymptomKind};
 
 /// Pod events are dropped once a timeline has this many events, which bounds the size of the report.
 const MAX_EVENTS: usize = 5000;
@@ -21,7 +20,7 @@ pub struct Timeline {
     /// The ready pods that each fault hit.
     pub impacts: Vec<Impact>,
     /// The scheduler's message for each workload that had an unschedulable pod.
-    pub unschedulable: BTreeMap<String, Unschedulable>,
+    pub unschedulable: BTreeMap<String, String>,
     /// The number of requests that had to wait for a simulated pod's capacity, by workload.
     pub queued: BTreeMap<String, u64>,
     /// The other observations about workloads and entry points.
@@ -85,11 +84,11 @@ pub struct Impact {
 impl Timeline {
     /// Adds a symptom, or updates its message.
     pub fn add_symptom(&mut self, subject: &str, kind: SymptomKind, message: &str) {
-        let symptom = Symptom::from(Observation {
+        let symptom = Symptom {
             subject: subject.into(),
             kind,
             message: message.into(),
-        });
+        };
         let is_same = |known: &&mut Symptom| known.kind == symptom.kind && known.subject == subject;
         match self.symptoms.iter_mut().find(is_same) {
             Some(known) => *known = symptom,
@@ -122,14 +121,39 @@ impl Timeline {
     }
 }
 
+/// Returns the IDs of the Services that got requests.
+pub(crate) fn loaded_services(seconds: &[Second]) -> BTreeSet<&String> {
+    let ids = seconds.iter().flat_map(|second| second.requests.keys());
+    ids.collect()
+}
+
+/// Returns the requests to a Service in each second that has any.
+pub(crate) fn requests_to<'a>(
+    seconds: &'a [Second],
+    service: &str,
+) -> impl Iterator<Item = &'a Requests> {
+    seconds
+        .iter()
+        .filter_map(move |second| second.requests.get(service))
+}
+
 /// Adds up the requests to a Service.
 pub(crate) fn total_requests(seconds: &[Second], service: &str) -> Requests {
     let mut total = Requests::default();
-    for requests in seconds
-        .iter()
-        .filter_map(|second| second.requests.get(service))
-    {
+    for requests in requests_to(seconds, service) {
         total.merge(requests);
     }
     total
+}
+
+/// Returns true if a request to a Service failed.
+pub(crate) fn has_failures(seconds: &[Second], service: &str) -> bool {
+    requests_to(seconds, service).any(|requests| requests.failed > 0)
+}
+
+/// Returns the number of ready pods of a workload in each second.
+pub(crate) fn ready_counts(seconds: &[Second], workload: &str) -> impl Iterator<Item = u64> {
+    seconds
+        .iter()
+        .filter_map(move |second| second.ready.get(workload).copied())
 }

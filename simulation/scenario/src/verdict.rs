@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use crate::expectation::Measure;
-use crate::timeline::total_requests;
+use crate::timeline::{requests_to, total_requests};
 use crate::{Expectation, Millis, Percent, Requests, Second};
 
 /// A guard's success rate or latency must hold in every window of this many seconds.
@@ -71,18 +71,18 @@ impl Expectation {
     /// Returns true if the expectation is a guard, and has failed in the latest `seconds` of an unfinished run.
     pub fn trips(&self, seconds: &[Second]) -> bool {
         let seconds = self.applicable_seconds(seconds);
-        let window_s = match self.measure() {
-            Measure::SuccessRate { .. } | Measure::LatencyP99 { .. } => GUARD_WINDOW_S,
-            Measure::Recovery { .. } | Measure::ReadyReplicas { .. } => 1,
+        let fails_in_last = |window_s: usize| {
+            let window = seconds.rchunks_exact(window_s).next();
+            window.is_some_and(|window| !self.evaluate(window).passed)
         };
-        if !self.guard || seconds.len() < window_s {
-            return false;
-        }
-
         match self.measure() {
+            _ if !self.guard => false,
+            Measure::SuccessRate { .. } | Measure::LatencyP99 { .. } => {
+                fails_in_last(GUARD_WINDOW_S)
+            }
+            Measure::ReadyReplicas { .. } => fails_in_last(1),
             // An ongoing outage can still end in time.
             Measure::Recovery { max } => Outages::of(seconds, self.subject()).longest > max,
-            _ => !self.evaluate(&seconds[seconds.len() - window_s..]).passed,
         }
     }
 
@@ -157,10 +157,7 @@ impl Expectation {
 
     fn evaluate_recovery(&self, seconds: &[Second], max: Millis) -> Option<Verdict> {
         let service = self.subject();
-        let has_requests = seconds
-            .iter()
-            .any(|second| second.requests.contains_key(service));
-        if !has_requests {
+        if requests_to(seconds, service).count() == 0 {
             return None;
         }
 

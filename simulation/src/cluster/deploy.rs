@@ -132,7 +132,7 @@ async fn record_failed_start(world: &World, client: &Client, shortfall: &Shortfa
         .timeline
         .unschedulable
         .get(&shortfall.id)
-        .map_or(&message, |unschedulable| &unschedulable.message);
+        .unwrap_or(&message);
 
     let has_priorities = manifests
         .of_kind("PriorityClass")

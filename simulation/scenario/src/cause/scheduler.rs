@@ -1,7 +1,5 @@
 //! Parses the scheduler's message in the `PodScheduled` condition of a pod.
 
-use serde::{Deserialize, Serialize};
-
 /// Separates the reasons why no node fits from those why preemption does not help.
 const PREEMPTION_PREFIX: &str = " preemption:";
 /// The phrases with which the scheduler reports each failed predicate.
@@ -29,11 +27,7 @@ pub(crate) enum Predicate {
 }
 
 /// The reasons why the scheduler has found no node for a pod.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(from = "String", into = "String")]
-pub struct Unschedulable {
-    /// The scheduler's message.
-    pub message: String,
+pub(crate) struct Unschedulable {
     /// The part of the message that explains why no node fits.
     pub(crate) reasons: String,
     /// The predicates that the nodes fail as they are.
@@ -43,6 +37,17 @@ pub struct Unschedulable {
 }
 
 impl Unschedulable {
+    pub(crate) fn parse(message: &str) -> Unschedulable {
+        let (reasons, preemption) = message
+            .split_once(PREEMPTION_PREFIX)
+            .unwrap_or((message, ""));
+        Unschedulable {
+            reasons: reasons.into(),
+            failed: predicates_in(reasons),
+            failed_after_preemption: predicates_in(preemption),
+        }
+    }
+
     /// Returns true if a node fails a predicate, with or without preemption.
     pub(crate) fn involves(&self, predicate: Predicate) -> bool {
         self.failed.contains(&predicate) || self.failed_after_preemption.contains(&predicate)
@@ -55,30 +60,4 @@ fn predicates_in(text: &str) -> Vec<Predicate> {
         .filter(|(phrase, _)| text.contains(phrase))
         .map(|(_, predicate)| predicate)
         .collect()
-}
-
-impl From<String> for Unschedulable {
-    fn from(message: String) -> Unschedulable {
-        let (reasons, preemption) = message
-            .split_once(PREEMPTION_PREFIX)
-            .unwrap_or((&message, ""));
-        Unschedulable {
-            reasons: reasons.into(),
-            failed: predicates_in(reasons),
-            failed_after_preemption: predicates_in(preemption),
-            message,
-        }
-    }
-}
-
-impl From<&str> for Unschedulable {
-    fn from(message: &str) -> Unschedulable {
-        message.to_owned().into()
-    }
-}
-
-impl From<Unschedulable> for String {
-    fn from(unschedulable: Unschedulable) -> String {
-        unschedulable.message
-    }
 }

@@ -9,7 +9,7 @@ use crate::{Rule, Symptom};
 
 /// Explains why admission rejected a request about a workload's pods, if that is the cause of a symptom.
 pub(super) fn explain_rejection(workload: &Suspect, symptom: &Symptom, findings: &mut Findings) {
-    let Cause::Rejection(rejection) = &symptom.cause else {
+    let Cause::Rejection(rejection) = &symptom.cause() else {
         return;
     };
     let manifests = workload.evidence.manifests;

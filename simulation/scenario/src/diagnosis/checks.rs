@@ -1,18 +1,14 @@
 //! The built-in checks. A check fails if it has a finding.
 
-use std::collections::BTreeSet;
-
 use k8s_openapi::api::core::v1::PodSpec;
 use trireme_model::meta;
 
 use super::evidence::{Evidence, second_of};
-use super::{
-    Suspect, Suspects, connectivity, explain_service, has_failures, maintenance, overload, pods,
-    sizes,
-};
+use super::{Suspect, Suspects, connectivity, explain_service, maintenance, overload, pods, sizes};
 use crate::finding::Findings;
 use crate::inference::may_drop_connections;
 use crate::manifests::{Controller, Service};
+use crate::timeline::{has_failures, loaded_services};
 use crate::verdict::Outages;
 use crate::{
     Check, FaultType, Finding, PlannedFault, Rule, Severity, Symptom, SymptomKind, Workload,
@@ -188,20 +184,16 @@ fn explain_pile_up(cron_job: &Suspect, findings: &mut Findings) {
 
 fn check_zero_downtime(evidence: &Evidence, findings: &mut Findings) {
     let seconds = &evidence.timeline.seconds;
-    let all_requests = seconds.iter().flat_map(|second| &second.requests);
-    let failing: BTreeSet<&String> = all_requests
-        .filter(|(_, requests)| requests.failed > 0)
-        .map(|(service, _)| service)
-        .collect();
-
-    for service in failing {
+    for service in loaded_services(seconds) {
         let failed_before = evidence
             .steady
             .is_some_and(|steady| has_failures(&steady.seconds, service));
+        if failed_before || !has_failures(seconds, service) {
+            continue;
+        }
         let suspects = Suspects::find(evidence, service);
-        let mut workloads = suspects.workloads.values();
-        let fails_by_design = workloads.any(|workload| workload.application.error_rate.0 > 0.0);
-        if failed_before || fails_by_design {
+        let fails_by_design = |workload: &Suspect| workload.application.error_rate.0 > 0.0;
+        if suspects.workloads.values().any(fails_by_design) {
             continue;
         }
 

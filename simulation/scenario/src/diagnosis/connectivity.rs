@@ -8,10 +8,11 @@ use trireme_model::istio::{
 use trireme_model::meta;
 
 use super::evidence::Evidence;
-use super::services::policy_setting;
+use super::services::traffic_policies;
 use super::{Suspect, Suspects};
 use crate::finding::{Findings, describe};
 use crate::manifests::{Direction, NetworkPolicy, Route, VirtualService};
+use crate::timeline::requests_to;
 use crate::{Rule, SymptomKind};
 
 const STATUS_FORBIDDEN: u16 = 403;
@@ -20,11 +21,10 @@ const STATUS_NOT_FOUND: u16 = 404;
 /// Applies all rules to the suspects of one failing destination.
 pub(super) fn explain(evidence: &Evidence, suspects: &Suspects, findings: &mut Findings) {
     let has_status = |status| {
-        let seconds = evidence.timeline.seconds.iter();
-        seconds
-            .flat_map(|second| &second.requests)
-            .filter(|(service, _)| suspects.services.contains(*service))
-            .any(|(_, requests)| requests.statuses.contains_key(&status))
+        let services = suspects.services.iter();
+        services
+            .flat_map(|service| requests_to(&evidence.timeline.seconds, service))
+            .any(|requests| requests.statuses.contains_key(&status))
     };
 
     for service in &suspects.services {
@@ -143,10 +143,11 @@ fn server_tls_mode<'a>(server: &Suspect<'a>) -> Option<(&'a Value, MutualTlsMode
 }
 
 fn explain_client_tls(evidence: &Evidence, service: &str, findings: &mut Findings) {
-    let Some(tls) = policy_setting(evidence.manifests, service, "tls", |policy| policy.tls) else {
-        return;
-    };
-    let Some(client_mode) = tls.value.map(|settings| settings.mode) else {
+    let policies = traffic_policies(evidence.manifests, service);
+    let mut modes = policies
+        .iter()
+        .filter_map(|policy| Some((policy, policy.tls?.mode)));
+    let Some((policy, client_mode)) = modes.next() else {
         return;
     };
     for server in evidence.workloads_behind(service) {
@@ -162,8 +163,9 @@ fn explain_client_tls(evidence: &Evidence, service: &str, findings: &mut Finding
             (ClientTlsMode::Disable, _) => continue,
             _ => "is modelled as a server of plain HTTP",
         };
+        let field = format!("{}.tls.mode", policy.path);
         findings
-            .add(Rule::MeshPolicy, tls.rule, &format!("{}.mode", tls.path))
+            .add(Rule::MeshPolicy, policy.rule, &field)
             .because(format!(
                 "Clients use the TLS mode {}, but {} {conflict}.",
                 ClientTlsMode::NAMES[client_mode as usize],

@@ -122,10 +122,3 @@ impl<'a> Evidence<'a> {
         mesh::total(&self.timeline.seconds, service, names)
     }
 }
-
-/// Returns the number of ready pods of a workload in each second.
-pub(super) fn ready_counts(seconds: &[Second], workload: &str) -> impl Iterator<Item = u64> {
-    seconds
-        .iter()
-        .filter_map(move |second| second.ready.get(workload).copied())
-}

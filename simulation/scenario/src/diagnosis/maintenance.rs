@@ -1,10 +1,11 @@
 //! Diagnosis rules for drains and rollouts: those that do not finish, take too many pods or lose requests.
 
-use super::{Suspect, admission, has_failures, overload, pods, workloads};
-use crate::cause::Predicate;
+use super::{Suspect, admission, overload, pods, workloads};
+use crate::cause::{Predicate, Unschedulable};
 use crate::finding::Findings;
 use crate::inference::required_by_budget;
 use crate::manifests::Budget;
+use crate::timeline::has_failures;
 use crate::{
     FaultType, Finding, Millis, PlannedFault, Rule, Severity, Symptom, SymptomKind, Workload,
 };
@@ -14,9 +15,10 @@ pub(super) fn explain_stuck_rollout(
     symptom: &Symptom,
     findings: &mut Findings,
 ) {
-    let unschedulable = workload.evidence.timeline.unschedulable.get(&workload.id);
+    let unschedulable = workload.unschedulable();
+    let has_busy_claim = |pod: &Unschedulable| pod.involves(Predicate::ReadWriteOncePod);
     let waits_for_volume = workload.has_symptom(&SymptomKind::AttachFailed)
-        || unschedulable.is_some_and(|pod| pod.involves(Predicate::ReadWriteOncePod));
+        || unschedulable.as_ref().is_some_and(has_busy_claim);
     if waits_for_volume && workload.is_deployment() {
         return findings
             .add(Rule::StuckRollout, workload.object, "spec.strategy.type")
@@ -44,7 +46,7 @@ pub(super) fn explain_stuck_rollout(
         ..cause
     }));
 
-    if findings.is_empty() && symptom.cause.is_webhook_rejection() {
+    if findings.is_empty() && symptom.cause().is_webhook_rejection() {
         admission::explain_rejection(workload, symptom, findings);
     } else if findings.is_empty() {
         let field = match workload.is_deployment() {
@@ -64,7 +66,7 @@ pub(super) fn explain_stuck_drain(workload: &Suspect, symptom: &Symptom, finding
     let budgets = workload.evidence.manifests.budgets_of(workload);
     let was_killed = workload.symptoms().any(|symptom| symptom.kind.is_kill());
     match budgets[..] {
-        _ if budgets.is_empty() || symptom.cause.is_webhook_rejection() => {
+        _ if budgets.is_empty() || symptom.cause().is_webhook_rejection() => {
             admission::explain_rejection(workload, symptom, findings)
         }
         [budget] if required_by_budget(budget, replicas) >= replicas => {

@@ -1,9 +1,9 @@
 //! Diagnosis rules for running containers: probes, resource limits, capacity and autoscalers.
 
-use super::evidence::ready_counts;
 use super::{Suspect, Suspects, connectivity, workloads};
 use crate::cause::Cause;
 use crate::finding::Findings;
+use crate::timeline::ready_counts;
 use crate::{FaultType, Millis, ProbeName, Rule, Symptom, SymptomKind};
 
 /// Explains each container that was killed by a probe or for its memory.
@@ -27,7 +27,7 @@ fn explain_probe_restart(workload: &Suspect, probe: &ProbeName, findings: &mut F
     }
 
     if let Some(failure) = workload.symptom(&SymptomKind::ProbeFailed(probe.clone())) {
-        return explain_probe_failure(workload, probe, &failure.cause, findings);
+        return explain_probe_failure(workload, probe, failure, findings);
     }
     let suggestion = match probe.field.as_str() {
         "startupProbe" => "Raise its failureThreshold.",
@@ -50,7 +50,7 @@ pub(super) fn explain_unready_probes(workload: &Suspect, findings: &mut Findings
             && probe.field == "readinessProbe"
             && !workload.evidence.allows_outage()
         {
-            explain_probe_failure(workload, probe, &symptom.cause, findings);
+            explain_probe_failure(workload, probe, symptom, findings);
         }
     }
 }
@@ -58,7 +58,7 @@ pub(super) fn explain_unready_probes(workload: &Suspect, findings: &mut Findings
 fn explain_probe_failure(
     workload: &Suspect,
     probe: &ProbeName,
-    cause: &Cause,
+    failure: &Symptom,
     findings: &mut Findings,
 ) {
     let evidence = workload.evidence;
@@ -81,7 +81,7 @@ fn explain_probe_failure(
     let waits_for_calls = !workload.application.calls.is_empty() && !is_slowed;
     let timeout = container.probe_timeout(&probe.field);
     let is_slow_itself = workload.application.latency >= timeout || workload.is_overloaded();
-    if (*cause == Cause::ErrorStatus || waits_for_calls) && !is_slow_itself {
+    if (failure.cause() == Cause::ErrorStatus || waits_for_calls) && !is_slow_itself {
         let field = container.field(&format!("{}.httpGet.path", probe.field));
         findings
             .add(Rule::ProbeDependency, workload.object, &field)
@@ -246,7 +246,7 @@ pub(super) fn explain_failed_autoscaler(
     let Cause::MissingRequest {
         container,
         resource,
-    } = &symptom.cause
+    } = &symptom.cause()
     else {
         return;
     };

@@ -15,20 +15,19 @@ const SPARE_NODES: &str =
 
 /// Applies all rules to a workload that lacks ready pods.
 pub(super) fn explain_missing_pods(workload: &Suspect, findings: &mut Findings) {
-    let timeline = workload.evidence.timeline;
     if let Some(symptom) = workload.symptom(&SymptomKind::CreateRejected) {
         admission::explain_rejection(workload, symptom, findings);
     }
     if workload.has_symptom(&SymptomKind::AttachFailed) {
         explain_shared_claims(workload, findings);
     }
-    if let Some(unschedulable) = timeline.unschedulable.get(&workload.id) {
+    if let Some(unschedulable) = &workload.unschedulable() {
         explain_priority(workload, unschedulable, findings);
         explain_unschedulable(workload, unschedulable, findings);
     }
 
     if workload.starts_in_order()
-        && !timeline.has_started()
+        && !workload.evidence.timeline.has_started()
         && workload.has_symptom(&SymptomKind::NoQuorum)
     {
         findings

@@ -32,12 +32,7 @@ pub(super) fn diagnose(evidence: &Evidence, service: &str, findings: &mut Findin
         service,
         hosts: workloads.iter().map(|workload| workload.replicas()).sum(),
         workloads,
-        outlier_detection: policy_setting(
-            evidence.manifests,
-            service,
-            "outlierDetection",
-            |policy| policy.outlier_detection,
-        ),
+        policies: traffic_policies(evidence.manifests, service),
     };
     rules.check_routes(findings);
     rules.check_circuit_breakers(findings);
@@ -52,34 +47,18 @@ struct ServiceRules<'a> {
     workloads: Vec<Suspect<'a>>,
     /// The number of their pods.
     hosts: u64,
-    outlier_detection: Option<PolicySetting<'a, OutlierDetection>>,
-}
-
-/// One setting of a DestinationRule's traffic policy.
-pub(super) struct PolicySetting<'a, T> {
-    pub(super) rule: &'a Value,
-    pub(super) path: String,
-    pub(super) value: Option<&'a T>,
+    policies: Vec<Policy<'a>>,
 }
 
 /// The settings that the traffic policies of a host, a subset and a port have in common.
 pub(super) struct Policy<'a> {
-    /// The path of the policy in its DestinationRule.
-    path: String,
+    /// The DestinationRule.
+    pub(super) rule: &'a Value,
+    /// The path of the policy in the rule.
+    pub(super) path: String,
     connection_pool: Option<&'a ConnectionPoolSettings>,
     outlier_detection: Option<&'a OutlierDetection>,
     pub(super) tls: Option<&'a ClientTlsSettings>,
-}
-
-impl Policy<'_> {
-    fn new(path: String, policy: Option<&TrafficPolicy>) -> Policy<'_> {
-        Policy {
-            path,
-            connection_pool: policy.and_then(|policy| policy.connection_pool.as_ref()),
-            outlier_detection: policy.and_then(|policy| policy.outlier_detection.as_ref()),
-            tls: policy.and_then(|policy| policy.tls.as_ref()),
-        }
-    }
 }
 
 impl<'a> ServiceRules<'a> {
@@ -129,14 +108,11 @@ impl<'a> ServiceRules<'a> {
 
     fn check_circuit_breakers(&self, findings: &mut Findings) {
         let service = self.service;
-        let pool = policy_setting(
-            self.evidence.manifests,
-            service,
-            "connectionPool",
-            |policy| policy.connection_pool,
-        );
-        let Some(pool) = pool else { return };
-        let Some(http) = pool.value.and_then(|pool| pool.http.as_ref()) else {
+        let mut policies = self.policies.iter();
+        let Some(policy) = policies.find(|policy| policy.connection_pool.is_some()) else {
+            return;
+        };
+        let Some(http) = policy.connection_pool.and_then(|pool| pool.http.as_ref()) else {
             return;
         };
         // Each limit has a statistic that counts its rejections.
@@ -157,8 +133,9 @@ impl<'a> ServiceRules<'a> {
         for (field, limit, statistic) in circuit_breakers {
             let rejected = self.evidence.mesh_total(service, &[statistic]);
             if limit > 0 && rejected > 0 {
+                let path = format!("{}.connectionPool.http.{field}", policy.path);
                 findings
-                    .add(Rule::MeshLimit, pool.rule, &format!("{}.http.{field}", pool.path))
+                    .add(Rule::MeshLimit, policy.rule, &path)
                     .because(format!("The circuit breaker {field}: {limit} rejected {rejected} attempts to reach {service}."))
                     .suggest("Raise the limit if the pods have spare capacity.");
             }
@@ -175,11 +152,12 @@ impl<'a> ServiceRules<'a> {
             "During the {fault}, requests still went to {failing} of the {hosts} pods of {service}."
         );
 
-        let Some(PolicySetting {
+        let Some(Policy {
             rule,
             path,
-            value: Some(detection),
-        }) = &self.outlier_detection
+            outlier_detection: Some(detection),
+            ..
+        }) = self.ejection_policy()
         else {
             return self.suggest_outlier_detection(&symptom, findings);
         };
@@ -194,7 +172,7 @@ impl<'a> ServiceRules<'a> {
                 0 => "can never eject a host".into(),
                 _ => format!("can eject only {ejectable}"),
             };
-            let field = format!("{path}.maxEjectionPercent");
+            let field = format!("{path}.outlierDetection.maxEjectionPercent");
             let needed_percent = (100 * failing).div_ceil(hosts);
             findings
                 .add(Rule::OutlierDetection, rule, &field)
@@ -204,8 +182,9 @@ impl<'a> ServiceRules<'a> {
                 .suggest(format!("Set it to at least {needed_percent}."));
         } else if self.evidence.mesh_total(service, &[EJECTED_HOSTS]) == 0 {
             let errors = self.evidence.mesh_total(service, &HOST_ERRORS);
+            let field = format!("{path}.outlierDetection.consecutive5xxErrors");
             findings
-                .add(Rule::OutlierDetection, rule, &format!("{path}.consecutive5xxErrors"))
+                .add(Rule::OutlierDetection, rule, &field)
                 .because(format!("{symptom} The proxies counted {errors} errors and ejected no host."))
                 .suggest("Lower the threshold, and set a route timeout so that slow responses count as errors.");
         }
@@ -215,10 +194,11 @@ impl<'a> ServiceRules<'a> {
         let ServiceRules { service, hosts, .. } = *self;
         let mut seconds = self.evidence.timeline.seconds.chunks(1);
         if seconds.any(|second| mesh::total(second, service, &[EJECTED_HOSTS]) >= hosts.max(1))
-            && let Some(PolicySetting { rule, path, .. }) = &self.outlier_detection
+            && let Some(Policy { rule, path, .. }) = self.ejection_policy()
         {
+            let field = format!("{path}.outlierDetection.maxEjectionPercent");
             findings
-                .add(Rule::OutlierDetection, rule, &format!("{path}.maxEjectionPercent"))
+                .add(Rule::OutlierDetection, rule, &field)
                 .because(format!("All {hosts} pods of {service} were ejected, and got no requests after they had recovered."))
                 .suggest("Lower it to 50, or set minHealthPercent.");
         }
@@ -251,6 +231,13 @@ impl<'a> ServiceRules<'a> {
             .suggest(suggestion);
     }
 
+    /// Returns the first policy with outlier detection, or else that of the host.
+    fn ejection_policy(&self) -> Option<&Policy<'a>> {
+        let mut policies = self.policies.iter();
+        let configured = policies.find(|policy| policy.outlier_detection.is_some());
+        configured.or(self.policies.last())
+    }
+
     /// Returns the largest disruption against which ejection helps: some of the hosts fail while they are still
     /// endpoints, and others are healthy.
     fn worst_ejectable_disruption(&self) -> Option<Disruption<'a>> {
@@ -278,37 +265,34 @@ impl<'a> ServiceRules<'a> {
     }
 }
 
-/// Returns a setting of a Service's DestinationRule, or `None` if there is no rule. The setting is taken from
-/// the first subset that has it, or else from the first port that has it, or else from the top level.
-pub(super) fn policy_setting<'a, T>(
-    manifests: &'a Manifests,
-    service: &str,
-    name: &str,
-    setting_of: fn(&Policy<'a>) -> Option<&'a T>,
-) -> Option<PolicySetting<'a, T>> {
-    let rule = *manifests.destination_rules_of(service).first()?;
-    let top_level = rule.spec.traffic_policy.as_ref();
-    let of_subsets = rule.spec.subsets.iter().enumerate().map(|(index, subset)| {
+/// Returns the traffic policies of a Service's DestinationRule: those of its subsets, of its ports, and of the host.
+/// A setting is taken from the first policy that has it.
+pub(super) fn traffic_policies<'a>(manifests: &'a Manifests, service: &str) -> Vec<Policy<'a>> {
+    let Some(&rule) = manifests.destination_rules_of(service).first() else {
+        return Vec::new();
+    };
+    let policy_at = |path, policy: Option<&'a TrafficPolicy>| Policy {
+        rule: rule.object,
+        path,
+        connection_pool: policy.and_then(|policy| policy.connection_pool.as_ref()),
+        outlier_detection: policy.and_then(|policy| policy.outlier_detection.as_ref()),
+        tls: policy.and_then(|policy| policy.tls.as_ref()),
+    };
+
+    let mut policies = Vec::new();
+    for (index, subset) in rule.spec.subsets.iter().enumerate() {
         let path = format!("spec.subsets[{index}].trafficPolicy");
-        Policy::new(path, subset.traffic_policy.as_ref())
-    });
-    let ports = top_level
-        .iter()
-        .flat_map(|policy| &policy.port_level_settings);
-    let of_ports = ports.enumerate().map(|(index, port)| Policy {
+        policies.push(policy_at(path, subset.traffic_policy.as_ref()));
+    }
+    let of_host = rule.spec.traffic_policy.as_ref();
+    let ports = of_host.iter().flat_map(|host| &host.port_level_settings);
+    policies.extend(ports.enumerate().map(|(index, port)| Policy {
+        rule: rule.object,
         path: format!("spec.trafficPolicy.portLevelSettings[{index}]"),
         connection_pool: port.connection_pool.as_ref(),
         outlier_detection: port.outlier_detection.as_ref(),
         tls: port.tls.as_ref(),
-    });
-
-    let policy = of_subsets
-        .chain(of_ports)
-        .find(|policy| setting_of(policy).is_some())
-        .unwrap_or_else(|| Policy::new("spec.trafficPolicy".into(), top_level));
-    Some(PolicySetting {
-        rule: rule.object,
-        path: format!("{}.{name}", policy.path),
-        value: setting_of(&policy),
-    })
+    }));
+    policies.push(policy_at("spec.trafficPolicy".into(), of_host));
+    policies
 }

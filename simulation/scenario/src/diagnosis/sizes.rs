@@ -1,9 +1,9 @@
 //! Measures the size of a failure.
 
-use super::evidence::{Evidence, ready_counts};
+use super::evidence::Evidence;
 use crate::expectation::Measure;
 use crate::finding::Findings;
-use crate::timeline::total_requests;
+use crate::timeline::{ready_counts, requests_to, total_requests};
 use crate::verdict::Outages;
 use crate::{Expectation, Finding, Metric, Size};
 
@@ -43,9 +43,7 @@ pub(super) fn of_expectation(evidence: &Evidence, expectation: &Expectation) -> 
 /// Returns the sizes of the failed requests to a Service or an entry point.
 pub(super) fn of_outage(evidence: &Evidence, service: &str) -> Vec<Size> {
     let seconds = &evidence.timeline.seconds;
-    let failing = seconds
-        .chunks(1)
-        .filter(|second| super::has_failures(second, service));
+    let failing = requests_to(seconds, service).filter(|requests| requests.failed > 0);
     let size = |metric, value| size(evidence, service, metric, value);
     let mut sizes = vec![size(Metric::FailingSeconds, failing.count() as u64)];
     if Outages::of(seconds, service).is_ongoing || evidence.needs_lost_node(service) {

@@ -3,6 +3,7 @@
 use std::ops::Deref;
 
 use super::evidence::Evidence;
+use crate::cause::Unschedulable;
 use crate::manifests::{Autoscaler, Container};
 use crate::{Application, FaultType, Impact, PlannedFault, Symptom, SymptomKind, Workload};
 
@@ -47,6 +48,12 @@ impl<'a> Suspect<'a> {
 
     pub(super) fn has_symptom(&self, kind: &SymptomKind) -> bool {
         self.symptom(kind).is_some()
+    }
+
+    /// Returns the scheduler's reasons, if a pod was unschedulable.
+    pub(super) fn unschedulable(&self) -> Option<Unschedulable> {
+        let message = self.evidence.timeline.unschedulable.get(&self.id)?;
+        Some(Unschedulable::parse(message))
     }
 
     /// Returns true if requests had to wait for the workload's capacity or its CPU quota.

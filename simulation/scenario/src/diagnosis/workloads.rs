@@ -1,12 +1,12 @@
 //! Diagnosis rules for a workload's number of replicas and their placement.
 
-use super::evidence::ready_counts;
 use super::suspect::{Disruption, Suspect};
 use super::{maintenance, overload, pods};
 use crate::finding::Findings;
 use crate::inference::is_data_store;
 use crate::manifests::Toleration;
 use crate::nodes::HOSTNAME_LABEL;
+use crate::timeline::ready_counts;
 use crate::{
     FaultType, Finding, PlannedFault, Profile, Rule, Severity, SymptomKind, Workload, ZONE_LABEL,
 };

@@ -17,20 +17,17 @@ const ENCODED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC
 impl Report {
     /// Returns the report as a SARIF log.
     pub fn sarif(&self) -> String {
-        let assumption_level = if self.strict {
-            Severity::Error
-        } else {
-            Severity::Note
+        let assumption_level = match self.strict {
+            true => Severity::Error,
+            false => Severity::Note,
         };
-        let findings = self
-            .findings
-            .iter()
-            .map(|finding| result(finding, finding.severity));
-        let assumptions = self
-            .assumptions
-            .iter()
-            .map(|assumption| result(assumption, assumption_level));
-        let results: Vec<Value> = findings.chain(assumptions).collect();
+        let mut results = Vec::new();
+        for finding in &self.findings {
+            results.push(result(finding, finding.severity));
+        }
+        for assumption in &self.assumptions {
+            results.push(result(assumption, assumption_level));
+        }
 
         let all = self.findings.iter().chain(&self.assumptions);
         let used: BTreeSet<Rule> = all.map(|finding| finding.rule).collect();
@@ -76,12 +73,10 @@ fn result(finding: &Finding, level: Severity) -> Value {
         "region": {"startLine": finding.line.unwrap_or(1)},
     });
 
-    let sentences = [
-        Some(format!("{name}. {}", finding.explanation)),
-        Some(finding.suggestion.clone()),
-        finding.evidence_line(),
-    ];
-    let message: Vec<String> = sentences.into_iter().flatten().collect();
+    let mut message = format!("{name}. {} {}", finding.explanation, finding.suggestion);
+    if let Some(evidence) = finding.evidence_line() {
+        message += &format!(" {evidence}");
+    }
     let suppressions: Value = finding
         .suppressed
         .iter()
@@ -90,7 +85,7 @@ fn result(finding: &Finding, level: Severity) -> Value {
     json!({
         "ruleId": finding.rule,
         "level": if finding.suppressed.is_some() { Severity::Note } else { level },
-        "message": {"text": message.join(" ")},
+        "message": {"text": message},
         "locations": [location],
         "partialFingerprints": {"objectField/v1": name},
         "suppressions": suppressions,

@@ -36,12 +36,8 @@ impl Display for ServiceResult {
 }
 
 fn heading(finding: &Finding) -> String {
-    format!(
-        "{}: {} ({})",
-        finding.object,
-        finding.field,
-        finding.position()
-    )
+    let Finding { object, field, .. } = finding;
+    format!("{object}: {field} ({})", finding.position())
 }
 
 impl Finding {
@@ -77,114 +73,86 @@ impl Display for Finding {
 impl Report {
     /// Returns the report as text for a terminal.
     pub fn text(&self, detail: Detail) -> String {
-        Text {
-            report: self,
-            detail,
-        }
-        .to_string()
+        fmt::from_fn(|f| write_report(f, self, detail)).to_string()
     }
 }
 
-struct Text<'a> {
-    report: &'a Report,
-    detail: Detail,
+fn write_report(f: &mut Formatter<'_>, report: &Report, detail: Detail) -> fmt::Result {
+    for group in report.finding_groups() {
+        write_group(f, &group, detail)?;
+    }
+
+    for failure in report.other_failures() {
+        writeln!(f, "FAIL  {failure}")?;
+    }
+    write_verdicts(f, report, detail)?;
+    if report.live.is_some() {
+        write_service_results(f, report)?;
+    } else if !report.simulated.timeline.violations.is_empty() {
+        write_replay_instructions(f, report)?;
+    }
+
+    writeln!(f, "\n{}\n{MODEL_NOTE}", report.profile)?;
+    write_assumptions(f, report, detail)?;
+    for note in report.other_notes() {
+        writeln!(f, "Note: {note}")?;
+    }
+    writeln!(f, "\n{}: {}", pass_or_fail(report.passed), report.totals())
 }
 
-impl Display for Text<'_> {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let report = self.report;
-        for group in report.finding_groups() {
-            self.write_group(f, &group)?;
-        }
-
-        for failure in report.other_failures() {
-            writeln!(f, "FAIL  {failure}")?;
-        }
-        self.write_verdicts(f)?;
-        if report.live.is_some() {
-            write_service_results(f, report)?;
-        } else if !report.simulated.timeline.violations.is_empty() {
-            write_replay_instructions(f, report)?;
-        }
-
-        writeln!(f, "\n{}\n{MODEL_NOTE}", report.profile)?;
-        self.write_assumptions(f)?;
-        for note in report.other_notes() {
-            writeln!(f, "Note: {note}")?;
-        }
-        writeln!(f, "\n{}: {}", pass_or_fail(report.passed), report.totals())
+fn write_group(f: &mut Formatter<'_>, group: &Group, detail: Detail) -> fmt::Result {
+    write!(f, "{} [{}]", group.label(), group.first().rule)?;
+    if let [finding] = group.findings[..] {
+        return writeln!(f, "\n{finding}");
     }
+
+    let title = group.title();
+    if detail == Detail::Brief && !group.is_error() {
+        let names = names(&group.findings);
+        return writeln!(f, " {title}: {names}. For example:\n{}", group.first());
+    }
+    writeln!(f, " {title}")?;
+    for finding in &group.findings {
+        write!(f, "{finding}")?;
+    }
+    writeln!(f)
 }
 
-impl Text<'_> {
-    fn limit(&self, brief: usize) -> usize {
-        match self.detail {
-            Detail::Brief => brief,
-            Detail::Full => usize::MAX,
-        }
+fn write_verdicts(f: &mut Formatter<'_>, report: &Report, detail: Detail) -> fmt::Result {
+    let summaries = report.summaries();
+    let (shown, omitted) = summaries.split_at(match detail {
+        Detail::Brief => summaries.len().min(MAX_VERDICTS),
+        Detail::Full => summaries.len(),
+    });
+    for summary in shown {
+        write_summary(f, summary, report.seeds)?;
     }
-
-    fn write_group(&self, f: &mut Formatter<'_>, group: &Group) -> fmt::Result {
-        write!(f, "{} [{}]", group.label(), group.first().rule)?;
-        let is_complete = self.detail == Detail::Full || group.is_error();
-        match group.findings.len() {
-            1 => writeln!(f)?,
-            _ if is_complete => writeln!(f, " {}", group.title())?,
-            _ => writeln!(
-                f,
-                " {}: {}. For example:",
-                group.title(),
-                names(&group.findings)
-            )?,
-        }
-
-        let count = if is_complete { usize::MAX } else { 1 };
-        for finding in group.findings.iter().take(count) {
-            write!(f, "{finding}")?;
-        }
-        writeln!(f)
+    for same in omitted.chunk_by(|one, other| one.status == other.status) {
+        let result = same[0].status.label();
+        writeln!(f, "{result:5} {} more expectation(s)", same.len())?;
     }
+    Ok(())
+}
 
-    fn write_verdicts(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let summaries = self.report.summaries();
-        let (shown, omitted) = summaries.split_at(summaries.len().min(self.limit(MAX_VERDICTS)));
-        for summary in shown {
-            write_summary(f, summary, self.report.seeds)?;
-        }
-        for same in omitted.chunk_by(|one, other| one.status == other.status) {
-            writeln!(
-                f,
-                "{:5} {} more expectation(s)",
-                same[0].status.label(),
-                same.len()
-            )?;
-        }
-        Ok(())
-    }
-
-    fn write_assumptions(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let groups = self.report.assumption_groups();
-        if self.detail == Detail::Full || self.report.strict {
-            for group in groups {
-                writeln!(
-                    f,
-                    "Assumption: {} {}",
-                    group[0].explanation, group[0].suggestion
-                )?;
-                for assumption in group {
-                    writeln!(f, "  {}", heading(assumption))?;
-                }
+fn write_assumptions(f: &mut Formatter<'_>, report: &Report, detail: Detail) -> fmt::Result {
+    let groups = report.assumption_groups();
+    if detail == Detail::Full || report.strict {
+        for group in groups {
+            let first = group[0];
+            writeln!(f, "Assumption: {} {}", first.explanation, first.suggestion)?;
+            for assumption in group {
+                writeln!(f, "  {}", heading(assumption))?;
             }
-            return Ok(());
         }
+        return Ok(());
+    }
 
-        for group in groups.iter().take(MAX_ASSUMPTIONS) {
-            writeln!(f, "Assumption: {} ({})", group[0].explanation, names(group))?;
-        }
-        match groups.len().saturating_sub(MAX_ASSUMPTIONS) {
-            0 => Ok(()),
-            omitted => writeln!(f, "To see {omitted} more and all findings, use --verbose."),
-        }
+    for group in groups.iter().take(MAX_ASSUMPTIONS) {
+        writeln!(f, "Assumption: {} ({})", group[0].explanation, names(group))?;
+    }
+    match groups.len().saturating_sub(MAX_ASSUMPTIONS) {
+        0 => Ok(()),
+        omitted => writeln!(f, "To see {omitted} more and all findings, use --verbose."),
     }
 }
 
@@ -202,23 +170,14 @@ fn names(findings: &[&Finding]) -> String {
 }
 
 fn write_summary(f: &mut Formatter<'_>, summary: &Summary, seeds: u64) -> fmt::Result {
-    let result = summary.status.label();
-    let expectation = &summary.expectation;
+    write!(f, "{:5} {} ", summary.status.label(), summary.expectation)?;
     let simulated = format!(
         "{}; {} of {seeds} seeds failed",
         summary.simulated.observed, summary.failed_seeds
     );
     match &summary.live {
-        None => {
-            writeln!(f, "{result:5} {expectation} (worst: {simulated})")
-        }
-        Some(live) => {
-            let observed = &live.observed;
-            writeln!(
-                f,
-                "{result:5} {expectation} (live: {observed}; predicted: {simulated})"
-            )
-        }
+        None => writeln!(f, "(worst: {simulated})"),
+        Some(live) => writeln!(f, "(live: {}; predicted: {simulated})", live.observed),
     }
 }
 

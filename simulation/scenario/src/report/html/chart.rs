@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::fmt::{self, Formatter};
 
-use super::layout::{Columns, Escaped};
+use super::layout::{Columns, escape};
 use crate::mesh::{self, EJECTED_HOSTS, OVERFLOWS};
 use crate::report::TitledRun;
-use crate::timeline::total_requests;
+use crate::timeline::{ready_counts, total_requests};
 use crate::{Lane, Millis, Second, Timeline};
 
 /// A chart shows the series that vary most. The style sheet has a colour for each.
@@ -71,11 +71,8 @@ fn latency_p99_ms(seconds: &[Second], service: &str) -> Option<f64> {
 }
 
 fn fewest_ready_pods(seconds: &[Second], workload: &str) -> Option<f64> {
-    let fewest = seconds
-        .iter()
-        .filter_map(|second| second.ready.get(workload))
-        .min()?;
-    Some(*fewest as f64)
+    let fewest = ready_counts(seconds, workload).min()?;
+    Some(fewest as f64)
 }
 
 /// Returns the average per second of the named statistics, or `None` if no proxy has called the Service.
@@ -154,13 +151,9 @@ impl<'a> Chart<'a> {
     }
 
     fn series(&self, id: &'a str) -> Option<Series<'a>> {
-        let values: Vec<f64> = self
-            .columns
-            .runs
-            .iter()
-            .flat_map(|column| self.points(&column.run.timeline, id))
-            .flatten()
-            .collect();
+        let runs = self.columns.runs.iter();
+        let points = runs.flat_map(|column| self.points(&column.run.timeline, id));
+        let values: Vec<f64> = points.flatten().collect();
         Some(Series {
             id,
             min: values.iter().copied().reduce(f64::min)?,
@@ -186,11 +179,8 @@ impl<'a> Chart<'a> {
     ) -> fmt::Result {
         write!(f, "<h3>{}", self.metric.title)?;
         for (index, series) in shown.iter().enumerate() {
-            write!(
-                f,
-                " <small class='key s{index}'>{}</small>",
-                Escaped(series.id)
-            )?;
+            let id = escape(series.id);
+            write!(f, " <small class='key s{index}'>{id}</small>")?;
         }
 
         if shown.is_empty() {
@@ -208,15 +198,12 @@ impl<'a> Chart<'a> {
         shown: &[Series],
         axis_top: f64,
     ) -> fmt::Result {
+        let Metric { title, unit, .. } = self.metric;
+        write!(f, "<div class=chart data-top='{axis_top}{unit}'>")?;
         write!(
             f,
-            "<div class=chart data-top='{axis_top}{}'>",
-            self.metric.unit
-        )?;
-        write!(
-            f,
-            "<svg viewBox='0 0 100 100' preserveAspectRatio=none role=img aria-label='{}: {}'>",
-            self.metric.title, column.title
+            "<svg viewBox='0 0 100 100' preserveAspectRatio=none role=img aria-label='{title}: {}'>",
+            column.title
         )?;
 
         let timeline = &column.run.timeline;
@@ -232,7 +219,7 @@ impl<'a> Chart<'a> {
         for (index, series) in shown.iter().enumerate() {
             write!(f, "<path class=s{index} d='")?;
             self.write_path_data(f, &self.points(timeline, series.id), axis_top)?;
-            write!(f, "'><title>{}</title></path>", Escaped(series.id))?;
+            write!(f, "'><title>{}</title></path>", escape(series.id))?;
         }
         write!(f, "</svg></div>")
     }

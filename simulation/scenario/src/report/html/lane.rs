@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Formatter, Write};
 
-use super::layout::{Columns, Escaped};
+use super::layout::{Columns, escape};
 use crate::{Event, Lane, Timeline};
 
 /// Bars that fit into no row overlap in the last one.
@@ -15,7 +15,7 @@ pub(super) fn write_lane(
     lane: Lane,
 ) -> fmt::Result {
     let events: Vec<&Event> = timeline.events_in(lane).collect();
-    let mut rows = Rows::new();
+    let mut rows = Rows::default();
     let mut row_count = 1;
     let mut bars = String::new();
     for (index, event) in events.iter().enumerate() {
@@ -37,7 +37,7 @@ pub(super) fn write_lane(
         let side = if left > 50.0 { "late" } else { "early" };
         let width = right - left;
         let at = event.at;
-        let text = Escaped(&event.text);
+        let text = escape(&event.text);
         write!(
             bars,
             "<span class={side} style='left:{left:.2}%;width:{width:.2}%;--row:{row}' title='{at}: {text}'>{text}</span>"
@@ -51,18 +51,13 @@ pub(super) fn write_lane(
 }
 
 /// Stacks overlapping bars in rows.
+#[derive(Default)]
 struct Rows {
     /// The right edge of the last bar in each row.
     right_edges: Vec<f64>,
 }
 
 impl Rows {
-    fn new() -> Rows {
-        Rows {
-            right_edges: vec![0.0],
-        }
-    }
-
     /// Places a bar in the first row that has space for it, and returns that row.
     fn place(&mut self, left: f64, right: f64) -> usize {
         let free_row = self.right_edges.iter().position(|edge| *edge <= left);

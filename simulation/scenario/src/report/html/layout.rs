@@ -1,6 +1,6 @@
 //! The building blocks of the page: escaped text, and columns of runs on a shared time axis.
 
-use std::fmt::{self, Display, Formatter};
+use std::fmt::{self, Formatter};
 
 use crate::Millis;
 use crate::report::TitledRun;
@@ -8,19 +8,16 @@ use crate::report::TitledRun;
 /// The number of intervals between the labels of the time axis.
 const AXIS_INTERVALS: u64 = 5;
 
-/// Displays a value with HTML escaping, for use in text and in quoted attributes.
-pub struct Escaped<T>(pub T);
-
-impl<T: Display> Display for Escaped<T> {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        for character in self.0.to_string().chars() {
-            match character {
-                '<' | '>' | '&' | '"' | '\'' => write!(f, "&#{};", u32::from(character))?,
-                _ => write!(f, "{character}")?,
-            }
+/// Escapes text for HTML and XML elements, and for quoted attributes.
+pub fn escape(text: &str) -> String {
+    let mut escaped = String::new();
+    for character in text.chars() {
+        match character {
+            '<' | '>' | '&' | '"' | '\'' => escaped += &format!("&#{};", u32::from(character)),
+            _ => escaped.push(character),
         }
-        Ok(())
     }
+    escaped
 }
 
 /// The runs of a report, which the page shows side by side.
