@@ -14,18 +14,21 @@ spec:
 {apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{port: 80}]}}
 ";
 
-fn load(text: impl AsRef<[u8]>) -> Result<(Scenario, Manifests), InputError> {
-    let mut manifests =
-        Manifests::new(Source::parse("app.yaml", MANIFESTS.as_bytes(), drop)?, None)?;
-    Ok((
-        Scenario::load(
-            "s.yaml",
-            text.as_ref(),
-            &mut manifests,
-            LoadOptions::default(),
-        )?,
-        manifests,
-    ))
+fn load_with(objects: &str, scenario: &[u8]) -> Result<(Scenario, Manifests), InputError> {
+    let sources = Source::parse("app.yaml", objects.as_bytes(), drop)?;
+    let mut manifests = Manifests::new(sources, None)?;
+    let scenario = Scenario::load("s.yaml", scenario, &mut manifests, LoadOptions::default())?;
+    Ok((scenario, manifests))
+}
+
+fn load(scenario: &str) -> Result<(Scenario, Manifests), InputError> {
+    load_with(MANIFESTS, scenario.as_bytes())
+}
+
+/// Encodes text as UTF-16, with a byte order mark.
+fn utf16(text: &str) -> Vec<u8> {
+    let text = format!("\u{feff}{text}");
+    text.encode_utf16().flat_map(u16::to_le_bytes).collect()
 }
 
 /// Returns a timeline with one request per second, which fails for each `x`.
@@ -33,11 +36,8 @@ fn timeline(pattern: &str) -> Timeline {
     let seconds = pattern.chars().map(|mark| {
         let status = if mark == 'x' { 503 } else { 200 };
         let mut second = Second::default();
-        second
-            .requests
-            .entry("web".into())
-            .or_default()
-            .record(Some(status), Duration::from_millis(7));
+        let requests = second.requests.entry("web".into()).or_default();
+        requests.record(Some(status), Duration::from_millis(7));
         second
     });
     Timeline {
@@ -123,14 +123,10 @@ fn errors_name_the_file_line_and_field() {
 
 #[test]
 fn encodings_and_line_ends_do_not_matter() {
-    let text = "\u{feff}faults: []\r\nduration: 1m\r\n";
-    for bytes in [
-        text.into(),
-        text.encode_utf16()
-            .flat_map(u16::to_le_bytes)
-            .collect::<Vec<_>>(),
-    ] {
-        assert_eq!(load(bytes).unwrap().0.duration, Millis(60_000));
+    let text = "faults: []\r\nduration: 1m\r\n";
+    for bytes in [format!("\u{feff}{text}").into_bytes(), utf16(text)] {
+        let (scenario, _) = load_with(MANIFESTS, &bytes).unwrap();
+        assert_eq!(scenario.duration, Millis(60_000));
     }
 }
 
@@ -161,11 +157,8 @@ fn recovery_is_the_longest_outage() {
         ("", false, "no data"),
     ] {
         let verdict = scenario.expectations[0].verdict(&timeline(pattern).seconds);
-        assert_eq!(
-            (verdict.passed, &*verdict.observed),
-            (passed, observed),
-            "{pattern}"
-        );
+        assert_eq!(verdict.passed, passed, "{pattern}");
+        assert_eq!(verdict.observed, observed, "{pattern}");
     }
 }
 
@@ -209,17 +202,8 @@ fn manifests_are_read_as_by_kubectl() {
 
 /// Loads the default scenario for a Deployment with this container, and for further objects.
 fn infer(container: &str, others: &str) -> (Application, Manifests) {
-    let text = MANIFESTS.replace(
-        "{name: web, image: web}",
-        &format!("{{name: web, {container}}}"),
-    ) + "---\n"
-        + others;
-    let mut manifests = Manifests::new(
-        Source::parse("app.yaml", text.as_bytes(), drop).unwrap(),
-        None,
-    )
-    .unwrap();
-    let scenario = Scenario::load("s.yaml", b"{}", &mut manifests, LoadOptions::default()).unwrap();
+    let web = MANIFESTS.replace("image: web", container);
+    let (scenario, manifests) = load_with(&format!("{web}---\n{others}"), b"{}").unwrap();
     (scenario.application("web"), manifests)
 }
 
@@ -242,16 +226,14 @@ fn an_undeclared_port_is_a_mistake_only_without_other_evidence() {
         ),
     ] {
         let (_, manifests) = infer(fields, "");
-        assert_eq!(
-            manifests.findings.mistakes().count(),
-            usize::from(is_mistake),
-            "{fields}"
-        );
+        let mistakes = manifests.findings.mistakes().count();
+        assert_eq!(mistakes, usize::from(is_mistake), "{fields}");
     }
 }
 
 #[test]
 fn dependencies_need_more_than_a_matching_word() {
+    let api = MANIFESTS.replace("web", "api");
     for (variable, expected) in [
         ("{name: API_HOST, value: api}", &["api"][..]),
         (
@@ -262,10 +244,7 @@ fn dependencies_need_more_than_a_matching_word() {
         ("{name: API_URL, value: 'https://api.example.com'}", &[]),
         ("{name: OWN_URL, value: 'http://web'}", &[]),
     ] {
-        let (application, _) = infer(
-            &format!("env: [{variable}]"),
-            &MANIFESTS.replace("web", "api"),
-        );
+        let (application, _) = infer(&format!("env: [{variable}]"), &api);
         assert_eq!(application.dependencies, expected, "{variable}");
     }
 }
@@ -286,25 +265,13 @@ fn the_values_of_secrets_are_not_kept() {
 #[test]
 fn a_field_has_the_same_line_in_every_encoding() {
     let text = format!("# comment\n---\n---\n{MANIFESTS}");
-    let utf16 = format!("\u{feff}{text}")
-        .encode_utf16()
-        .flat_map(u16::to_le_bytes)
-        .collect();
-    for bytes in [
-        text.replace('\n', "\r\n").into_bytes(),
-        utf16,
-        text.into_bytes(),
-    ] {
+    let crlf = text.replace('\n', "\r\n");
+    for bytes in [crlf.into_bytes(), utf16(&text), text.into_bytes()] {
         let sources = Source::parse("app.yaml", &bytes, drop).unwrap();
         let line = |index: usize, field| sources[index].origin.as_ref().unwrap().line_of(field);
-        assert_eq!(
-            (
-                line(0, "spec.replicas"),
-                line(0, "spec.template.absent"),
-                line(1, "spec.ports[0]")
-            ),
-            (9, 11, 13)
-        );
+        assert_eq!(line(0, "spec.replicas"), 9);
+        assert_eq!(line(0, "spec.template.absent"), 11);
+        assert_eq!(line(1, "spec.ports[0]"), 13);
     }
 }
 
@@ -338,16 +305,10 @@ fn equal_warnings_are_one_group_and_errors_come_first() {
     let text = report.text(Detail::Brief);
     assert!(text.starts_with("error [no-replicas]"), "{text}");
     assert!(text.contains("12 Deployments have one replica"), "{text}");
-    assert!(
-        text.lines()
-            .last()
-            .unwrap()
-            .contains("1 error(s), 12 warning(s)"),
-        "{text}"
-    );
+    let totals = text.lines().last().unwrap();
+    assert!(totals.contains("1 error(s), 12 warning(s)"), "{text}");
     assert_eq!(text.matches("An explanation.").count(), 2);
-    assert_eq!(
-        report.text(Detail::Full).matches("An explanation.").count(),
-        13
-    );
+
+    let full_text = report.text(Detail::Full);
+    assert_eq!(full_text.matches("An explanation.").count(), 13);
 }

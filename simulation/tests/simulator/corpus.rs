@@ -3,9 +3,8 @@
 //! `TRIREME_CORPUS_SEEDS` runs every story with that many seeds. By default, a share of the stories runs with one.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use crate::workspace::report;
+use crate::command::{report, simulator};
 
 const MANUAL: &str = include_str!("../../../docs/testing/failure-stories.md");
 const CORPUS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/corpus");
@@ -45,12 +44,8 @@ fn the_table_lists_every_story_and_the_default_finds_four_in_five() {
     let stories = stories();
     assert_eq!(stories.len(), std::fs::read_dir(CORPUS).unwrap().count());
     for story in &stories {
-        assert_eq!(
-            story.directory.join("scenario.yaml").exists(),
-            story.needs_scenario,
-            "{}",
-            story.directory.display()
-        );
+        let has_scenario = story.directory.join("scenario.yaml").exists();
+        assert_eq!(has_scenario, story.needs_scenario, "{:?}", story.directory);
     }
 
     let by_default = stories.iter().filter(|story| !story.needs_scenario).count();
@@ -61,20 +56,13 @@ fn the_table_lists_every_story_and_the_default_finds_four_in_five() {
 #[test]
 fn each_story_fails_at_its_field_and_passes_after_its_fix() {
     let seeds = std::env::var("TRIREME_CORPUS_SEEDS").ok();
-    for story in stories()
-        .iter()
-        .step_by(if seeds.is_some() { 1 } else { SHORT_RUN_STEP })
-    {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_simulation"));
-        command.current_dir(&story.directory).args([
-            "simulate",
-            "-o",
-            "json",
-            "-f",
-            "manifests.yaml",
-            "--seeds",
-            seeds.as_deref().unwrap_or("1"),
-        ]);
+    let step = if seeds.is_some() { 1 } else { SHORT_RUN_STEP };
+    let seeds = seeds.as_deref().unwrap_or("1");
+    for story in stories().iter().step_by(step) {
+        let mut command = simulator("simulate -o json -f manifests.yaml");
+        command
+            .current_dir(&story.directory)
+            .args(["--seeds", seeds]);
         if story.needs_scenario {
             command.args(["--scenario", "scenario.yaml"]);
         }

@@ -1,5 +1,6 @@
 //! Tests of the simulator's commands.
 
+mod command;
 mod corpus;
 mod failover;
 mod pull_requests;

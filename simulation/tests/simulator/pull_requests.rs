@@ -1,8 +1,11 @@
 //! Baselines, suppressions, report formats, charts and kustomizations.
 
+use std::process::Command;
+
 use serde_json::{Value, json};
 
-use crate::workspace::{APPLICATION, Workspace, report};
+use crate::command::{report, run};
+use crate::workspace::{APPLICATION, TWO_NODES, Workspace, single_replica, with_container_field};
 
 const SCENARIO: &str = "nodes: [{zone: a}]\nfaults: []\n";
 const FIELD: &str = "spec.template.spec.containers[0].envFrom[0].configMapRef.name";
@@ -14,10 +17,7 @@ fn with_missing(config_maps: &[&str]) -> String {
         .iter()
         .map(|name| json!({"configMapRef": {"name": name}}))
         .collect();
-    APPLICATION.replace(
-        "image: web",
-        &format!("image: web\n          envFrom: {references}"),
-    )
+    with_container_field(&format!("envFrom: {references}"))
 }
 
 #[test]
@@ -26,10 +26,8 @@ fn only_findings_outside_the_baseline_fail() {
     workspace.simulate("--baseline known.yaml", 2);
     workspace.simulate("--baseline known.yaml --update-baseline", 0);
 
-    workspace.write(
-        "app.yaml",
-        &format!("# All lines move.\n{}", with_missing(&["old"])),
-    );
+    let moved = format!("# All lines move.\n{}", with_missing(&["old"]));
+    workspace.write("app.yaml", &moved);
     workspace.simulate("--baseline known.yaml", 0);
 
     workspace.write("app.yaml", &with_missing(&["typo"]));
@@ -37,25 +35,18 @@ fn only_findings_outside_the_baseline_fail() {
 
     workspace.write("app.yaml", &with_missing(&["new", "old"]));
     let findings = workspace.simulate("--baseline known.yaml", 1)["findings"].take();
-    assert!(
-        findings[0]["suppressed"].is_null() && findings[1]["suppressed"].is_string(),
-        "{findings}"
-    );
+    assert!(findings[0]["suppressed"].is_null(), "{findings}");
+    assert!(findings[1]["suppressed"].is_string(), "{findings}");
 }
 
 #[test]
 fn an_application_that_does_not_start_cannot_be_accepted() {
-    let workspace = Workspace::new(
-        &APPLICATION.replace("tcpSocket: {port: 80}", "tcpSocket: {port: typo}"),
-        SCENARIO,
-    );
+    let wrong_probe = APPLICATION.replace("tcpSocket: {port: 80}", "tcpSocket: {port: typo}");
+    let workspace = Workspace::new(&wrong_probe, SCENARIO);
     let finding =
         workspace.simulate("--baseline known.yaml --update-baseline", 2)["findings"][0].take();
-    workspace.write(
-        "known.yaml",
-        &json!([{"object": finding["object"], "field": finding["field"], "reason": "none"}])
-            .to_string(),
-    );
+    let entry = json!({"object": finding["object"], "field": finding["field"], "reason": "none"});
+    workspace.write("known.yaml", &format!("[{entry}]"));
     workspace.simulate("--baseline known.yaml", 1);
 }
 
@@ -64,10 +55,8 @@ fn reports_have_the_position_and_the_reason_of_a_suppression() {
     let reason = "<made> by \"Terraform\" & \u{1}";
     let suppressions =
         json!([{"object": "Deployment default/web", "field": FIELD, "reason": reason}]);
-    let workspace = Workspace::new(
-        &with_missing(&["old"]),
-        &format!("{SCENARIO}suppressions: {suppressions}"),
-    );
+    let scenario = format!("{SCENARIO}suppressions: {suppressions}");
+    let workspace = Workspace::new(&with_missing(&["old"]), &scenario);
     workspace.simulate("--junit junit.xml --sarif log.sarif", 0);
 
     let log: Value = serde_json::from_str(&workspace.read("log.sarif")).unwrap();
@@ -79,15 +68,9 @@ fn reports_have_the_position_and_the_reason_of_a_suppression() {
     assert_eq!(result["suppressions"][0]["justification"], reason);
 
     let script = "import xml.etree.ElementTree as tree; print(tree.parse('junit.xml').find('.//skipped').text)";
-    let parsed = workspace
-        .command("python3")
-        .args(["-c", script])
-        .output()
-        .unwrap();
-    assert!(
-        String::from_utf8_lossy(&parsed.stdout).contains("<made> by \"Terraform\" &"),
-        "{parsed:?}"
-    );
+    let mut python = Command::new("python3");
+    let parsed = run(python.current_dir(workspace.path()).args(["-c", script]), 0).stdout;
+    assert!(parsed.contains("<made> by \"Terraform\" &"), "{parsed}");
 }
 
 #[test]
@@ -125,12 +108,9 @@ fn findings_point_into_charts_and_kustomizations() {
     ] {
         let finding =
             report(workspace.simulator(flags).env("PATH", &programs), 1)["findings"][0].take();
-        assert!(
-            finding["file"] == file
-                && finding["line"] == LINE
-                && finding["explanation"].to_string().contains("absent"),
-            "{finding}"
-        );
+        assert_eq!(finding["file"], file);
+        assert_eq!(finding["line"], LINE);
+        assert!(finding["explanation"].to_string().contains("absent"));
     }
 }
 
@@ -157,26 +137,14 @@ fn an_accepted_denial_hides_no_other_denial_of_its_policy() {
 
 #[test]
 fn a_baseline_entry_follows_its_container() {
-    let as_root = APPLICATION.replace(
-        "image: web",
-        "image: web\n          securityContext: {runAsNonRoot: true, runAsUser: 0}",
-    );
+    let as_root = with_container_field("securityContext: {runAsNonRoot: true, runAsUser: 0}");
     let workspace = Workspace::new(&as_root, SCENARIO);
     workspace.simulate("", 1);
     workspace.simulate("--baseline known.yaml --update-baseline", 0);
 
-    workspace.write(
-        "app.yaml",
-        &as_root.replace(
-            "- name: app",
-            "- {name: logs, image: logs}\n        - name: app",
-        ),
-    );
+    let containers = "- {name: logs, image: logs}\n        - name: app";
+    workspace.write("app.yaml", &as_root.replace("- name: app", containers));
     workspace.simulate("--baseline known.yaml", 0);
-}
-
-fn single_replica() -> String {
-    APPLICATION.replace("replicas: 2", "replicas: 1")
 }
 
 const INGRESS: &str =
@@ -208,7 +176,7 @@ fn a_baseline_accepts_harmless_changes_and_nothing_that_is_worse() {
             &format!("ports: [{{port: 80}}]}}}}\n{INGRESS}"),
         ),
     ];
-    let workspace = Workspace::new(&single_replica(), "nodes: [{zone: a, count: 2}]");
+    let workspace = Workspace::new(&single_replica(), TWO_NODES);
     workspace.simulate("--baseline known.yaml --update-baseline", 0);
 
     let changes = [&harmless[..], &harmful].concat();
@@ -229,47 +197,38 @@ fn a_baseline_accepts_harmless_changes_and_nothing_that_is_worse() {
 
 #[test]
 fn a_baseline_without_rules_accepts_one_replica_but_not_zero() {
-    let workspace = Workspace::new(&single_replica(), "nodes: [{zone: a, count: 2}]");
+    let workspace = Workspace::new(&single_replica(), TWO_NODES);
     workspace.write(
         "known.yaml",
         "[{object: Deployment default/web, field: spec.replicas, reason: a demo}]",
     );
     workspace.simulate("--baseline known.yaml", 0);
 
-    workspace.write(
-        "app.yaml",
-        &APPLICATION.replace("replicas: 2", "replicas: 0"),
-    );
+    let no_replicas = APPLICATION.replace("replicas: 2", "replicas: 0");
+    workspace.write("app.yaml", &no_replicas);
     workspace.simulate("--baseline known.yaml", 1);
 
     workspace.write("app.yaml", &single_replica());
     workspace.simulate("--baseline known.yaml --update-baseline", 0);
     let updated = workspace.read("known.yaml");
-    assert!(
-        updated.contains("a demo") && updated.contains("unreadySeconds"),
-        "{updated}"
-    );
+    assert!(updated.contains("a demo"), "{updated}");
+    assert!(updated.contains("unreadySeconds"), "{updated}");
 }
 
 #[test]
 fn the_threshold_selects_the_severities_that_fail() {
     let without_hook = single_replica().replace("lifecycle", "# lifecycle");
-    let workspace = Workspace::new(&without_hook, "nodes: [{zone: a, count: 2}]");
+    let workspace = Workspace::new(&without_hook, TWO_NODES);
     workspace.simulate("--fail-on warning", 1);
     workspace.simulate("--fail-on error --junit junit.xml --sarif log.sarif", 0);
 
     let log: Value = serde_json::from_str(&workspace.read("log.sarif")).unwrap();
     let results = &log["runs"][0]["results"];
     let level = |index: usize| [&results[index]["ruleId"], &results[index]["level"]];
-    assert_eq!(
-        [level(0), level(1)],
-        [["single-replica", "warning"], ["pre-stop", "note"]]
-    );
-    assert!(
-        workspace
-            .read("junit.xml")
-            .contains("<skipped message=\"warning: ")
-    );
+    assert_eq!(level(0), ["single-replica", "warning"]);
+    assert_eq!(level(1), ["pre-stop", "note"]);
+    let junit = workspace.read("junit.xml");
+    assert!(junit.contains("<skipped message=\"warning: "));
 
     workspace.write(
         "scenario.yaml",
@@ -283,10 +242,7 @@ fn each_finding_replays_and_has_its_timeline() {
     let unused_budget =
         "---\n{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: web},
       spec: {maxUnavailable: 1, selector: {matchLabels: {app: unused}}}}";
-    let workspace = Workspace::new(
-        &(single_replica() + unused_budget),
-        "nodes: [{zone: a, count: 2}]",
-    );
+    let workspace = Workspace::new(&(single_replica() + unused_budget), TWO_NODES);
     let findings = workspace.simulate("--report page.html", 1)["findings"].take();
     let page = workspace.read("page.html");
     assert!(page.contains("succeeded, recovered in"));

@@ -1,34 +1,24 @@
 //! Tests that the resilience simulation is deterministic, and detects each of its planted bugs in every scenario that
 //! the bug affects.
 
-use std::process::{Command, Output};
+use crate::command::{run, simulator};
 
 /// Number of outlier detection scenarios: one for each of the seven ejection reasons, and one for all of them together.
 const OUTLIER_SCENARIOS: usize = 8;
 /// Number of circuit breaker scenarios: seven for HTTP at each of the two routing priorities, and two for TCP.
 const BREAKER_SCENARIOS: usize = 16;
 
-fn simulate(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_simulation"))
-        .args(["resilience", "--seed", "0"])
-        .args(arguments)
-        .output()
-        .unwrap()
-}
-
 /// Runs one seed with a planted bug. Asserts that exactly `scenarios` scenarios fail, all with `violation`.
 fn assert_detected(bug: &str, violation: &str, scenarios: usize) {
-    let output = simulate(&["--planted", bug]);
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(!output.status.success(), "{bug}: {text}");
+    let mut command = simulator(&format!("resilience --seed 0 --planted {bug}"));
+    let text = run(&mut command, 1).stdout;
     assert_eq!(text.matches("VIOLATES").count(), scenarios, "{bug}: {text}");
     assert_eq!(text.matches(violation).count(), scenarios, "{bug}: {text}");
 }
 
 #[test]
 fn seed_without_a_planted_bug_passes_and_is_deterministic() {
-    let output = simulate(&["--twice"]);
-    assert!(output.status.success(), "{output:?}");
+    run(&mut simulator("resilience --seed 0 --twice"), 0);
 }
 
 #[test]

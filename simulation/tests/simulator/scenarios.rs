@@ -1,37 +1,23 @@
 //! Tests of `trireme simulate`, and of the whole-cluster simulation behind it.
 
 use std::fs::File;
-use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
+use crate::command::{report, run, simulator};
+use crate::workspace::Workspace;
+
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/scenarios");
 
-/// Runs the simulator in an example's directory. Returns its exit code, standard output and standard error.
-fn run(example: &str, arguments: &str, input: impl Into<Stdio>) -> (i32, String, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_simulation"));
-    let output = command
-        .args(arguments.split(' '))
-        .current_dir(format!("{EXAMPLES}/{example}"))
-        .stdin(input)
-        .output()
-        .unwrap();
-    (
-        output.status.code().unwrap(),
-        String::from_utf8(output.stdout).unwrap(),
-        String::from_utf8(output.stderr).unwrap(),
+/// Simulates an example in its directory, with its manifests on standard input.
+fn simulate(example: &str, flags: &str, expected_code: i32) -> Value {
+    let directory = format!("{EXAMPLES}/{example}");
+    let manifests = File::open(format!("{directory}/manifests.yaml")).unwrap();
+    let mut command = simulator(&format!("simulate -o json -f - {flags}"));
+    report(
+        command.current_dir(directory).stdin(manifests),
+        expected_code,
     )
-}
-
-fn simulate(example: &str, arguments: &str, expected_code: i32) -> Value {
-    let manifests = File::open(format!("{EXAMPLES}/{example}/manifests.yaml")).unwrap();
-    let (code, stdout, stderr) = run(
-        example,
-        &format!("simulate -o json -f - {arguments}"),
-        manifests,
-    );
-    assert_eq!(code, expected_code, "{example}: {stderr} {stdout:.2000}");
-    serde_json::from_str(&stdout).unwrap()
 }
 
 #[test]
@@ -54,10 +40,8 @@ fn each_example_fails_is_explained_and_passes_after_its_fix() {
         let report = simulate(example, "--scenario scenario.yaml --seeds 2", 1);
         let finding = &report["findings"][0];
         assert_eq!(report["failedSeeds"], serde_json::json!([0, 1]));
-        assert_eq!(
-            [&finding["object"], &finding["field"]],
-            [&format!("{object} default/checkout"), field]
-        );
+        assert_eq!(finding["object"], format!("{object} default/checkout"));
+        assert_eq!(finding["field"], field);
         assert!(
             manual.contains(finding["suggestion"].as_str().unwrap()),
             "{finding}"
@@ -71,18 +55,12 @@ fn a_failing_seed_shrinks_to_its_cause_and_replays_exactly() {
     let scenario = "--scenario ../../../../simulation/tests/default-faults.yaml";
     let report = simulate("zone-loss", &format!("{scenario} --seeds 1"), 1);
     let faults = report["simulated"]["faults"].as_array().unwrap();
-    assert_eq!(
-        faults
-            .iter()
-            .map(|fault| [&fault["type"], &fault["target"]])
-            .collect::<Vec<_>>(),
-        [["zone-loss", "a"]]
-    );
-    let replay = simulate(
-        "zone-loss",
-        &format!("{scenario} {}", report["replay"].as_str().unwrap()),
-        1,
-    );
+    assert_eq!(faults.len(), 1);
+    assert_eq!(faults[0]["type"], "zone-loss");
+    assert_eq!(faults[0]["target"], "a");
+
+    let flags = report["replay"].as_str().unwrap();
+    let replay = simulate("zone-loss", &format!("{scenario} {flags}"), 1);
     assert!(replay["simulated"] == report["simulated"]);
 }
 
@@ -95,11 +73,8 @@ fn a_seed_that_shares_its_start_replays_alone() {
     let mut verdicts = std::collections::BTreeSet::new();
     for seed in 10..18 {
         let has_failed = failed_seeds.contains(&seed.into());
-        simulate(
-            "zone-loss",
-            &format!("{arguments} --seed {seed}"),
-            has_failed.into(),
-        );
+        let flags = format!("{arguments} --seed {seed}");
+        simulate("zone-loss", &flags, has_failed.into());
         verdicts.insert(has_failed);
     }
     assert_eq!(verdicts.len(), 2, "the seeds must differ after their start");
@@ -138,11 +113,9 @@ fn input_that_cannot_run_is_an_error_and_not_a_verdict() {
             "invalid --report",
         ),
     ] {
-        let (code, _, stderr) = run("zone-loss", &format!("simulate {arguments}"), Stdio::null());
-        assert!(
-            code == 2 && stderr.contains(expected),
-            "{arguments}: {code} {stderr}"
-        );
+        let mut command = simulator(&format!("simulate {arguments}"));
+        let stderr = run(command.current_dir(format!("{EXAMPLES}/zone-loss")), 2).stderr;
+        assert!(stderr.contains(expected), "{arguments}: {stderr}");
     }
 }
 
@@ -156,8 +129,8 @@ fn the_whole_cluster_finds_planted_bugs() {
         let arguments = format!(
             "cluster --suite controllers --seed {seed} --only-faults 1,2,3,4 --planted {bug}"
         );
-        let (code, stdout, stderr) = run("", &arguments, Stdio::null());
-        assert!(code == 1 && stdout.contains(violation), "{stdout} {stderr}");
+        let stdout = run(&mut simulator(&arguments), 1).stdout;
+        assert!(stdout.contains(violation), "{stdout}");
     }
 }
 
@@ -166,27 +139,17 @@ fn claims_get_volumes() {
     let manifest = "{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db}, spec: {selector: {matchLabels: {app: db}},
         template: {metadata: {labels: {app: db}}, spec: {containers: [{name: db, image: db, volumeMounts: [{name: data, mountPath: /data}]}]}},
         volumeClaimTemplates: [{metadata: {name: data}, spec: {resources: {requests: {storage: 1Gi}}}}]}}";
-    let (reader, mut writer) = std::io::pipe().unwrap();
-    std::io::Write::write_all(&mut writer, manifest.as_bytes()).unwrap();
-    drop(writer);
-    let (code, stdout, stderr) = run("", "simulate -f - --seed 0 --only-faults", reader);
-    assert!(
-        code == 0 && stdout.contains("PASS  every workload is ready"),
-        "{stdout} {stderr}"
-    );
+    let workspace = Workspace::new(manifest, "");
+    let mut command = simulator("simulate -f app.yaml --seed 0 --only-faults");
+    let stdout = run(command.current_dir(workspace.path()), 0).stdout;
+    assert!(stdout.contains("PASS  every workload is ready"), "{stdout}");
 }
 
 #[test]
 fn pods_that_depend_on_their_platform_start() {
-    let (code, stdout, stderr) = run(
-        "../../../simulation/tests/platform",
-        "simulate -f manifests.yaml --scenario scenario.yaml --seed 0",
-        Stdio::null(),
-    );
-    assert!(
-        code == 0
-            && stdout.contains("PASS  every workload is ready")
-            && stdout.contains("Readiness gates always pass"),
-        "{stdout} {stderr}"
-    );
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/platform");
+    let mut command = simulator("simulate -f manifests.yaml --scenario scenario.yaml --seed 0");
+    let stdout = run(command.current_dir(directory), 0).stdout;
+    assert!(stdout.contains("PASS  every workload is ready"), "{stdout}");
+    assert!(stdout.contains("Readiness gates always pass"), "{stdout}");
 }

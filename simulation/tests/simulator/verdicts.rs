@@ -1,22 +1,30 @@
 //! The verdicts and the advice of `trireme simulate`.
 
+use serde::Deserialize;
 use serde_json::Value;
+use trireme_scenario::Timeline;
 
-use crate::workspace::{APPLICATION, Workspace};
+use crate::workspace::{
+    APPLICATION, TWO_NODES, Workspace, simulate, single_replica, with_container_field,
+};
 
-fn single_replica() -> String {
-    APPLICATION.replace("replicas: 2", "replicas: 1")
+fn three_members() -> String {
+    APPLICATION
+        .replace("Deployment", "StatefulSet")
+        .replace("replicas: 2", "replicas: 3")
+}
+
+fn success_percent(report: &Value, service: &str) -> f64 {
+    let result = &report["simulated"]["services"][service];
+    result["successPercent"].as_f64().unwrap()
 }
 
 #[test]
 fn an_isolated_fault_replays_exactly() {
     let workspace = Workspace::new(&single_replica(), "{}");
     let report = workspace.simulate("", 1);
-    let flags = report["replay"]
-        .as_str()
-        .unwrap()
-        .strip_prefix("--seed 0")
-        .unwrap();
+    let replay = report["replay"].as_str().unwrap();
+    let flags = replay.strip_prefix("--seed 0").unwrap();
     assert_eq!(report["simulated"]["faults"].as_array().unwrap().len(), 1);
     assert!(workspace.simulate(flags, 1)["simulated"] == report["simulated"]);
 }
@@ -24,21 +32,15 @@ fn an_isolated_fault_replays_exactly() {
 #[test]
 fn the_profile_decides_the_time_of_a_failover() {
     let scenario = "{nodes: [{zone: a, cpu: '64'}, {zone: b, cpu: '1'}], faults: [{type: node-loss, target: a-1, at: 1s, for: 7m}]}";
-    let manifests = single_replica().replace(
-        "image: web",
-        "image: web\n          resources: {requests: {cpu: 1}}",
-    );
+    let manifests = with_container_field("resources: {requests: {cpu: 1}}")
+        .replace("replicas: 2", "replicas: 1");
     let workspace = Workspace::new(&manifests, scenario);
     for (profile, expected_s) in [("trireme", 12..20), ("kubernetes", 345..360)] {
         let report = workspace.simulate(&format!("--profile {profile}"), 1);
-        let recovery_s = report["simulated"]["services"]["web"]["recoveryMs"]
-            .as_u64()
-            .unwrap()
-            / 1000;
-        assert!(
-            report["profile"] == profile && expected_s.contains(&recovery_s),
-            "{profile}: {recovery_s} s"
-        );
+        let result = &report["simulated"]["services"]["web"];
+        let recovery_s = result["recoveryMs"].as_u64().unwrap() / 1000;
+        assert_eq!(report["profile"], profile);
+        assert!(expected_s.contains(&recovery_s), "{profile}: {recovery_s}s");
     }
 }
 
@@ -50,9 +52,10 @@ fn skipping_idle_time_keeps_the_success_rate() {
               faults: [{{type: zone-loss, target: a, at: 60500ms, for: 1m}}],
               expectations: [{{service: web, successRate: 90%}}, {other_expectation}]}}"
         );
-        let run = Workspace::new(APPLICATION, &scenario).simulate("", 0)["simulated"].take();
-        assert_eq!(run["timeline"]["seconds"].as_array().unwrap().len(), 240);
-        run["services"]["web"]["successPercent"].as_f64().unwrap()
+        let report = simulate(APPLICATION, &scenario, 0);
+        let seconds = &report["simulated"]["timeline"]["seconds"];
+        assert_eq!(seconds.as_array().unwrap().len(), 240);
+        success_percent(&report, "web")
     };
     let skipped = run("");
     // An expectation about the latency needs every request.
@@ -65,21 +68,10 @@ fn skipping_idle_time_keeps_the_success_rate() {
 
 /// Returns the times in milliseconds of a run's events that end with `suffix`.
 fn event_times(report: &Value, suffix: &str) -> Vec<u64> {
-    let events = report["simulated"]["timeline"]["events"]
-        .as_array()
-        .unwrap();
-    events
-        .iter()
-        .filter(|event| event["text"].as_str().unwrap().ends_with(suffix))
-        .map(|event| {
-            event["at"]
-                .as_str()
-                .unwrap()
-                .trim_end_matches("ms")
-                .parse()
-                .unwrap()
-        })
-        .collect()
+    let timeline = Timeline::deserialize(&report["simulated"]["timeline"]).unwrap();
+    let events = timeline.events.iter();
+    let matching = events.filter(|event| event.text.ends_with(suffix));
+    matching.map(|event| event.at.0).collect()
 }
 
 #[test]
@@ -91,7 +83,7 @@ fn only_a_lost_node_is_detected_and_within_the_grace_period() {
               faults: [{{type: leader-loss, at: 1s}}, {{type: zone-loss, target: a, at: {at_ms}ms}}],
               expectations: [{{service: web, latencyP99: 1m}}]}}"
         );
-        let report = Workspace::new(APPLICATION, &scenario).simulate("", 0);
+        let report = simulate(APPLICATION, &scenario, 0);
         let times = event_times(&report, "is not ready");
         let expected = at_ms + 7_400..at_ms + 10_700;
         assert!(
@@ -108,10 +100,7 @@ fn omitting_the_status_of_deployments_keeps_the_time_of_a_replacement() {
             "{{duration: 1m, applications: {{web: {{startup: 9s}}}},
               faults: [{{type: pod-kill, target: web, at: 1s}}, {other_fault}]}}"
         );
-        event_times(
-            &Workspace::new(APPLICATION, &scenario).simulate("", 0),
-            "is ready",
-        )[0]
+        event_times(&simulate(APPLICATION, &scenario, 0), "is ready")[0]
     };
     let without_status = ready_at("");
     let with_status = ready_at("{type: rollout, target: web, at: 20s}");
@@ -134,7 +123,7 @@ fn omitted_pod_statuses_and_a_shared_load_pod_keep_the_course_of_a_failover() {
                   faults: [{{type: zone-loss, target: a, at: 5s, for: {length}}}],
                   expectations: [{{service: web, successRate: 50%}}, {other_expectation}]}}"
             );
-            Workspace::new(&manifests, &scenario).simulate("", 0)
+            simulate(&manifests, &scenario, 0)
         };
         let reports = [run(""), run("{service: web, latencyP99: 1m}")];
 
@@ -150,11 +139,8 @@ fn omitted_pod_statuses_and_a_shared_load_pod_keep_the_course_of_a_failover() {
             );
         }
         for service in ["web", "api"] {
-            let [reduced, complete] = reports.each_ref().map(|report| {
-                report["simulated"]["services"][service]["successPercent"]
-                    .as_f64()
-                    .unwrap()
-            });
+            let reduced = success_percent(&reports[0], service);
+            let complete = success_percent(&reports[1], service);
             assert!(
                 (reduced - complete).abs() < 1.5,
                 "{length}, {service}: {reduced} and {complete}"
@@ -168,7 +154,7 @@ fn a_slow_first_start_fails_the_probes_that_restart_a_container() {
     for probe in ["livenessProbe", "startupProbe"] {
         let manifests = APPLICATION.replace("readinessProbe", probe);
         let scenario = "{applications: {web: {startup: 30s}}, faults: []}";
-        let report = Workspace::new(&manifests, scenario).simulate("", 1);
+        let report = simulate(&manifests, scenario, 1);
         assert!(report["findings"].to_string().contains(probe), "{probe}");
     }
 }
@@ -176,14 +162,11 @@ fn a_slow_first_start_fails_the_probes_that_restart_a_container() {
 #[test]
 fn a_single_writer_is_never_told_to_scale() {
     let database = single_replica().replace("image: web", "image: mysql:8");
-    let report = Workspace::new(&database, "{}").simulate("", 0);
+    let report = simulate(&database, "{}", 0);
     assert!(report["assumptions"].to_string().contains("single writer"));
 
-    let report = Workspace::new(
-        &database,
-        "expectations: [{workload: web, readyReplicas: 1}]",
-    )
-    .simulate("", 1);
+    let scenario = "expectations: [{workload: web, readyReplicas: 1}]";
+    let report = simulate(&database, scenario, 1);
     for finding in report["findings"].as_array().unwrap() {
         assert!(
             finding["field"] != "spec.replicas"
@@ -201,7 +184,7 @@ fn only_a_service_with_a_cluster_ip_is_told_to_use_a_virtual_service() {
             "ports: [{port",
             &format!("clusterIP: {cluster_ip}, ports: [{{port"),
         );
-        let findings = Workspace::new(&manifests, scenario).simulate("", 1)["findings"].take();
+        let findings = simulate(&manifests, scenario, 1)["findings"].take();
         assert!(findings[0].is_object());
         assert_eq!(
             findings.to_string().contains("VirtualService"),
@@ -213,12 +196,10 @@ fn only_a_service_with_a_cluster_ip_is_told_to_use_a_virtual_service() {
 #[test]
 fn a_budget_reveals_a_quorum() {
     let budget = "---\n{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: web}, spec: {minAvailable: 2, selector: {matchLabels: {app: web}}}}";
-    let members = APPLICATION
-        .replace("Deployment", "StatefulSet")
-        .replace("replicas: 2", "replicas: 3");
+    let members = three_members();
     let scenario = "{duration: 15s, faults: [{type: pod-failure, target: web, pods: 2, at: 1s}], expectations: [{service: web, recovery: 5s}]}";
-    Workspace::new(&members, scenario).simulate("", 0);
-    Workspace::new(&(members + budget), scenario).simulate("", 1);
+    simulate(&members, scenario, 0);
+    simulate(&(members + budget), scenario, 1);
 }
 
 #[test]
@@ -229,60 +210,45 @@ fn a_check_that_the_scenario_omits_becomes_an_assumption_and_fails_a_strict_run(
 
     let quota = "---\n{apiVersion: v1, kind: ResourceQuota, metadata: {name: full}, spec: {hard: {pods: 2}}}";
     let workspace = Workspace::new(&format!("{APPLICATION}{quota}"), scenario);
-    assert!(
-        workspace.simulate("", 0)["assumptions"]
-            .to_string()
-            .contains("never finishes")
-    );
+    let report = workspace.simulate("", 0);
+    assert!(report["assumptions"].to_string().contains("never finishes"));
     workspace.simulate("--strict", 1);
 }
 
 #[test]
 fn valid_variants_pass() {
-    let headless = APPLICATION.replace(
-        "ports: [{port: 80}]",
-        "ports: [{port: 80}], clusterIP: None",
-    );
-    Workspace::new(&headless, "{}").simulate("", 0);
+    let headless = APPLICATION.replace("ports: [{port", "clusterIP: None, ports: [{port");
+    simulate(&headless, "{}", 0);
 
-    let declaration = "image: web\n          ports: [{name: http, containerPort: 80}]";
-    let named_port = APPLICATION
-        .replace("image: web", declaration)
+    let named_port = with_container_field("ports: [{name: http, containerPort: 80}]")
         .replace("[{port: 80}]", "[{port: 80, targetPort: http}]");
-    Workspace::new(
-        &named_port,
-        "{faults: [], applications: {web: {ports: []}}}",
-    )
-    .simulate("", 0);
+    let scenario = "{faults: [], applications: {web: {ports: []}}}";
+    simulate(&named_port, scenario, 0);
 
     let undeclared_health_port = named_port.replace(
         "readinessProbe: {tcpSocket: {port: 80}",
         "livenessProbe: {tcpSocket: {port: 81}}\n          readinessProbe: {tcpSocket: {port: 81}",
     );
-    let report = Workspace::new(&undeclared_health_port, "faults: []").simulate("", 0);
+    let report = simulate(&undeclared_health_port, "faults: []", 0);
     assert!(report["assumptions"].to_string().contains("Port 81"));
 }
 
 #[test]
 fn a_removed_api_version_fails() {
     let budget = "{apiVersion: policy/v1beta1, kind: PodDisruptionBudget, metadata: {name: web}}";
-    let report =
-        Workspace::new(&format!("{APPLICATION}---\n{budget}"), "faults: []").simulate("", 1);
+    let report = simulate(&format!("{APPLICATION}---\n{budget}"), "faults: []", 1);
     assert_eq!(report["findings"][0]["field"], "apiVersion");
 }
 
 #[test]
 fn a_rollout_must_keep_the_quorum_of_a_database() {
-    let members = APPLICATION
-        .replace("Deployment", "StatefulSet")
-        .replace("replicas: 2", "replicas: 3")
-        .replace("image: web", "image: etcd");
+    let members = three_members().replace("image: web", "image: etcd");
     let scenario =
         "{applications: {web: {startup: 15s}}, faults: [{type: rollout, target: web, at: 1s}]}";
-    Workspace::new(&members, scenario).simulate("", 0);
+    simulate(&members, scenario, 0);
 
     let without_probe = members.replace("readinessProbe", "# readinessProbe");
-    let report = Workspace::new(&without_probe, scenario).simulate("", 1);
+    let report = simulate(&without_probe, scenario, 1);
     assert!(report["findings"].to_string().contains("readinessProbe"));
 
     // A Service for peers gets no load.
@@ -297,11 +263,8 @@ fn a_rollout_must_keep_the_quorum_of_a_database() {
 #[test]
 fn a_lost_node_stays_away_until_its_pods_are_replaced() {
     let worst_recovery = |manifests: &str| {
-        let workspace = Workspace::new(
-            manifests,
-            "{profile: kubernetes, nodes: [{zone: a, count: 2}]}",
-        );
-        workspace.simulate("", 1)["expectations"][0]["simulated"].take()
+        let scenario = "{profile: kubernetes, nodes: [{zone: a, count: 2}]}";
+        simulate(manifests, scenario, 1)["expectations"][0]["simulated"].take()
     };
     let outage_ms = worst_recovery(&single_replica())["value"].as_f64().unwrap();
     assert!((345e3..360e3).contains(&outage_ms), "{outage_ms}");
@@ -321,9 +284,8 @@ fn recreate_may_be_a_choice_for_one_replica() {
         "  strategy: {type: Recreate}\n  selector: {matchL",
     );
     let without_hook = recreate.replace("lifecycle: {preStop: {sleep: {seconds: 2}}}", "");
-    let scenario = "nodes: [{zone: a, count: 2}]";
-    Workspace::new(&recreate, scenario).simulate("--fail-on error", 1);
-    let report = Workspace::new(&without_hook, scenario).simulate("--fail-on error", 0);
+    Workspace::new(&recreate, TWO_NODES).simulate("--fail-on error", 1);
+    let report = Workspace::new(&without_hook, TWO_NODES).simulate("--fail-on error", 0);
     assert!(report["findings"].to_string().contains("rollout-outage"));
 }
 
@@ -343,8 +305,7 @@ fn what_may_be_right_on_another_cluster_is_no_error() {
         format!("{APPLICATION}---\n{cilium}"),
         APPLICATION.replace("      containers:", affinity),
     ] {
-        Workspace::new(&manifests, "nodes: [{zone: a, count: 2}]")
-            .simulate("--fail-on error --only-faults", 0);
+        Workspace::new(&manifests, TWO_NODES).simulate("--fail-on error --only-faults", 0);
     }
 }
 
@@ -354,10 +315,8 @@ fn the_lasting_effects_of_a_hang_and_of_an_eviction_are_noticed() {
       jobTemplate: {spec: {template: {spec: {restartPolicy: Never, containers: [{name: job, image: job}]}}}}}}";
     let pod = "{apiVersion: v1, kind: Pod, metadata: {name: cache}, spec: {containers: [{name: cache, image: cache}]}}";
     for (object, rule) in [(cron_job, "job-hang"), (pod, "bare-pod")] {
-        let workspace = Workspace::new(
-            &format!("{APPLICATION}---\n{object}"),
-            "nodes: [{zone: a, count: 3}]",
-        );
-        assert_eq!(workspace.simulate("", 1)["findings"][0]["rule"], rule);
+        let manifests = format!("{APPLICATION}---\n{object}");
+        let report = simulate(&manifests, "nodes: [{zone: a, count: 3}]", 1);
+        assert_eq!(report["findings"][0]["rule"], rule);
     }
 }

@@ -1,9 +1,12 @@
 //! A temporary directory in which a test writes manifests and runs `trireme simulate`.
 
-use std::process::{Command, Output};
+use std::path::Path;
+use std::process::Command;
 
 use serde_json::Value;
 use tempfile::TempDir;
+
+use crate::command::{report, simulator};
 
 /// An application that passes the default scenario.
 pub const APPLICATION: &str = "\
@@ -25,6 +28,24 @@ spec:
 {apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{port: 80}]}}
 ";
 
+/// The default scenario on a small cluster.
+pub const TWO_NODES: &str = "nodes: [{zone: a, count: 2}]";
+
+pub fn single_replica() -> String {
+    APPLICATION.replace("replicas: 2", "replicas: 1")
+}
+
+/// Returns [`APPLICATION`] with another field in its container.
+pub fn with_container_field(field: &str) -> String {
+    APPLICATION.replace("image: web", &format!("image: web\n          {field}"))
+}
+
+/// Simulates seed 0 of a scenario without further flags, and returns the report.
+#[track_caller]
+pub fn simulate(manifests: &str, scenario: &str, expected_code: i32) -> Value {
+    Workspace::new(manifests, scenario).simulate("", expected_code)
+}
+
 pub struct Workspace(TempDir);
 
 impl Workspace {
@@ -35,54 +56,33 @@ impl Workspace {
         workspace
     }
 
+    pub fn path(&self) -> &Path {
+        self.0.path()
+    }
+
     pub fn write(&self, name: &str, text: &str) {
-        let file = self.0.path().join(name);
+        let file = self.path().join(name);
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(file, text).unwrap();
     }
 
     pub fn read(&self, name: &str) -> String {
-        std::fs::read_to_string(self.0.path().join(name)).unwrap()
-    }
-
-    pub fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(program);
-        command.current_dir(self.0.path());
-        command
+        std::fs::read_to_string(self.path().join(name)).unwrap()
     }
 
     /// Returns the command that simulates seed 0 of the scenario.
     pub fn simulator(&self, flags: &str) -> Command {
-        let mut command = self.command(env!("CARGO_BIN_EXE_simulation"));
-        command.args(
-            format!("simulate --scenario scenario.yaml --seed 0 -o json {flags}")
-                .split_whitespace(),
-        );
+        let mut command = simulator(&format!(
+            "simulate --scenario scenario.yaml --seed 0 -o json {flags}"
+        ));
+        command.current_dir(self.path());
         command
     }
 
     /// Simulates `app.yaml`, and returns the report.
+    #[track_caller]
     pub fn simulate(&self, flags: &str, expected_code: i32) -> Value {
-        report(
-            &mut self.simulator(&format!("-f app.yaml {flags}")),
-            expected_code,
-        )
+        let mut command = self.simulator(&format!("-f app.yaml {flags}"));
+        report(&mut command, expected_code)
     }
-}
-
-pub fn report(command: &mut Command, expected_code: i32) -> Value {
-    let Output {
-        status,
-        stdout,
-        stderr,
-    } = command.output().unwrap();
-    let report: Value = serde_json::from_slice(&stdout).unwrap_or_default();
-    assert_eq!(
-        status.code(),
-        Some(expected_code),
-        "{command:?}: {} {}",
-        String::from_utf8_lossy(&stderr),
-        report["findings"]
-    );
-    report
 }
