@@ -96,7 +96,7 @@ pub(crate) fn fill(
         }
         if is_omitted("ports") {
             application.ports = listening_ports(manifests, &workload, &settings);
-            add_health_ports(&workload, &mut application.ports, findings);
+            add_health_ports(&workload, &settings, &mut application.ports, findings);
         }
         if is_omitted("memory")
             && let Some(heap) = heap_size(&main, &settings)
@@ -215,17 +215,30 @@ impl Manifests {
     }
 }
 
-/// Adds the undeclared ports of a container that has several such probes, or a management endpoint. Health ports often
-/// are not declared.
-fn add_health_ports(workload: &Workload, ports: &mut BTreeSet<u16>, findings: &mut StaticFindings) {
+/// Returns true for a setting such as `HEALTH_CHECK_ENABLED=true` or `--enable-health`.
+fn enables_health_endpoint(setting: &Setting) -> bool {
+    let text = format!("{}={}", setting.name, setting.value).to_lowercase();
+    text.split_whitespace()
+        .any(|word| word.contains("health") && word.contains("enable") && !word.contains("false"))
+}
+
+/// Adds the undeclared ports of a container that has several such probes, or a separate health endpoint. Health ports
+/// often are not declared.
+fn add_health_ports(
+    workload: &Workload,
+    settings: &[Setting],
+    ports: &mut BTreeSet<u16>,
+    findings: &mut StaticFindings,
+) {
     if ports.is_empty() {
         return;
     }
+    let is_enabled = settings.iter().any(enables_health_endpoint);
     for container in workload.containers() {
         let undeclared = container
             .probed_ports()
             .filter(|port| !ports.contains(port));
-        if undeclared.count() < 2 && !container.has_management_probe() {
+        if undeclared.count() < 2 && !container.has_management_probe() && !is_enabled {
             continue;
         }
         for probe in container.probe_ports() {

@@ -345,6 +345,14 @@ impl Manifests {
         })
     }
 
+    /// Returns the pod templates of the controllers that are not simulated, such as ReplicationControllers.
+    pub(crate) fn skipped_templates(&self, namespace: &str) -> impl Iterator<Item = &Value> {
+        self.skipped
+            .values()
+            .filter(move |source| meta::namespace(&source.object) == namespace)
+            .filter_map(|source| source.object.pointer("/spec/template"))
+    }
+
     fn skipped_kinds(&self) -> impl Iterator<Item = &str> {
         self.skipped
             .values()

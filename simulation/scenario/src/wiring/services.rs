@@ -161,6 +161,7 @@ impl Checker<'_> {
             || neighbours.iter().any(may_gain_labels)
             || self.has_operator && !neighbours.iter().any(lacks_service)
             || self.manifests.in_namespace("Pod", namespace).any(selects)
+            || self.manifests.skipped_templates(namespace).any(selects)
             || self
                 .manifests
                 .pod_owners()

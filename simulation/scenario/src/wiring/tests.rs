@@ -206,6 +206,14 @@ fn a_dependency_needs_replicas() {
 }
 
 #[test]
+fn a_service_may_select_the_pods_of_a_controller_that_is_not_simulated() {
+    let template = "template: {metadata: {labels: {app: VALUE}}}";
+    let manifests =
+        web() + &object("ReplicationController", "old", template) + &service("old", PORTS);
+    assert_mistake(&manifests, "other", "old", "spec.selector");
+}
+
+#[test]
 fn an_operator_may_create_pods_with_other_labels() {
     let crd = object("CustomResourceDefinition", "a.example.com", "");
     let spec = format!("selector: {{VALUE: engine}}, {PORTS}");
@@ -272,6 +280,10 @@ fn gateways_and_management_endpoints_have_undeclared_ports() {
         "image: app, ports: [{containerPort: 8080}], readinessProbe: {httpGet: {port: 8081, path: VALUE}}",
     );
     assert_mistake(&manifests, "/", "/actuator/health", "httpGet.port");
+
+    let switched = "image: app, args: [-Dhealth.enable=VALUE], ports: [{containerPort: 8080}],
+      livenessProbe: {httpGet: {port: 8081}}";
+    assert_mistake(&with_container(switched), "false", "true", "httpGet.port");
 
     let probed = "image: app, ports: [{containerPort: 53}],
       livenessProbe: {tcpSocket: {port: 8080}}, readinessProbe: {tcpSocket: {port: VALUE}}";
