@@ -5,9 +5,9 @@
 //! comparing values. The client periodically switches to new keys. This keeps each key's history short, and limits the
 //! number of operations with unknown outcomes on one key.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,14 +33,18 @@ const KEY_ROTATION_MS: u64 = 3_000;
 /// The simulated client works on this many ConfigMaps at a time, and on the same number of raw storage keys.
 const KEYS: u64 = 3;
 
-pub struct Client {
-    pub id: u64,
+/// The settings and stop conditions that all clients and watchers of a simulation share.
+pub struct Clients {
     pub servers: u64,
-    pub seed: u64,
     /// Maximum think time between two operations.
     pub think_ms: u64,
+    /// History retention: how long overwritten revisions remain readable.
+    pub history: Duration,
     pub record: Record,
-    pub stop: Arc<AtomicBool>,
+    /// Set when the clients must stop writing.
+    pub stop: Cell<bool>,
+    /// The revision of the last ConfigMap write, once that is known. A watcher stops when it has received it.
+    pub last_revision: Cell<Option<u64>>,
 }
 
 /// The last observed value and revision of each key, or `None` if the key was absent.
@@ -74,14 +78,15 @@ impl OperationResponse {
     }
 }
 
-pub async fn run(client: Client) -> Exit {
-    let mut random = ChaCha8Rng::seed_from_u64(client.seed);
+pub async fn run(clients: Rc<Clients>, id: u64, seed: u64) -> Exit {
+    let record = &clients.record;
+    let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut connection = Connection::default();
-    let mut server = 1 + client.id % client.servers;
+    let mut server = 1 + id % clients.servers;
     let mut observed = ObservedValues::new();
-    let mut next_value = client.id << 32;
-    while !client.stop.load(Ordering::Relaxed) {
-        let think_ms = random.random_range(1..=client.think_ms);
+    let mut next_value = id << 32;
+    while !clients.stop.get() {
+        let think_ms = random.random_range(1..=clients.think_ms);
         tokio::time::sleep(Duration::from_millis(think_ms)).await;
         let epoch = determinism::elapsed_ms() / KEY_ROTATION_MS;
         let raw = random.random_bool(0.5);
@@ -108,7 +113,7 @@ pub async fn run(client: Client) -> Exit {
         };
 
         let revision = known.flatten().map_or(0, |(_, revision)| revision);
-        client.record.invoke(client.id, &key, action);
+        record.invoke(id, &key, action);
         let request = match raw {
             true => raw_request(&key, action, revision),
             false => config_map_request(&name, action, revision),
@@ -119,11 +124,9 @@ pub async fn run(client: Client) -> Exit {
             Err(Failure::NotSent) => OperationResponse::only(Outcome::Failed),
             Err(Failure::Lost) => OperationResponse::only(Outcome::Unknown),
         };
-        client
-            .record
-            .finish(client.id, &key, action, response.outcome, response.revision);
+        record.finish(id, &key, action, response.outcome, response.revision);
         if response.disk_full {
-            client.record.lock().disk_full += 1;
+            record.lock().disk_full += 1;
         }
 
         match response.observed {
@@ -132,13 +135,13 @@ pub async fn run(client: Client) -> Exit {
         };
         let failed = matches!(response.outcome, Outcome::Failed | Outcome::Unknown);
         if failed || random.random_bool(0.01) {
-            server = 1 + server % client.servers;
+            server = 1 + server % clients.servers;
             let pause_ms = random.random_range(RETRY_BACKOFF_MS / 2..=RETRY_BACKOFF_MS);
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         }
         observed.retain(|key, _| key.contains(&format!("{epoch}-")));
     }
-    client.record.note(&format!("client-{}", client.id), "ends");
+    record.note(&format!("client-{id}"), "ends");
     Ok(())
 }
 

@@ -67,7 +67,7 @@ use crate::scenarios::driver::{Driver, Platform};
 use crate::scenarios::failover;
 use crate::scenarios::job::{Job, SeedPlan, Suite};
 use crate::scenarios::recorder::{self, Recorder, TrackedPod};
-use crate::sim::{NetworkConfig, Sim};
+use crate::sim::Sim;
 use crate::{determinism, verdict};
 use outages::{Cause, Effect, Outages};
 use topology::{DRIVER_HOST, LOAD_NODE, SERVERS, WORKLOAD_NODES, node_host};
@@ -130,10 +130,7 @@ pub fn run(job: Job, plans: Vec<SeedPlan>) -> Result<Recording> {
     }
 
     // Dropping the hosts would only cost time.
-    let sim = Box::leak(Box::new(Sim::new(NetworkConfig {
-        seed,
-        latency: MAX_LATENCY,
-    })));
+    let sim = Box::leak(Box::new(Sim::new(seed, MAX_LATENCY)));
     let job = Rc::new(job);
     let checks_application = job.suite == Some(Suite::Application);
     let workload = (job.suite == Some(Suite::Controllers)).then(|| {
@@ -204,7 +201,7 @@ pub fn run(job: Job, plans: Vec<SeedPlan>) -> Result<Recording> {
             recorder.record_leader(world.machines.leader().map(machine::name));
             if checks_application && recorder.pods().next().is_some() {
                 samples.take(&world);
-                clients.get_or_insert_with(|| invariants::StoreClients::start(sim, &world.record));
+                clients.get_or_insert_with(|| invariants::start_clients(sim, &world.record));
             }
         }
     };
@@ -215,7 +212,7 @@ pub fn run(job: Job, plans: Vec<SeedPlan>) -> Result<Recording> {
     match clients {
         Some(clients) => {
             samples.check(&world);
-            clients.check(sim, &world)?
+            invariants::check_clients(&clients, sim, &world)?
         }
         None => verdict::check_consensus(&world.record),
     }

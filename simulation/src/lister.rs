@@ -56,6 +56,7 @@ impl WatchClient {
         random: &mut ChaCha8Rng,
     ) -> Option<View> {
         let name = self.name();
+        let record = &self.shared.record;
         let mut listing = Listing {
             name: name.clone(),
             prefix: self.collection.selected_prefix.to_owned(),
@@ -63,8 +64,7 @@ impl WatchClient {
             pages: Vec::new(),
         };
         let limit = listing.limit;
-        self.record
-            .note(&name, format_args!("lists with limit {limit}"));
+        record.note(&name, format_args!("lists with limit {limit}"));
 
         let mut token: Option<String> = None;
         let mut expired = false;
@@ -90,10 +90,10 @@ impl WatchClient {
                     self.pause_between_pages(random).await;
                 }
                 Some(ListResponse::Expired(next)) => {
-                    self.record.lock().expired += 1;
-                    self.record.note(&name, "continue token expired");
+                    record.lock().expired += 1;
+                    record.note(&name, "continue token expired");
                     if token.is_none() || next.is_none() {
-                        self.record.violation(format_args!(
+                        record.violation(format_args!(
                             "{name}: invalid 410 Gone response: the request had token {token:?} and the response has {next:?}"
                         ));
                         break false;
@@ -110,7 +110,7 @@ impl WatchClient {
                     if failures == MAX_FAILURES {
                         break false;
                     }
-                    *server = 1 + *server % self.servers;
+                    *server = 1 + *server % self.shared.servers;
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             }
@@ -122,14 +122,14 @@ impl WatchClient {
             revision: listing.pages[0].revision,
             state: items.collect(),
         });
-        self.record.lock().listings.push(listing);
+        record.lock().listings.push(listing);
         found.filter(|view| view.revision > 0)
     }
 
     /// Pauses between two pages, occasionally long enough for the continue token to expire.
     async fn pause_between_pages(&self, random: &mut ChaCha8Rng) {
         let pause = if random.random_bool(0.1) {
-            self.history.mul_f64(random.random_range(0.0..2.0))
+            self.shared.history.mul_f64(random.random_range(0.0..2.0))
         } else {
             Duration::from_millis(random.random_range(0..20))
         };

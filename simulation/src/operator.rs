@@ -2,9 +2,9 @@
 //! the machine again as a learner with a new ID, and promotes the learner. It also transfers leadership. Like a real
 //! operator, it sends requests to any server and retries until the cluster reports the desired state.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::rc::Rc;
 use std::time::Duration;
 
 use http::{Method, StatusCode};
@@ -78,9 +78,9 @@ impl Operator {
     }
 
     /// Changes the membership until `stop` is set, and returns once no change is in progress.
-    pub async fn run(mut self, stop: Arc<AtomicBool>) -> Exit {
+    pub async fn run(mut self, stop: Rc<Cell<bool>>) -> Exit {
         loop {
-            let stopped = stop.load(Ordering::Relaxed);
+            let stopped = stop.get();
             if self.step(stopped).await && stopped {
                 self.note("ends");
                 return Ok(());

@@ -2,14 +2,14 @@
 //!
 //! The client ignores the responses, because the watchers are checked against the writes that the servers apply.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::rc::Rc;
 use std::time::Duration;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 
+use crate::client::Clients;
 use crate::connection::{Connection, REQUEST_TIMEOUT, request};
 use crate::sim::Exit;
 
@@ -17,17 +17,11 @@ const NAMESPACE: &str = "/api/v1/namespaces/default";
 const MAX_THINK_MS: u64 = 400;
 const PODS_PER_NODE: u64 = 4;
 
-pub struct PodWriter {
-    pub servers: u64,
-    pub seed: u64,
-    pub stop: Arc<AtomicBool>,
-}
-
-pub async fn run(writer: PodWriter) -> Exit {
-    let mut random = ChaCha8Rng::seed_from_u64(writer.seed);
+pub async fn run(clients: Rc<Clients>, seed: u64) -> Exit {
+    let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut connection = Connection::default();
     let mut server = 1;
-    while !writer.stop.load(Ordering::Relaxed) {
+    while !clients.stop.get() {
         let node = if random.random_bool(0.7) { "a" } else { "b" };
         let name = format!("{node}-{}", random.random_range(0..PODS_PER_NODE));
         let path = format!("{NAMESPACE}/pods/{name}");
@@ -55,7 +49,7 @@ pub async fn run(writer: PodWriter) -> Exit {
 
         let response = connection.send(server, request, REQUEST_TIMEOUT).await;
         if !response.is_ok_and(|(code, _)| code < 500) {
-            server = 1 + server % writer.servers;
+            server = 1 + server % clients.servers;
         }
         tokio::time::sleep(Duration::from_millis(random.random_range(1..=MAX_THINK_MS))).await;
     }

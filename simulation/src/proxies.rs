@@ -49,7 +49,7 @@ use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 
 use crate::determinism;
 use crate::outcome::Outcome;
-use crate::sim::{Exit, Sim};
+use crate::sim::{self, Program, Sim};
 use crate::verdict;
 use client::{Client, Phase};
 use expected_config::ExpectedConfig;
@@ -103,7 +103,7 @@ fn find_planted<B: Copy>(bugs: &[(B, &str)], name: Option<&str>) -> anyhow::Resu
 }
 
 struct World {
-    sim: Sim<'static>,
+    sim: Sim,
     faults: Faults,
     sampler: Sampler,
     running: Running,
@@ -296,7 +296,7 @@ fn build(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::Resul
             record: record.clone(),
         };
         upstreams.push(upstream.clone());
-        names.insert(sim.lookup(upstream.name()), upstream.name());
+        names.insert(sim::lookup(&upstream.name()), upstream.name());
         sim.host(upstream.name(), move || upstream::run(upstream.clone()));
     }
 
@@ -308,10 +308,10 @@ fn build(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::Resul
     let last_id = Rc::default();
     let phase = watch::Sender::new(Phase::Wait);
     let mut nodes = Vec::new();
-    let mut clients = Vec::new();
+    let mut clients: Vec<Program> = Vec::new();
     for (id, role) in (1..).zip(&plan.roles) {
         let name = proxy_name(id);
-        let node = proxy::node_of(&name, "default", *role, sim.lookup(&name));
+        let node = proxy::node_of(&name, "default", *role, sim::lookup(&name));
         let mut servers = server::addresses();
         servers.shuffle(random);
 
@@ -327,16 +327,18 @@ fn build(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::Resul
         };
         sim.host(name, move || proxy::run(proxy.clone()));
         nodes.push(node);
-        clients.extend((0..plan.clients).map(|number| Client {
-            proxy: id,
-            port: proxy::port_of(*role),
-            http2: number < plan.clients_http2,
-            seed: random.random(),
-            think_ms: plan.think_ms,
-            last_id: Rc::clone(&last_id),
-            record: record.clone(),
-            phase: phase.subscribe(),
-        }));
+        for number in 0..plan.clients {
+            clients.push(Box::pin(client::run(Client {
+                proxy: id,
+                port: proxy::port_of(*role),
+                http2: number < plan.clients_http2,
+                seed: random.random(),
+                think_ms: plan.think_ms,
+                last_id: Rc::clone(&last_id),
+                record: record.clone(),
+                phase: phase.subscribe(),
+            })));
+        }
     }
 
     let observers = [Protocol::Delta, Protocol::StateOfTheWorld].map(|protocol| Observer {
@@ -345,7 +347,10 @@ fn build(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::Resul
         resources: Rc::default(),
         record: record.clone(),
     });
-    sim.client(CLIENTS, run_clients(clients, observers.clone()));
+    for observer in &observers {
+        clients.push(Box::pin(observer::run(observer.clone())));
+    }
+    sim.clients(CLIENTS, clients);
 
     let faults = Faults {
         random: ChaCha8Rng::seed_from_u64(random.random()),
@@ -411,18 +416,4 @@ fn successful_requests(record: &Record) -> usize {
     requests
         .filter(|request| is_success(&request.outcome))
         .count()
-}
-
-async fn run_clients(clients: Vec<Client>, observers: [Observer; 2]) -> Exit {
-    let mut tasks = tokio::task::JoinSet::new();
-    for client in clients {
-        tasks.spawn_local(client::run(client));
-    }
-    for observer in observers {
-        tasks.spawn_local(observer::run(observer));
-    }
-    while let Some(ended) = tasks.join_next().await {
-        ended??;
-    }
-    Ok(())
 }

@@ -47,7 +47,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::disk::Damage;
 use crate::machine::name;
 use crate::outcome::Outcome;
-use crate::sim::{NetworkConfig, Sim};
+use crate::sim::Sim;
 use crate::{determinism, verdict};
 use cluster::Cluster;
 pub use plan::Suite;
@@ -79,10 +79,7 @@ pub fn run(seed: u64, suite: Suite, bug: Option<&str>) -> Result<Outcome> {
         plan.timing.finalize_ms = 1;
     }
     plan.enable_fault_points();
-    let mut sim = Sim::new(NetworkConfig {
-        seed: random.random(),
-        latency: JITTER,
-    });
+    let mut sim = Sim::new(random.random(), JITTER);
     sim.set_round_trip_time(plan.rtt);
     let keys = match suite {
         Suite::Machines => ClusterKeys::generate()?,

@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
-use tokio::task::{JoinHandle, LocalSet};
+use tokio::task::{JoinHandle, JoinSet, LocalSet};
 
 use crate::determinism::{self, Clock};
 pub use idle::wait;
@@ -37,8 +37,8 @@ pub struct HostFailure {
     message: String,
 }
 
-type Program = Pin<Box<dyn Future<Output = Exit>>>;
-type ProgramFactory<'a> = Box<dyn Fn() -> Program + 'a>;
+pub type Program = Pin<Box<dyn Future<Output = Exit>>>;
+type ProgramFactory = Box<dyn Fn() -> Program>;
 
 struct Process {
     // Fields are dropped in declaration order, and the order matters: tasks may access their runtime until they are
@@ -65,31 +65,24 @@ impl Process {
     }
 }
 
-struct Host<'a> {
+struct Host {
     name: String,
     /// Creates a new instance of the program. `None` for a program that runs only once.
-    program: Option<ProgramFactory<'a>>,
+    program: Option<ProgramFactory>,
     process: Option<Process>,
 }
 
-/// Configuration of the simulated network.
-#[derive(Clone, Copy, Debug)]
-pub struct NetworkConfig {
-    pub seed: u64,
-    pub latency: Duration,
-}
-
-pub struct Sim<'a> {
-    hosts: BTreeMap<usize, Host<'a>>,
+pub struct Sim {
+    hosts: BTreeMap<usize, Host>,
     now_ns: u64,
     /// The deviation of each host's clocks, by host name.
     clocks: BTreeMap<String, Clock>,
 }
 
-impl<'a> Sim<'a> {
-    /// Creates a simulator. A thread can have only one simulator at a time.
-    pub fn new(config: NetworkConfig) -> Sim<'a> {
-        with(|network| network.reset(config));
+impl Sim {
+    /// Creates a simulator whose packets take at most `latency`. A thread can have only one simulator at a time.
+    pub fn new(seed: u64, latency: Duration) -> Sim {
+        with(|network| network.reset(seed, latency));
         Sim {
             hosts: BTreeMap::new(),
             now_ns: 0,
@@ -111,7 +104,7 @@ impl<'a> Sim<'a> {
         self.clock(name.as_ref()).wall_error_s = error_s;
     }
 
-    fn install(&mut self, name: &str, first: Program, program: Option<ProgramFactory<'a>>) {
+    fn install(&mut self, name: &str, first: Program, program: Option<ProgramFactory>) {
         let host = Host {
             name: name.to_owned(),
             program,
@@ -123,7 +116,7 @@ impl<'a> Sim<'a> {
     }
 
     /// Adds a host whose program can be restarted.
-    pub fn host<F>(&mut self, name: impl AsRef<str>, program: impl Fn() -> F + 'a)
+    pub fn host<F>(&mut self, name: impl AsRef<str>, program: impl Fn() -> F + 'static)
     where
         F: Future<Output = Exit> + 'static,
     {
@@ -136,9 +129,18 @@ impl<'a> Sim<'a> {
         self.install(name.as_ref(), Box::pin(program), None);
     }
 
-    /// Returns the IP address of a host, even if it has not been added yet.
-    pub fn lookup(&self, name: impl AsRef<str>) -> std::net::IpAddr {
-        lookup(name.as_ref())
+    /// Adds a host that runs each program once, as a task of its own. The first error ends the host.
+    pub fn clients(&mut self, name: impl AsRef<str>, programs: Vec<Program>) {
+        self.client(name, async move {
+            let mut tasks = JoinSet::new();
+            for program in programs {
+                tasks.spawn_local(program);
+            }
+            while let Some(ended) = tasks.join_next().await {
+                ended??;
+            }
+            Ok(())
+        });
     }
 
     pub fn elapsed(&self) -> Duration {
@@ -202,7 +204,7 @@ impl<'a> Sim<'a> {
         })
     }
 
-    fn host_mut(&mut self, name: &str) -> Option<(usize, &mut Host<'a>)> {
+    fn host_mut(&mut self, name: &str) -> Option<(usize, &mut Host)> {
         let machine = with(|network| network.machine(name));
         self.hosts.get_mut(&machine).map(|host| (machine, host))
     }

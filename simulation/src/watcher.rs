@@ -2,8 +2,7 @@
 //! resumes from the last revision that it received. Occasionally the informer stays disconnected for so long that this
 //! revision is compacted, and it must then list the collection again.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::rc::Rc;
 use std::time::Duration;
 
 use http_body_util::BodyExt;
@@ -12,9 +11,9 @@ use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
 use trireme_check::watch::{Observation, Session, View, Watcher, Write};
 
+use crate::client::Clients;
 use crate::collection::{self, Collection};
 use crate::connection::{Connection, REQUEST_TIMEOUT, request};
-use crate::record::Record;
 use crate::sim::Exit;
 
 /// Idle timeout of a watch stream. The timeout is needed because the watcher may never be notified that the server
@@ -27,14 +26,8 @@ const SESSION_MS: u64 = 6_000;
 pub struct WatchClient {
     pub id: u64,
     pub collection: Collection,
-    pub servers: u64,
     pub seed: u64,
-    /// History retention: how long overwritten revisions remain readable.
-    pub history: Duration,
-    pub record: Record,
-    /// The revision of the simulation's last ConfigMap write, or `u64::MAX` until that is known. The watch client stops
-    /// once it has received this revision.
-    pub last_revision: Arc<AtomicU64>,
+    pub shared: Rc<Clients>,
 }
 
 impl WatchClient {
@@ -44,11 +37,14 @@ impl WatchClient {
 
     /// Returns true once the last write is known. The client then no longer pauses.
     pub fn is_ending(&self) -> bool {
-        self.last_revision.load(Ordering::Relaxed) != u64::MAX
+        self.shared.last_revision.get().is_some()
     }
 
     fn is_done(&self, at: u64) -> bool {
-        at >= self.last_revision.load(Ordering::Relaxed)
+        self.shared
+            .last_revision
+            .get()
+            .is_some_and(|last| at >= last)
     }
 
     /// Stays disconnected for the given time, or until the simulation is ending.
@@ -63,7 +59,7 @@ impl WatchClient {
 
 pub async fn run(client: WatchClient) -> Exit {
     let mut random = ChaCha8Rng::seed_from_u64(client.seed);
-    let mut server = 1 + client.id % client.servers;
+    let mut server = 1 + client.id % client.shared.servers;
     let mut watcher = Watcher {
         name: client.name(),
         prefix: client.collection.selected_prefix.into(),
@@ -92,26 +88,26 @@ pub async fn run(client: WatchClient) -> Exit {
                 session.listed = listed.take();
                 watcher.sessions.push(session);
                 if expired {
-                    client.record.lock().expired += 1;
+                    client.shared.record.lock().expired += 1;
                     view = None;
                 }
                 received || expired
             }
         };
         if !reached || random.random_bool(0.3) {
-            server = 1 + server % client.servers;
+            server = 1 + server % client.shared.servers;
         }
 
         tokio::time::sleep(RETRY_INTERVAL).await;
         if random.random_bool(0.2) {
-            let downtime = client.history.mul_f64(random.random_range(0.0..2.5));
+            let downtime = client.shared.history.mul_f64(random.random_range(0.0..2.5));
             client.stay_disconnected(downtime).await;
         }
     }
 
-    client.record.note(&watcher.name, "ends");
+    client.shared.record.note(&watcher.name, "ends");
     watcher.view = view;
-    client.record.lock().watchers.push(watcher);
+    client.shared.record.lock().watchers.push(watcher);
     Ok(())
 }
 
@@ -146,7 +142,7 @@ async fn session(
         ..Session::default()
     };
     let message = format_args!("watches server-{server} after {after}");
-    client.record.note(&watcher_name, message);
+    client.shared.record.note(&watcher_name, message);
 
     let Collection {
         path, watch_query, ..
@@ -178,7 +174,7 @@ async fn session(
             match observation(&client.collection, &line) {
                 Some(Ok(observed)) => {
                     apply_observation(view, &observed);
-                    let mut recorded = client.record.lock();
+                    let mut recorded = client.shared.record.lock();
                     recorded.note(&watcher_name, format!("{observed:?}"));
                     recorded.watched += 1;
                     session.observations.push(observed);
@@ -187,7 +183,7 @@ async fn session(
                     session.expired = expired;
                     return session;
                 }
-                None => client.record.violation(format_args!(
+                None => client.shared.record.violation(format_args!(
                     "{watcher_name} received a line that is not a watch event: {}",
                     String::from_utf8_lossy(&line)
                 )),

@@ -1,7 +1,7 @@
 //! Driver of a server simulation: startup, fault phase, healing, liveness checks and the final verdict.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use trireme_raft::{Release, ReplicaStatus};
 
-use crate::client::{self, Client};
+use crate::client::{self, Clients};
 use crate::collection;
 use crate::determinism::{self, elapsed_ms};
 use crate::disk::Disk;
@@ -18,10 +18,10 @@ use crate::machine::{Machines, name};
 use crate::operator::Operator;
 use crate::outcome::Outcome;
 use crate::plan::{Plan, Reduction};
-use crate::pod_writer::{self, PodWriter};
+use crate::pod_writer;
 use crate::record::Record;
 use crate::server::{self, Server};
-use crate::sim::{Exit, NetworkConfig, Sim};
+use crate::sim::{Program, Sim};
 use crate::upgrade::{RELEASES, Upgrades};
 use crate::verdict;
 use crate::watcher::{self, WatchClient};
@@ -58,17 +58,15 @@ const POLLS_PER_DIGEST: u64 = 4;
 
 struct World<'a> {
     plan: &'a Plan,
-    sim: Sim<'a>,
+    sim: Sim,
     machines: Machines,
     record: Record,
     faults: Faults<'a>,
     upgrades: Upgrades,
     /// True while random faults, upgrades and rollbacks are injected.
     is_fault_phase: bool,
-    stop_operator: Arc<AtomicBool>,
-    stop_clients: Arc<AtomicBool>,
-    /// The revision at which the watchers stop.
-    last_revision: Arc<AtomicU64>,
+    stop_operator: Rc<Cell<bool>>,
+    clients: Rc<Clients>,
 }
 
 impl World<'_> {
@@ -134,42 +132,28 @@ impl World<'_> {
     fn start_clients(&mut self, site: u64, random: &mut ChaCha8Rng) {
         let plan = self.plan;
         let of_site = |id: &u64| id % CLIENT_HOSTS + 1 == site;
-        let clients = (1..=plan.clients).filter(of_site).map(|id| Client {
-            id,
-            servers: plan.servers,
-            seed: random.random(),
-            think_ms: plan.think_ms,
-            record: self.record.clone(),
-            stop: self.stop_clients.clone(),
-        });
-        let clients = clients.collect();
-
-        let mut watchers = Vec::new();
-        let mut pod_writer = None;
+        let shared = &self.clients;
+        let mut programs: Vec<Program> = Vec::new();
+        for id in (1..=plan.clients).filter(of_site) {
+            programs.push(Box::pin(client::run(shared.clone(), id, random.random())));
+        }
         for id in (1..=plan.watchers).filter(of_site) {
             let mut collection = collection::CONFIG_MAPS;
             if id == NODE_WATCHER {
                 collection = collection::NODE_PODS;
-                pod_writer = Some(PodWriter {
-                    servers: plan.servers,
-                    seed: random.random(),
-                    stop: self.stop_clients.clone(),
-                });
+                let writer = pod_writer::run(shared.clone(), random.random());
+                programs.insert(0, Box::pin(writer));
             }
-            watchers.push(WatchClient {
+            programs.push(Box::pin(watcher::run(WatchClient {
                 id,
                 collection,
-                servers: plan.servers,
                 seed: random.random(),
-                history: plan.history,
-                record: self.record.clone(),
-                last_revision: self.last_revision.clone(),
-            });
+                shared: shared.clone(),
+            })));
         }
 
         let host = format!("clients-{site}");
-        self.sim
-            .client(&host, run_clients(clients, watchers, pod_writer));
+        self.sim.clients(&host, programs);
         self.faults.hosts.push(host);
     }
 
@@ -182,7 +166,7 @@ impl World<'_> {
         };
         self.upgrade_all(release);
 
-        self.stop_operator.store(true, Ordering::Relaxed);
+        self.stop_operator.set(true);
         let failure =
             format!("a membership change did not complete within {CHANGE_MS} ms of healing");
         self.wait(CHANGE_MS, &failure, |world| {
@@ -289,7 +273,7 @@ impl World<'_> {
     /// Stops the clients. The servers must converge, and the watchers must receive all events.
     fn finish(&mut self) {
         // Wait for the servers to converge while each client's last operation is either applied or abandoned.
-        self.stop_clients.store(true, Ordering::Relaxed);
+        self.clients.stop.set(true);
         let mut polls = 0;
         let mut is_converged = |world: &World| {
             polls += 1;
@@ -304,7 +288,7 @@ impl World<'_> {
         self.wait(HEAL_MS, failure, is_converged);
 
         let last_revision = verdict::newest_config_map(&self.record);
-        self.last_revision.store(last_revision, Ordering::Relaxed);
+        self.clients.last_revision.set(Some(last_revision));
         let failure = format!("the watches did not deliver all events within {HEAL_MS} ms");
         self.wait(HEAL_MS, &failure, |world| {
             world.record.lock().watchers.len() as u64 >= world.plan.watchers
@@ -354,28 +338,6 @@ fn converged(machines: &Machines) -> bool {
     digests[0].is_ok() && digests.iter().all(|digest| *digest == digests[0])
 }
 
-/// Runs the clients and watchers of one host.
-pub async fn run_clients(
-    clients: Vec<Client>,
-    watchers: Vec<WatchClient>,
-    pod_writer: Option<PodWriter>,
-) -> Exit {
-    let mut tasks = tokio::task::JoinSet::new();
-    if let Some(writer) = pod_writer {
-        tasks.spawn_local(pod_writer::run(writer));
-    }
-    for client in clients {
-        tasks.spawn_local(client::run(client));
-    }
-    for watcher in watchers {
-        tasks.spawn_local(watcher::run(watcher));
-    }
-    while let Some(ended) = tasks.join_next().await {
-        ended??;
-    }
-    Ok(())
-}
-
 /// Runs the simulation for one seed. Call it on a new thread of a process that runs nothing else.
 pub fn run(seed: u64, bug: Option<&str>, reduction: &Reduction) -> anyhow::Result<Outcome> {
     determinism::begin(seed);
@@ -384,10 +346,7 @@ pub fn run(seed: u64, bug: Option<&str>, reduction: &Reduction) -> anyhow::Resul
     let record = Record::default();
     record.note("world", format_args!("seed {seed}: {plan:?}"));
 
-    let mut sim = Sim::new(NetworkConfig {
-        seed: random.random(),
-        latency: Duration::from_millis(plan.latency_ms),
-    });
+    let mut sim = Sim::new(random.random(), Duration::from_millis(plan.latency_ms));
     let machines = Machines::default();
     let token_key_pem = rcgen::KeyPair::generate()?.serialize_pem();
     for machine in 1..=plan.servers {
@@ -413,9 +372,15 @@ pub fn run(seed: u64, bug: Option<&str>, reduction: &Reduction) -> anyhow::Resul
         faults: Faults::new(random.random(), &plan, machines.clone(), record.clone()),
         upgrades: Upgrades::new(random.random(), plan.upgrade_ms, machines.clone()),
         is_fault_phase: false,
-        stop_operator: Arc::default(),
-        stop_clients: Arc::default(),
-        last_revision: Arc::new(AtomicU64::new(u64::MAX)),
+        stop_operator: Rc::default(),
+        clients: Rc::new(Clients {
+            servers: plan.servers,
+            think_ms: plan.think_ms,
+            history: plan.history,
+            record: record.clone(),
+            stop: Cell::new(false),
+            last_revision: Cell::new(None),
+        }),
     };
     world.faults.only = reduction.only_faults.clone();
 

@@ -1,10 +1,8 @@
 //! The invariants that span servers, controllers and nodes.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::Pod;
@@ -14,12 +12,12 @@ use trireme_reference_model::cluster::Task;
 use super::node::Node;
 use super::topology::SERVERS;
 use super::{World, server};
-use crate::client::Client;
+use crate::client::{self, Clients};
 use crate::record::Record;
 use crate::scenarios::pods;
-use crate::sim::Sim;
-use crate::watcher::WatchClient;
-use crate::{collection, verdict, world};
+use crate::sim::{Program, Sim};
+use crate::watcher::{self, WatchClient};
+use crate::{collection, verdict};
 
 const CLIENTS: u64 = 3;
 const THINK_MS: u64 = 200;
@@ -89,67 +87,56 @@ impl RunningPods {
     }
 }
 
-/// The clients and the watcher of the server simulation.
-pub struct StoreClients {
-    stop: Arc<AtomicBool>,
-    last_revision: Arc<AtomicU64>,
+/// Starts the clients and the watcher of the server simulation.
+pub fn start_clients(sim: &mut Sim, record: &Record) -> Rc<Clients> {
+    let shared = Rc::new(Clients {
+        servers: SERVERS,
+        think_ms: THINK_MS,
+        history: server::HISTORY,
+        record: record.clone(),
+        stop: Cell::new(false),
+        last_revision: Cell::new(None),
+    });
+    let watcher = WatchClient {
+        id: 1,
+        collection: collection::CLIENT_CONFIG_MAPS,
+        seed: rand::random(),
+        shared: shared.clone(),
+    };
+
+    let mut programs: Vec<Program> = Vec::new();
+    for id in 1..=CLIENTS {
+        programs.push(Box::pin(client::run(shared.clone(), id, rand::random())));
+    }
+    programs.push(Box::pin(watcher::run(watcher)));
+    sim.clients("clients", programs);
+    shared
 }
 
-impl StoreClients {
-    pub fn start(sim: &mut Sim, record: &Record) -> StoreClients {
-        let this = StoreClients {
-            stop: Arc::default(),
-            last_revision: Arc::new(u64::MAX.into()),
-        };
-        let clients = (1..=CLIENTS).map(|id| Client {
-            id,
-            servers: SERVERS,
-            seed: rand::random(),
-            think_ms: THINK_MS,
-            record: record.clone(),
-            stop: this.stop.clone(),
-        });
-        let watcher = WatchClient {
-            id: 1,
-            collection: collection::CLIENT_CONFIG_MAPS,
-            servers: SERVERS,
-            seed: rand::random(),
-            history: server::HISTORY,
-            record: record.clone(),
-            last_revision: this.last_revision.clone(),
-        };
-        sim.client(
-            "clients",
-            world::run_clients(clients.collect(), vec![watcher], None),
-        );
-        this
+/// Stops the clients and runs the checkers: no acknowledged write is lost, linearizability, watches and lists.
+pub fn check_clients(clients: &Clients, sim: &mut Sim, world: &World) -> Result<()> {
+    let record = &world.record;
+    clients.stop.set(true);
+    (0..SETTLE_MS).try_for_each(|_| sim.step())?;
+    let last_revision = verdict::newest_config_map(record);
+    clients.last_revision.set(Some(last_revision));
+
+    let steps = 0..SETTLE_MS + 4 * server::HISTORY.as_millis() as u64;
+    steps
+        .take_while(|_| record.lock().watchers.is_empty())
+        .try_for_each(|_| sim.step())?;
+
+    let (writes, watchers) = {
+        let recorded = record.lock();
+        (recorded.writes, recorded.watchers.len())
+    };
+    if writes < MIN_WRITES || watchers == 0 {
+        record.violation(format_args!(
+            "the clients make progress: {writes} writes, {watchers} finished watches"
+        ));
     }
 
-    /// Stops the clients and runs the checkers: no acknowledged write is lost, linearizability, watches and lists.
-    pub fn check(self, sim: &mut Sim, world: &World) -> Result<()> {
-        let record = &world.record;
-        self.stop.store(true, Ordering::Relaxed);
-        (0..SETTLE_MS).try_for_each(|_| sim.step())?;
-        self.last_revision
-            .store(verdict::newest_config_map(record), Ordering::Relaxed);
-
-        let steps = 0..SETTLE_MS + 4 * server::HISTORY.as_millis() as u64;
-        steps
-            .take_while(|_| record.lock().watchers.is_empty())
-            .try_for_each(|_| sim.step())?;
-
-        let (writes, watchers) = {
-            let recorded = record.lock();
-            (recorded.writes, recorded.watchers.len())
-        };
-        if writes < MIN_WRITES || watchers == 0 {
-            record.violation(format_args!(
-                "the clients make progress: {writes} writes, {watchers} finished watches"
-            ));
-        }
-
-        let disk = world.machines.disk(1).context("machine 1 has no disk")?;
-        verdict::check(record, &verdict::stored(&disk)?);
-        Ok(())
-    }
+    let disk = world.machines.disk(1).context("machine 1 has no disk")?;
+    verdict::check(record, &verdict::stored(&disk)?);
+    Ok(())
 }

@@ -101,7 +101,7 @@ impl Faults {
     }
 
     /// Runs the scheduled actions and injects the faults that are due. Call it once per simulation step.
-    pub fn step(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
+    pub fn step(&mut self, now_ms: u64, sim: &mut Sim) {
         self.run_due(now_ms, sim);
         if now_ms >= self.state.next_ms {
             if self.state.next_ms > 0 {
@@ -111,7 +111,7 @@ impl Faults {
         }
     }
 
-    fn run_due(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
+    fn run_due(&mut self, now_ms: u64, sim: &mut Sim) {
         while let Some(entry) = self.state.scheduled.first_entry()
             && *entry.key() <= now_ms
         {
@@ -121,7 +121,7 @@ impl Faults {
         }
     }
 
-    fn inject(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
+    fn inject(&mut self, now_ms: u64, sim: &mut Sim) {
         let duration_ms = self.random.random_range(300..=4_000);
         match self.random.random_range(0..26) {
             0..=5 => self.degrade_upstreams(now_ms + duration_ms),
@@ -213,14 +213,14 @@ impl Faults {
     }
 
     /// Crashes a server, which loses some of its unsynced writes.
-    fn stop_server(&mut self, server: u64, detail: &str, sim: &mut Sim<'_>) {
+    fn stop_server(&mut self, server: u64, detail: &str, sim: &mut Sim) {
         let name = machine::name(server);
         let lost = self.control_plane.crash(sim, server);
         let message = format!("{name} is down {detail}, {lost} unsynced batches are lost");
         self.record.fault(message);
     }
 
-    fn crash_server(&mut self, server: u64, until_ms: u64, sim: &mut Sim<'_>) {
+    fn crash_server(&mut self, server: u64, until_ms: u64, sim: &mut Sim) {
         if self.state.hosts_down.insert(machine::name(server)) {
             self.stop_server(server, &format!("until {until_ms} ms"), sim);
             self.schedule(until_ms, Scheduled::StartHost(machine::name(server)));
@@ -229,7 +229,7 @@ impl Faults {
 
     /// Partitions a server from the other servers, in one or both directions. Proxies stay connected to the partitioned
     /// server, so their configuration becomes stale if that server falls behind.
-    fn partition_server(&mut self, until_ms: u64, sim: &mut Sim<'_>) {
+    fn partition_server(&mut self, until_ms: u64, sim: &mut Sim) {
         let server = self.server();
         let (out, back) =
             [(true, true), (true, false), (false, true)][self.random.random_range(0..3)];
@@ -261,7 +261,7 @@ impl Faults {
 
     /// Partitions a server from one of its clients, in one or both directions. The client is a proxy, the host of the
     /// xDS observers, or the host that writes API objects.
-    fn partition_client(&mut self, until_ms: u64, sim: &mut Sim<'_>) {
+    fn partition_client(&mut self, until_ms: u64, sim: &mut Sim) {
         let server = self.server();
         let host = match self.random.random_range(0..=self.plan.proxies() + 1) {
             0 => CLIENTS.to_owned(),
@@ -272,7 +272,7 @@ impl Faults {
         self.schedule(until_ms, Scheduled::RepairServerLink { host, server });
     }
 
-    fn cut_link(&mut self, one: &str, other: &str, until_ms: u64, sim: &mut Sim<'_>) {
+    fn cut_link(&mut self, one: &str, other: &str, until_ms: u64, sim: &mut Sim) {
         let effect = match self.random.random_range(0..4) {
             0 => {
                 sim.partition(one, other);
@@ -296,7 +296,7 @@ impl Faults {
     }
 
     /// Crashes a proxy or an upstream. Returns false if the host is already down.
-    fn crash_host(&mut self, name: &str, until_ms: u64, sim: &mut Sim<'_>) -> bool {
+    fn crash_host(&mut self, name: &str, until_ms: u64, sim: &mut Sim) -> bool {
         let was_up = self.state.hosts_down.insert(name.to_owned());
         if was_up {
             self.record
@@ -306,7 +306,7 @@ impl Faults {
         was_up
     }
 
-    fn crash_proxy(&mut self, until_ms: u64, sim: &mut Sim<'_>) {
+    fn crash_proxy(&mut self, until_ms: u64, sim: &mut Sim) {
         let proxy = self.random.random_range(1..=self.plan.proxies());
         let is_cut = self.state.links.iter().any(|link| link.proxy == proxy);
         if !is_cut && self.crash_host(&proxy_name(proxy), until_ms, sim) {
@@ -316,7 +316,7 @@ impl Faults {
         }
     }
 
-    fn crash_upstream(&mut self, until_ms: u64, sim: &mut Sim<'_>) {
+    fn crash_upstream(&mut self, until_ms: u64, sim: &mut Sim) {
         let upstream = self.random.random_range(0..self.upstreams.len());
         let links = &self.state.links;
         let is_cut = links.iter().any(|link| link.upstream == upstream);
@@ -341,7 +341,7 @@ impl Faults {
         Some(link)
     }
 
-    fn hold(&mut self, now_ms: u64, duration_ms: u64, sim: &mut Sim<'_>) {
+    fn hold(&mut self, now_ms: u64, duration_ms: u64, sim: &mut Sim) {
         if let Some(link) = self.fail_link() {
             let (one, other) = link.hosts();
             self.record
@@ -351,7 +351,7 @@ impl Faults {
         }
     }
 
-    fn cut(&mut self, until_ms: u64, sim: &mut Sim<'_>) {
+    fn cut(&mut self, until_ms: u64, sim: &mut Sim) {
         if let Some(link) = self.fail_link() {
             let (one, other) = link.hosts();
             self.cut_link(&one, &other, until_ms, sim);
@@ -359,7 +359,7 @@ impl Faults {
         }
     }
 
-    fn repair(&self, one: &str, other: &str, sim: &mut Sim<'_>) {
+    fn repair(&self, one: &str, other: &str, sim: &mut Sim) {
         let message = format!("repair the link between {one} and {other}");
         self.record.note("fault", message);
         sim.set_link_fail_rate(one, other, 0.0);
@@ -372,12 +372,12 @@ impl Faults {
         self.state.links.remove(&link);
     }
 
-    fn start_host(&mut self, name: &str, sim: &mut Sim<'_>) {
+    fn start_host(&mut self, name: &str, sim: &mut Sim) {
         self.state.hosts_down.remove(name);
         sim.bounce(name);
     }
 
-    fn run_scheduled(&mut self, action: Scheduled, sim: &mut Sim<'_>) {
+    fn run_scheduled(&mut self, action: Scheduled, sim: &mut Sim) {
         match action {
             Scheduled::HealUpstream(upstream) => {
                 self.record.note(upstream_name(upstream), "is healthy");
@@ -417,7 +417,7 @@ impl Faults {
     }
 
     /// Heals all faults. Each fault except a disk stall has scheduled the action that ends it.
-    pub fn heal(&mut self, sim: &mut Sim<'_>) {
+    pub fn heal(&mut self, sim: &mut Sim) {
         self.record.note("fault", "heal all faults");
         self.run_due(u64::MAX, sim);
         for (_, disk) in self.control_plane.machines.disks() {
@@ -426,14 +426,14 @@ impl Faults {
     }
 
     /// Stops the whole control plane.
-    pub fn stop_control_plane(&mut self, sim: &mut Sim<'_>) {
+    pub fn stop_control_plane(&mut self, sim: &mut Sim) {
         for server in 1..=SERVERS {
             self.stop_server(server, "as part of a complete control plane outage", sim);
         }
     }
 
     /// Restarts the control plane, and writes a configuration that no proxy has seen.
-    pub fn restart_control_plane(&mut self, sim: &mut Sim<'_>) {
+    pub fn restart_control_plane(&mut self, sim: &mut Sim) {
         self.record.note("fault", "the control plane is restarted");
         for server in 1..=SERVERS {
             sim.bounce(machine::name(server));

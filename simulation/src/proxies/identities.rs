@@ -26,7 +26,7 @@ use super::writer::Operation;
 use super::{CONVERGENCE_TIMEOUT_MS, WRITE_TIMEOUT_MS};
 use crate::machine;
 use crate::outcome::Outcome;
-use crate::sim::Sim;
+use crate::sim::{self, Sim};
 use crate::verdict;
 
 /// The deliberately injected (planted) proxy bugs that only the mTLS identity simulation can detect.
@@ -47,7 +47,7 @@ const FAULTS: u32 = 6;
 const STAGE_MS: u64 = 4_000;
 
 struct World {
-    sim: Sim<'static>,
+    sim: Sim,
     random: ChaCha8Rng,
     control_plane: ControlPlane,
     record: Record,
@@ -171,7 +171,7 @@ impl World {
     }
 
     fn new_pod(&mut self, slot: usize, account: &'static str) -> Pod {
-        let address = self.sim.lookup(slot_name(slot));
+        let address = sim::lookup(&slot_name(slot));
         let seed = self.random.random::<u64>();
         let name = format!("{account}-{:x}", seed >> 32);
         let containers =

@@ -11,7 +11,7 @@ use trireme_raft::Timing;
 
 use super::topology::CLUSTERS;
 use crate::disk::DiskProfile;
-use crate::sim::{NetworkConfig, Sim};
+use crate::sim::Sim;
 
 pub const ROUTE_TIMEOUT_MS: u64 = 1_000;
 pub const PER_TRY_TIMEOUT_MS: u64 = 300;
@@ -160,11 +160,8 @@ impl Plan {
     }
 
     /// Returns a simulator without hosts.
-    pub fn new_sim(&self, random: &mut ChaCha8Rng) -> Sim<'static> {
-        Sim::new(NetworkConfig {
-            seed: random.random(),
-            latency: Duration::from_millis(self.latency_ms),
-        })
+    pub fn new_sim(&self, random: &mut ChaCha8Rng) -> Sim {
+        Sim::new(random.random(), Duration::from_millis(self.latency_ms))
     }
 
     pub fn proxies(&self) -> u64 {

@@ -24,7 +24,7 @@ use super::find_planted;
 use super::record::{Record, now_ms};
 use crate::determinism;
 use crate::outcome::Outcome;
-use crate::sim::{NetworkConfig, Sim};
+use crate::sim::Sim;
 
 /// Maximum latency of a message. The timeouts and pauses of the scenarios assume this value.
 const LATENCY: Duration = Duration::from_millis(1);
@@ -71,8 +71,8 @@ struct Scenario {
 type Counts = Vec<(&'static str, u64)>;
 
 /// Starts scenarios, and collects their results.
-struct Scenarios<'a> {
-    sim: Sim<'a>,
+struct Scenarios {
+    sim: Sim,
     random: ChaCha8Rng,
     bug: Option<Bug>,
     record: Record,
@@ -80,7 +80,7 @@ struct Scenarios<'a> {
     results: Rc<RefCell<BTreeMap<String, Option<Counts>>>>,
 }
 
-impl Scenarios<'_> {
+impl Scenarios {
     /// Starts a scenario on its own simulated host. An error that the scenario returns is a violation.
     fn start<F>(&mut self, name: String, run: impl FnOnce(Scenario) -> F)
     where
@@ -130,10 +130,7 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     determinism::begin(seed);
     let record = Record::default();
     let mut scenarios = Scenarios {
-        sim: Sim::new(NetworkConfig {
-            seed,
-            latency: LATENCY,
-        }),
+        sim: Sim::new(seed, LATENCY),
         random: ChaCha8Rng::seed_from_u64(seed),
         bug: find_planted(&BUGS, bug)?,
         record: record.clone(),

@@ -44,7 +44,7 @@ pub struct ControlPlane {
 impl ControlPlane {
     pub fn start(
         &self,
-        sim: &mut Sim<'_>,
+        sim: &mut Sim,
         plan: &Plan,
         random: &mut ChaCha8Rng,
         record: &Record,
@@ -73,7 +73,7 @@ impl ControlPlane {
     }
 
     /// Crashes a server, and returns the number of unsynced batches that its disk loses.
-    pub fn crash(&self, sim: &mut Sim<'_>, server: u64) -> usize {
+    pub fn crash(&self, sim: &mut Sim, server: u64) -> usize {
         sim.crash(name(server));
         self.machines.stopped(server);
         let disk = self.machines.disk(server);

@@ -44,7 +44,7 @@ pub enum Remedy {
 }
 
 pub struct World {
-    pub sim: Sim<'static>,
+    pub sim: Sim,
     pub cluster: Rc<Cluster>,
     pub random: ChaCha8Rng,
     /// The pending remedies, each with the time at which it is due.
@@ -64,7 +64,7 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(sim: Sim<'static>, cluster: Rc<Cluster>, random: ChaCha8Rng) -> World {
+    pub fn new(sim: Sim, cluster: Rc<Cluster>, random: ChaCha8Rng) -> World {
         World {
             sim,
             cluster,

@@ -13,7 +13,6 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::NetworkConfig;
 use super::tcp::{Connection, Port};
 use crate::determinism;
 
@@ -106,7 +105,7 @@ pub struct Network {
     woken: Vec<Waker>,
 }
 
-/// Returns the IP address of a host.
+/// Returns the IP address of a host, even if it has not been added yet.
 pub fn lookup(name: &str) -> IpAddr {
     address(with(|network| network.machine(name)))
 }
@@ -128,10 +127,10 @@ pub fn machine_at(address: IpAddr) -> Option<usize> {
 }
 
 impl Network {
-    pub fn reset(&mut self, config: NetworkConfig) {
+    pub fn reset(&mut self, seed: u64, latency: Duration) {
         *self = Network {
-            random: Some(ChaCha8Rng::seed_from_u64(config.seed)),
-            latency_ns: config.latency.as_nanos() as u64,
+            random: Some(ChaCha8Rng::seed_from_u64(seed)),
+            latency_ns: latency.as_nanos() as u64,
             ..Network::default()
         };
     }
