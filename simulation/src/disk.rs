@@ -221,6 +221,7 @@ fn bytes_in(pairs: &KeyValueMap) -> u64 {
 }
 
 /// The result of a crash: how many unsynced batches survived, and how many were lost.
+#[derive(Default)]
 pub struct CrashOutcome {
     pub surviving: usize,
     pub lost: usize,

@@ -278,16 +278,11 @@ impl<'a> Faults<'a> {
 
     pub fn crash(&mut self, kind: &str, server: u64, down_ms: u64, sim: &mut Sim) {
         let host = name(server);
-        let disk = self.machines.disk(server);
-        let Some(disk) = disk.filter(|_| sim.is_host_running(&host)) else {
+        if !sim.is_host_running(&host) {
             return;
-        };
-        match kind == POWER_CUT {
-            true => sim.cut_power(&host),
-            false => sim.crash(&host),
         }
-        self.machines.stopped(server);
-        let loss = disk.crash();
+
+        let loss = self.machines.crash(sim, server, kind == POWER_CUT);
         self.record.fault(format_args!(
             "{kind} {host}: {} unsynced batches kept, {} lost, restart in {down_ms} ms",
             loss.surviving, loss.lost
@@ -311,14 +306,6 @@ impl<'a> Faults<'a> {
         ];
         let chosen = all.choose_weighted(&mut self.random, |(_, weight)| *weight);
         chosen.map_or(Kind::Crash, |(kind, _)| *kind)
-    }
-
-    /// Picks a target server: the leader with probability 0.5, and otherwise any server.
-    fn victim(&mut self) -> u64 {
-        let target_leader = self.random.random_bool(0.5);
-        let any = self.random.random_range(1..=self.plan.servers);
-        let leader = self.machines.leader().filter(|_| target_leader);
-        leader.unwrap_or(any)
     }
 
     /// Returns the network links between `server` and the other hosts. `out` includes the links from the server, and
@@ -353,7 +340,7 @@ impl<'a> Faults<'a> {
     }
 
     fn inject(&mut self, sim: &mut Sim) {
-        let victim = self.victim();
+        let victim = self.machines.victim(&mut self.random);
         let kind = self.kind();
         let leader = self.machines.leader();
         let server = match kind {

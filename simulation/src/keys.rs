@@ -21,6 +21,15 @@ pub fn read(replica: &Replica, key: &str) -> Result<Option<KeyValue>, RangeError
     Ok(replica.range(&request)?.kvs.pop())
 }
 
+/// Returns a request for all keys with this prefix. All keys are ASCII.
+pub fn prefix_range(prefix: &str) -> RangeRequest {
+    RangeRequest {
+        start: prefix.to_owned().into(),
+        end: [prefix.as_bytes(), &[u8::MAX]].concat().into(),
+        ..RangeRequest::default()
+    }
+}
+
 /// Returns a command that writes or deletes a key if the key was last modified at revision `equals`.
 pub fn compare_and_swap(key: &str, equals: u64, value: Option<u64>) -> Command {
     let key = Bytes::from(key.to_owned());

@@ -3,10 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
 use trireme_raft::{Member, Release, Replica, ReplicaStatus};
 
-use crate::disk::Disk;
+use crate::disk::{CrashOutcome, Disk};
 use crate::record::Record;
+use crate::sim::Sim;
 
 /// The port on which a server accepts Raft traffic.
 pub const PEER_PORT: u16 = 7000;
@@ -155,6 +158,18 @@ impl Machines {
         inner.exited.remove(&machine);
     }
 
+    /// Stops a machine's server. Its disk keeps a prefix of the unsynced writes and discards the torn rest. The peers
+    /// see their connections close only if the machine stays powered.
+    pub fn crash(&self, sim: &mut Sim, machine: u64, loses_power: bool) -> CrashOutcome {
+        match loses_power {
+            true => sim.cut_power(name(machine)),
+            false => sim.crash(name(machine)),
+        }
+        self.stopped(machine);
+        let disk = self.disk(machine);
+        disk.map(|disk| disk.crash()).unwrap_or_default()
+    }
+
     /// Records that the machine's server process is exiting by itself.
     pub fn mark_exited(&self, machine: u64) {
         self.lock().exited.insert(machine);
@@ -182,23 +197,24 @@ impl Machines {
         }
     }
 
-    /// Returns the machine and replica of the current leader. If several servers consider themselves leader, returns
-    /// the server with the highest term.
-    fn newest_leader(&self) -> Option<(u64, Arc<Replica>)> {
+    /// Returns the machine of the current leader. If several servers consider themselves leader, returns the one with
+    /// the highest term.
+    pub fn leader(&self) -> Option<u64> {
         let leading = self.running().into_iter().filter_map(|(machine, replica)| {
             let leadership = *replica.leadership().borrow();
-            let is_leader = leadership.is_leader;
-            is_leader.then_some((leadership.term, (machine, replica)))
+            leadership.is_leader.then_some((leadership.term, machine))
         });
-        let newest = leading.max_by_key(|(term, _)| *term);
-        newest.map(|(_, leader)| leader)
-    }
-
-    pub fn leader(&self) -> Option<u64> {
-        self.newest_leader().map(|(machine, _)| machine)
+        leading.max().map(|(_, machine)| machine)
     }
 
     pub fn leader_replica(&self) -> Option<Arc<Replica>> {
-        self.newest_leader().map(|(_, replica)| replica)
+        self.running().remove(&self.leader()?)
+    }
+
+    /// Picks the target of a fault: the leader with probability 0.5, and otherwise any machine.
+    pub fn victim(&self, random: &mut ChaCha8Rng) -> u64 {
+        let target_leader = random.random_bool(0.5);
+        let any = random.random_range(1..=self.count());
+        self.leader().filter(|_| target_leader).unwrap_or(any)
     }
 }

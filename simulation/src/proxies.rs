@@ -357,7 +357,7 @@ fn build(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::Resul
         plan: plan.clone(),
         upstreams,
         objects,
-        control_plane: control_plane.clone(),
+        machines: control_plane.machines.clone(),
         running: running.clone(),
         record: record.clone(),
         state: FaultState::default(),

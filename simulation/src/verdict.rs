@@ -7,11 +7,11 @@ use serde_json::Value;
 use trireme_check::history::History;
 use trireme_check::watch::Write;
 use trireme_check::{consensus, durability, linearizability, listing, watch};
-use trireme_state::{EventKind, KeyValue, RangeRequest};
+use trireme_state::{EventKind, KeyValue};
 
 use crate::collection;
 use crate::disk::Disk;
-use crate::keys::{CONFIG_MAP_PREFIX, POD_PREFIX, RAW_PREFIX};
+use crate::keys::{CONFIG_MAP_PREFIX, POD_PREFIX, RAW_PREFIX, prefix_range};
 use crate::record::{Record, Recorded};
 
 /// Number of revisions that are read from a store's history in one page.
@@ -95,12 +95,7 @@ pub fn record_writes(record: &Record, disk: &Disk) {
 pub fn latest_writes(disk: &Disk) -> anyhow::Result<BTreeMap<String, Write>> {
     let mut writes = BTreeMap::new();
     for prefix in PREFIXES {
-        let request = RangeRequest {
-            start: prefix.into(),
-            // All keys are ASCII.
-            end: [prefix.as_bytes(), &[u8::MAX]].concat().into(),
-            ..RangeRequest::default()
-        };
+        let request = prefix_range(prefix);
         let reply = disk.with_state(|view| trireme_state::range(view, &request))?;
         for kv in reply.kvs {
             let key = String::from_utf8_lossy(&kv.key).into_owned();

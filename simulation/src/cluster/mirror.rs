@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use serde_json::Value;
 use trireme_controllers::ObjectKey;
 use trireme_model::kinds::{self, Kind};
@@ -64,17 +64,9 @@ impl Mirror {
 
     /// Copies the new revisions from a server's disk, and checks the state after each.
     pub fn follow(&mut self, disk: &Disk, record: &Record) -> Result<()> {
-        let mut page = None;
-        disk.with_state(|view| {
-            page = Some(trireme_state::events(
-                view,
-                &[0],
-                &[u8::MAX],
-                self.revision,
-                PAGE_REVISIONS,
-            ))
-        });
-        let page = page.context("the disk did not provide a view of the state")??;
+        let page = disk.with_state(|view| {
+            trireme_state::events(view, &[0], &[u8::MAX], self.revision, PAGE_REVISIONS)
+        })?;
 
         for revision in page.revisions {
             self.revision = revision.revision;

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::Context;
-use bytes::Bytes;
 use trireme_check::configuration::ResourceVersions;
 use trireme_check::durability::{self, Violation};
 use trireme_mesh::{Change, Mesh, Subscription};
@@ -15,28 +14,15 @@ use trireme_proxy_core::config::Snapshot;
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 use trireme_proxy_xds::{Kind, parse};
 use trireme_raft::Replica;
-use trireme_state::{KeyValue, RangeRequest};
+use trireme_state::KeyValue;
 
-/// Returns the keys that a replica stores under a prefix that ends with a slash.
-fn read_prefix(replica: &Replica, prefix: &str) -> anyhow::Result<Vec<KeyValue>> {
-    let mut end = prefix.as_bytes().to_vec();
-    if let Some(last) = end.last_mut() {
-        *last += 1;
-    }
-    let request = RangeRequest {
-        start: Bytes::copy_from_slice(prefix.as_bytes()),
-        end: Bytes::from(end),
-        ..RangeRequest::default()
-    };
-    Ok(replica.range(&request)?.kvs)
-}
+use crate::keys::{self, prefix_range};
 
 /// Returns true if the cluster is bootstrapped, which is the case once the `kubernetes` Service exists. Bootstrapping
 /// writes this Service last, and the Service is part of the mesh.
 pub fn is_bootstrapped(replica: &Replica) -> anyhow::Result<bool> {
     let key = kinds::SERVICE.key("default", "kubernetes");
-    let services = read_prefix(replica, &kinds::SERVICE.prefix(Some("default")))?;
-    Ok(services.iter().any(|kv| kv.key == key.as_bytes()))
+    Ok(keys::read(replica, &key)?.is_some())
 }
 
 /// Returns a violation for the first object whose last acknowledged write is missing from the replica. `written` maps
@@ -45,7 +31,7 @@ pub fn find_lost_write(
     replica: &Replica,
     written: &BTreeMap<String, u64>,
 ) -> anyhow::Result<Option<Violation>> {
-    let stored = read_prefix(replica, "/registry/")?;
+    let stored = replica.range(&prefix_range("/registry/"))?.kvs;
     let revision = |kv: &KeyValue| (String::from_utf8_lossy(&kv.key).into(), kv.mod_revision);
     let revisions = stored.iter().map(revision).collect();
     Ok(durability::check_newest(written, &revisions).err())
@@ -56,7 +42,7 @@ pub fn find_lost_write(
 pub fn mesh(replica: &Replica) -> anyhow::Result<Mesh> {
     let mut mesh = Mesh::new();
     for kind in Mesh::watched() {
-        for kv in read_prefix(replica, &kind.prefix(None))? {
+        for kv in replica.range(&prefix_range(&kind.prefix(None)))?.kvs {
             let mut object = serde_json::from_slice(&kv.value)?;
             meta::set_resource_version(&mut object, &kv.mod_revision.to_string());
             mesh.update(kind, Change::Upsert(object))?;

@@ -17,11 +17,10 @@ use super::objects::{EndpointState, Objects};
 use super::plan::{Plan, SERVERS};
 use super::proxy::Running;
 use super::record::Record;
-use super::server::ControlPlane;
 use super::topology::{proxy_name, upstream_name};
 use super::upstream::{Behavior, Upstream};
 use super::{CLIENTS, writer};
-use crate::machine;
+use crate::machine::{self, Machines};
 use crate::sim::Sim;
 
 /// Number of configuration versions that the burst fault writes in quick succession.
@@ -61,7 +60,7 @@ pub struct Faults {
     pub plan: Plan,
     pub upstreams: Vec<Upstream>,
     pub objects: Objects,
-    pub control_plane: ControlPlane,
+    pub machines: Machines,
     pub running: Running,
     pub record: Record,
     pub state: FaultState,
@@ -141,7 +140,7 @@ impl Faults {
             }
             11 => self.write_invalid_config(),
             12 | 13 => {
-                let server = self.server();
+                let server = self.machines.victim(&mut self.random);
                 self.crash_server(server, now_ms + duration_ms, sim);
             }
             14 => {
@@ -204,18 +203,10 @@ impl Faults {
         }
     }
 
-    /// Picks the server to inject a fault into: the Raft leader with probability 0.5, and otherwise a random server.
-    fn server(&mut self) -> u64 {
-        let target_leader = self.random.random_bool(0.5);
-        let any = self.random.random_range(1..=SERVERS);
-        let leader = self.control_plane.machines.leader();
-        leader.filter(|_| target_leader).unwrap_or(any)
-    }
-
     /// Crashes a server, which loses some of its unsynced writes.
     fn stop_server(&mut self, server: u64, detail: &str, sim: &mut Sim) {
         let name = machine::name(server);
-        let lost = self.control_plane.crash(sim, server);
+        let lost = self.machines.crash(sim, server, false).lost;
         let message = format!("{name} is down {detail}, {lost} unsynced batches are lost");
         self.record.fault(message);
     }
@@ -230,7 +221,7 @@ impl Faults {
     /// Partitions a server from the other servers, in one or both directions. Proxies stay connected to the partitioned
     /// server, so their configuration becomes stale if that server falls behind.
     fn partition_server(&mut self, until_ms: u64, sim: &mut Sim) {
-        let server = self.server();
+        let server = self.machines.victim(&mut self.random);
         let (out, back) =
             [(true, true), (true, false), (false, true)][self.random.random_range(0..3)];
         let name = machine::name(server);
@@ -249,8 +240,8 @@ impl Faults {
     }
 
     fn stall(&mut self, until_ms: u64) {
-        let server = self.server();
-        if let Some(disk) = self.control_plane.machines.disk(server) {
+        let server = self.machines.victim(&mut self.random);
+        if let Some(disk) = self.machines.disk(server) {
             let name = machine::name(server);
             self.record.fault(format_args!(
                 "the disk of {name} stalls until {until_ms} ms"
@@ -262,7 +253,7 @@ impl Faults {
     /// Partitions a server from one of its clients, in one or both directions. The client is a proxy, the host of the
     /// xDS observers, or the host that writes API objects.
     fn partition_client(&mut self, until_ms: u64, sim: &mut Sim) {
-        let server = self.server();
+        let server = self.machines.victim(&mut self.random);
         let host = match self.random.random_range(0..=self.plan.proxies() + 1) {
             0 => CLIENTS.to_owned(),
             proxy if proxy <= self.plan.proxies() => proxy_name(proxy),
@@ -420,7 +411,7 @@ impl Faults {
     pub fn heal(&mut self, sim: &mut Sim) {
         self.record.note("fault", "heal all faults");
         self.run_due(u64::MAX, sim);
-        for (_, disk) in self.control_plane.machines.disks() {
+        for (_, disk) in self.machines.disks() {
             disk.heal();
         }
     }

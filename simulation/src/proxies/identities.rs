@@ -251,7 +251,8 @@ impl World {
     fn replace_pod_without_server(&mut self, server: u64) -> Result<()> {
         let name = machine::name(server);
         self.record.fault(format_args!("{name} is down"));
-        self.control_plane.crash(&mut self.sim, server);
+        let machines = &self.control_plane.machines;
+        machines.crash(&mut self.sim, server, false);
         self.replace_pod()?;
         self.sim.bounce(&name);
         self.wait_for_writes()

@@ -33,8 +33,8 @@ pub fn addresses() -> Vec<String> {
     (1..=SERVERS).map(address).collect()
 }
 
-/// A shared handle to the servers, and to the client that writes objects to them.
-#[derive(Clone, Default)]
+/// The servers, and the client that writes objects to them.
+#[derive(Default)]
 pub struct ControlPlane {
     pub machines: Machines,
     pub writes: Rc<WriteQueue>,
@@ -70,14 +70,6 @@ impl ControlPlane {
         let writer = writer::run(random.random(), self.writes.clone(), record.clone());
         sim.client(writer::HOST, writer);
         Ok(())
-    }
-
-    /// Crashes a server, and returns the number of unsynced batches that its disk loses.
-    pub fn crash(&self, sim: &mut Sim, server: u64) -> usize {
-        sim.crash(name(server));
-        self.machines.stopped(server);
-        let disk = self.machines.disk(server);
-        disk.map_or(0, |disk| disk.crash().lost)
     }
 }
 

@@ -123,17 +123,10 @@ impl World {
         self.sim.host(name(machine), program);
     }
 
-    /// Stops a machine's server. Its disk keeps a prefix of the unsynced writes and discards the torn rest. The peers
-    /// see their connections close only if the machine stays powered.
+    /// [Crashes](crate::machine::Machines::crash) a machine's server.
     pub fn stop(&mut self, machine: u64, loses_power: bool) {
-        match loses_power {
-            true => self.sim.cut_power(name(machine)),
-            false => self.sim.crash(name(machine)),
-        }
-        self.cluster.machines.stopped(machine);
-        if let Some(disk) = self.cluster.machines.disk(machine) {
-            disk.crash();
-        }
+        let machines = &self.cluster.machines;
+        machines.crash(&mut self.sim, machine, loses_power);
     }
 
     pub fn schedule(&mut self, after_ms: u64, remedy: Remedy) {
