@@ -68,7 +68,7 @@ use crate::scenarios::failover;
 use crate::scenarios::job::{Job, SeedPlan, Suite};
 use crate::scenarios::recorder::{self, Recorder, TrackedPod};
 use crate::sim::Sim;
-use crate::{determinism, verdict};
+use crate::{bugs, determinism, verdict};
 use outages::{Cause, Effect, Outages};
 use topology::{DRIVER_HOST, LOAD_NODE, SERVERS, WORKLOAD_NODES, node_host};
 
@@ -123,10 +123,8 @@ pub fn run(job: Job, plans: Vec<SeedPlan>) -> Result<Recording> {
     let seed = job.start_seed(plans.first().context("no seed was requested")?.seed);
     determinism::begin(seed);
     trireme_daemon::assembly::use_single_thread();
-    for (bug, name) in planted::ALL.iter() {
-        if job.bug.as_deref() == Some(*name) {
-            planted::plant(*bug);
-        }
+    if let Some(bug) = bugs::find(planted::ALL, job.bug.as_deref())? {
+        planted::plant(bug);
     }
 
     // Dropping the hosts would only cost time.

@@ -37,7 +37,6 @@ mod volumes;
 use std::collections::BTreeSet;
 use std::fmt::{Display, Write as _};
 
-use anyhow::Context;
 use bytes::Bytes;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -51,6 +50,7 @@ use trireme_reference_model::cluster::invariants::{Bounds, within_bounds};
 use trireme_reference_model::store::NaiveStore;
 use trireme_state::{Command, Compare, MemoryView, Operation, Transition, Txn};
 
+use crate::bugs;
 use crate::outcome::Outcome;
 use drive::{Monitor, Workload, describe_crash, drive};
 use violation::Violation;
@@ -178,12 +178,6 @@ impl Results {
     }
 }
 
-/// Returns the names of the known bugs that can be deliberately enabled (planted) in the controllers, to check that the
-/// simulation finds them.
-pub fn planted_names() -> impl Iterator<Item = &'static str> {
-    planted::ALL.iter().map(|(_, name)| *name)
-}
-
 /// Runs the simulation for one seed. `bug` names a known controller bug to enable deliberately, if any. Call this on a
 /// dedicated thread, because such a bug is enabled for the whole thread.
 pub fn run(seed: u64, bug: Option<&str>, every_crash: bool) -> anyhow::Result<Outcome> {
@@ -192,13 +186,9 @@ pub fn run(seed: u64, bug: Option<&str>, every_crash: bool) -> anyhow::Result<Ou
         every_crash,
         ..Results::default()
     };
-    match bug {
+    match bugs::find(planted::ALL, bug)? {
         None => run_checks(seed, &mut random, &mut results),
-        Some(name) => {
-            let known = planted::ALL.iter().find(|(_, known)| *known == name);
-            let (bug, _) = known.with_context(|| format!("unknown planted bug {name}"))?;
-            search(*bug, &mut random, &mut results);
-        }
+        Some(bug) => search(bug, &mut random, &mut results),
     }
     Ok(Outcome {
         trace: results.trace,

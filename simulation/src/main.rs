@@ -42,6 +42,7 @@
 //! TLS), RocksDB's files (its engine is tested against the same contract as the [`disk`]), steps of the wall clock,
 //! and bit flips on links.
 
+mod bugs;
 mod client;
 mod cluster;
 mod collection;
@@ -72,14 +73,11 @@ mod verdict;
 mod watcher;
 mod world;
 
-use std::ops::Range;
-use std::path::PathBuf;
-
 use clap::{Parser, Subcommand};
 use plan::Reduction;
 use replicas::Suite;
 use runner::Kind;
-use seeds::{Seeds, one_bug, one_bug_or_all, parse_range};
+use seeds::{Seeds, one_bug, one_bug_or_all};
 
 #[global_allocator]
 static ALLOCATOR: trireme_proxy::Allocator = trireme_proxy::Allocator;
@@ -99,24 +97,7 @@ enum Action {
     #[command(subcommand)]
     Chaos(ChaosCommand),
     /// Simulate servers, nodes and proxies together, and shrink the first failing seed.
-    Cluster {
-        #[arg(long, value_enum, default_value = "application")]
-        suite: scenarios::job::Suite,
-        #[arg(long, conflicts_with = "seeds")]
-        seed: Option<u64>,
-        /// Range of seeds to run, as A..B (B is excluded).
-        #[arg(long, value_parser = parse_range, default_value = "0..1")]
-        seeds: Range<u64>,
-        /// Inject only the faults with these numbers.
-        #[arg(long, requires = "seed", value_delimiter = ',', num_args = 0..=1)]
-        only_faults: Option<Vec<usize>>,
-        /// Plant a known bug.
-        #[arg(long, value_parser = trireme_controllers::planted::ALL.iter().map(|&(_, name)| name).collect::<Vec<_>>())]
-        planted: Option<String>,
-        /// Write an HTML report to this file.
-        #[arg(long)]
-        report: Option<PathBuf>,
-    },
+    Cluster(cluster::self_test::Flags),
     /// Run one seed of a scenario in this process.
     #[command(hide = true)]
     ScenarioChild,
@@ -187,23 +168,7 @@ fn main() -> anyhow::Result<()> {
     match Arguments::parse().command {
         Action::Simulate(flags) => exit(scenarios::simulate(&flags)),
         Action::Chaos(ChaosCommand::Run(flags)) => exit(scenarios::run_live(&flags)),
-        Action::Cluster {
-            suite,
-            seed,
-            seeds,
-            only_faults,
-            planted,
-            report,
-        } => {
-            let seeds = scenarios::seeds::select(seed, seeds);
-            exit(cluster::self_test::run(
-                suite,
-                seeds,
-                only_faults.as_deref(),
-                planted,
-                report.as_deref(),
-            ))
-        }
+        Action::Cluster(flags) => exit(cluster::self_test::run(flags)),
         Action::ScenarioChild => scenarios::child::main(),
         Action::Child { seed, simulation } => runner::child(seed, &simulation),
         Action::World {

@@ -36,7 +36,6 @@ mod writer;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use anyhow::Context;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -47,10 +46,10 @@ use trireme_mesh::Mesh;
 use trireme_proxy_core::planted;
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 
-use crate::determinism;
 use crate::outcome::Outcome;
 use crate::sim::{self, Program, Sim};
 use crate::verdict;
+use crate::{bugs, determinism};
 use client::{Client, Phase};
 use expected_config::ExpectedConfig;
 use fault::{FaultState, Faults};
@@ -86,21 +85,6 @@ const IDENTITIES_FIRST: u64 = 2;
 /// Name of the simulated host that runs the HTTP clients and the observers (xDS clients that only store the resources
 /// they receive).
 const CLIENTS: &str = "clients";
-
-/// Returns the names of the bugs that can be planted in the proxy.
-pub fn planted_names() -> impl Iterator<Item = &'static str> {
-    planted::ALL.iter().map(|(_, name)| *name)
-}
-
-/// Returns the bug in `bugs` that has this name, if a name is given.
-fn find_planted<B: Copy>(bugs: &[(B, &str)], name: Option<&str>) -> anyhow::Result<Option<B>> {
-    let Some(name) = name else {
-        return Ok(None);
-    };
-    let known = bugs.iter().find(|(_, known)| *known == name);
-    let (bug, _) = known.with_context(|| format!("unknown planted bug {name}"))?;
-    Ok(Some(*bug))
-}
 
 struct World {
     sim: Sim,
@@ -233,7 +217,7 @@ impl World {
 /// Runs the simulation for one seed. Call it on a new thread of a process that runs nothing else.
 pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     determinism::begin(seed);
-    let bug = find_planted(planted::ALL, bug)?;
+    let bug = bugs::find(planted::ALL, bug)?;
     if let Some(bug) = bug {
         planted::set(bug, true);
     }
@@ -395,10 +379,11 @@ fn verdict(world: World, plan: &Plan, outage: ControlPlaneOutage) -> Outcome {
     let rejected = instances
         .values()
         .map(|instance| instance.shared.control_plane().rejected);
+    let faults = record.servers.lock().faults;
     let terms = record.servers.lock().leaders.len();
     record.outcome(vec![
         ("proxies", plan.proxies()),
-        ("faults", recorded.faults),
+        ("faults", faults),
         ("terms", terms as u64),
         ("versions", recorded.versions.len() as u64),
         ("rejected", rejected.sum()),

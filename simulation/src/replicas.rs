@@ -110,21 +110,17 @@ pub fn run(seed: u64, suite: Suite, bug: Option<&str>) -> Result<Outcome> {
     }
     let recorded = std::mem::take(&mut *record.lock());
     let snapshots = cluster.machines.snapshots_installed();
-    Ok(Outcome {
-        trace: recorded.trace,
-        simulated_ms: determinism::elapsed_ms(),
-        counts: vec![
-            ("servers", plan.servers),
-            ("faults", recorded.faults),
-            ("stores damaged", recorded.damaged),
-            ("stores replaced", recorded.replaced),
-            ("snapshots installed", snapshots),
-            ("writes acknowledged", recorded.writes),
-            ("unknown", recorded.unknown),
-            ("reads", recorded.reads),
-        ],
-        violations: recorded.violations,
-    })
+    let counts = vec![
+        ("servers", plan.servers),
+        ("faults", recorded.faults),
+        ("stores damaged", recorded.damaged),
+        ("stores replaced", recorded.replaced),
+        ("snapshots installed", snapshots),
+        ("writes acknowledged", recorded.writes),
+        ("unknown", recorded.unknown),
+        ("reads", recorded.reads),
+    ];
+    Ok(Outcome::new(recorded, counts))
 }
 
 impl World {

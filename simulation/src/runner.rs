@@ -9,10 +9,11 @@ use clap::builder::PossibleValue;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::outcome::Outcome;
 use crate::plan::{Planted, Reduction};
 use crate::proxies::resilience;
 use crate::replicas::Suite;
-use crate::{determinism, logic, proxies, replicas, world};
+use crate::{bugs, determinism, logic, proxies, replicas, world};
 
 /// Unoptimized builds, such as the one for coverage, need more than the default.
 const STACK_BYTES: usize = 64 << 20;
@@ -59,9 +60,9 @@ impl Kind {
                 bugs.filter_map(Planted::to_possible_value).collect()
             }
             Kind::Replicas(suite) => suite.bugs(),
-            Kind::Logic { .. } => logic::planted_names().map(Into::into).collect(),
-            Kind::Proxies => proxies::planted_names().map(Into::into).collect(),
-            Kind::Resilience => resilience::planted_names().map(Into::into).collect(),
+            Kind::Logic { .. } => bugs::values(trireme_controllers::planted::ALL),
+            Kind::Proxies => bugs::values(trireme_proxy_core::planted::ALL),
+            Kind::Resilience => bugs::values(&resilience::BUGS),
         }
     }
 
@@ -140,7 +141,7 @@ pub fn on_simulation_thread<T: Send + 'static>(
         .map_err(|_| anyhow!("the simulation thread panicked"))?
 }
 
-/// Entry point of a simulation's child process. Prints the [outcome](crate::outcome::Outcome) as JSON.
+/// Entry point of a simulation's child process. Prints the [`Outcome`] as JSON.
 pub fn child(seed: u64, simulation: &str) -> anyhow::Result<()> {
     let Simulation { kind, bug } = serde_json::from_str(simulation)?;
     let outcome = on_simulation_thread(move || {
@@ -158,14 +159,8 @@ pub fn child(seed: u64, simulation: &str) -> anyhow::Result<()> {
     std::process::exit(0)
 }
 
-/// The [outcome](crate::outcome::Outcome) of one seed, as the parent process receives it.
-#[derive(Default, Deserialize)]
-pub struct Report {
-    pub trace: String,
-    pub simulated_ms: u64,
-    pub counts: Vec<(String, u64)>,
-    pub violations: Vec<String>,
-}
+/// The [`Outcome`] of one seed, as the parent process receives it.
+pub type Report = Outcome<String>;
 
 impl Report {
     /// Returns the first 16 hexadecimal digits of the trace's SHA-256 hash.

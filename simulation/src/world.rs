@@ -398,26 +398,22 @@ pub fn run(seed: u64, bug: Option<&str>, reduction: &Reduction) -> anyhow::Resul
     let disk = machines.disk(1).context("machine 1 has no disk")?;
     verdict::check(&record, &verdict::stored(&disk)?);
     let recorded = std::mem::take(&mut *record.lock());
-    Ok(Outcome {
-        trace: recorded.trace,
-        simulated_ms: elapsed_ms(),
-        counts: vec![
-            ("servers", plan.servers),
-            ("faults", recorded.faults),
-            ("snapshots installed", machines.snapshots_installed()),
-            ("servers replaced", recorded.replaced),
-            ("leader transfers", recorded.transfers),
-            ("release changes", recorded.release_changes),
-            ("commands of the next release", recorded.future_commands),
-            ("writes acknowledged", recorded.writes),
-            ("unknown", recorded.unknown),
-            ("reads", recorded.reads),
-            ("events watched", recorded.watched),
-            ("lists", recorded.listings.len() as u64),
-            ("expired watches and lists", recorded.expired),
-            ("rejected by full disks", recorded.disk_full),
-            ("ms without a leader", failover_ms),
-        ],
-        violations: recorded.violations,
-    })
+    let counts = vec![
+        ("servers", plan.servers),
+        ("faults", recorded.faults),
+        ("snapshots installed", machines.snapshots_installed()),
+        ("servers replaced", recorded.replaced),
+        ("leader transfers", recorded.transfers),
+        ("release changes", recorded.release_changes),
+        ("commands of the next release", recorded.future_commands),
+        ("writes acknowledged", recorded.writes),
+        ("unknown", recorded.unknown),
+        ("reads", recorded.reads),
+        ("events watched", recorded.watched),
+        ("lists", recorded.listings.len() as u64),
+        ("expired watches and lists", recorded.expired),
+        ("rejected by full disks", recorded.disk_full),
+        ("ms without a leader", failover_ms),
+    ];
+    Ok(Outcome::new(recorded, counts))
 }

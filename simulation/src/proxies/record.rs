@@ -28,13 +28,12 @@ pub struct Recorded {
     pub versions: Vec<Version>,
     /// Maximum transit time of a message without faults.
     pub transit_ms: u64,
-    pub faults: u64,
     /// Number of requests that their clients cancelled.
     pub cancelled: u64,
 }
 
 pub fn now_ms() -> u64 {
-    determinism::elapsed_ns() / 1_000_000
+    determinism::elapsed_ms()
 }
 
 impl Record {
@@ -47,8 +46,7 @@ impl Record {
     }
 
     pub fn fault(&self, message: impl Display) {
-        self.lock().faults += 1;
-        self.note("fault", message);
+        self.servers.fault(message);
     }
 
     pub fn violation(&self, message: impl Display) {
@@ -63,13 +61,7 @@ impl Record {
 
     /// Takes the trace and the violations of a finished simulation.
     pub fn outcome(&self, counts: Vec<(&'static str, u64)>) -> Outcome {
-        let recorded = std::mem::take(&mut *self.servers.lock());
-        Outcome {
-            trace: recorded.trace,
-            simulated_ms: now_ms(),
-            counts,
-            violations: recorded.violations,
-        }
+        Outcome::new(std::mem::take(&mut *self.servers.lock()), counts)
     }
 
     pub fn version(&self, version: Version) {

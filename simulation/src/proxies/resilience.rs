@@ -20,11 +20,10 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::find_planted;
 use super::record::{Record, now_ms};
-use crate::determinism;
 use crate::outcome::Outcome;
 use crate::sim::Sim;
+use crate::{bugs, determinism};
 
 /// Maximum latency of a message. The timeouts and pauses of the scenarios assume this value.
 const LATENCY: Duration = Duration::from_millis(1);
@@ -33,7 +32,7 @@ const RUN_TIMEOUT_MS: u64 = 300_000;
 
 /// A planted bug. It gives the proxy other settings than the checker, so that the proxy appears to misbehave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Bug {
+pub enum Bug {
     NeverEjects,
     EjectsHealthyHost,
     ReturnsEarly,
@@ -43,7 +42,7 @@ enum Bug {
     RejectsBelowLimit,
 }
 
-const BUGS: [(Bug, &str); 7] = [
+pub const BUGS: [(Bug, &str); 7] = [
     (Bug::NeverEjects, "never-ejects"),
     (Bug::EjectsHealthyHost, "ejects-healthy-host"),
     (Bug::ReturnsEarly, "returns-early"),
@@ -52,11 +51,6 @@ const BUGS: [(Bug, &str); 7] = [
     (Bug::RejectsAboveLimit, "rejects-above-limit"),
     (Bug::RejectsBelowLimit, "rejects-below-limit"),
 ];
-
-/// Returns the names of the bugs that can be planted in the resilience simulation.
-pub fn planted_names() -> impl Iterator<Item = &'static str> {
-    BUGS.iter().map(|(_, name)| *name)
-}
 
 /// The inputs of one scenario.
 struct Scenario {
@@ -132,7 +126,7 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     let mut scenarios = Scenarios {
         sim: Sim::new(seed, LATENCY),
         random: ChaCha8Rng::seed_from_u64(seed),
-        bug: find_planted(&BUGS, bug)?,
+        bug: bugs::find(&BUGS, bug)?,
         record: record.clone(),
         results: Rc::default(),
     };

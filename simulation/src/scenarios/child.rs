@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::process::Stdio;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use trireme_scenario::{Mode, PlannedFault, Run};
 
@@ -23,14 +23,9 @@ struct Request<J> {
     plans: Vec<SeedPlan>,
 }
 
-/// A line of JSON on a child's standard output. Each copy of the cluster prints one.
-#[derive(Serialize, Deserialize)]
-enum Response {
-    /// The scenario ran to its end, whether or not its expectations held.
-    Finished(cluster::Recording),
-    /// The scenario could not run, for example because a workload did not become ready.
-    Failed { message: String },
-}
+/// A line of JSON on a child's standard output. Each copy of the cluster prints one. An error is the reason why the
+/// scenario could not run, for example a workload that did not become ready. A failed expectation is not an error.
+type Response = Result<cluster::Recording, String>;
 
 /// Runs `simulation scenario-child`: reads a request from standard input, simulates it, and prints the response.
 pub fn main() -> Result<()> {
@@ -44,12 +39,7 @@ pub fn main() -> Result<()> {
 
     // A forked copy has no other thread to return to.
     runner::on_simulation_thread(move || {
-        let response = match cluster::run(job, plans) {
-            Ok(recording) => Response::Finished(recording),
-            Err(error) => Response::Failed {
-                message: format!("{error:#}"),
-            },
-        };
+        let response: Response = cluster::run(job, plans).map_err(|error| format!("{error:#}"));
         println!("{}", serde_json::to_string(&response)?);
         std::process::exit(0)
     })
@@ -104,11 +94,9 @@ pub fn simulate_batch(job: &Job, plans: Vec<SeedPlan>) -> Result<BTreeMap<u64, V
 
 fn parse_responses(output: &[u8], plans: &[SeedPlan]) -> Result<BTreeMap<u64, Vec<Run>>> {
     let mut runs: BTreeMap<u64, Vec<Run>> = BTreeMap::new();
-    for response in serde_json::Deserializer::from_slice(output).into_iter() {
-        let recording = match response.context("the simulation printed an incomplete result")? {
-            Response::Finished(recording) => recording,
-            Response::Failed { message } => bail!(message),
-        };
+    for response in serde_json::Deserializer::from_slice(output).into_iter::<Response>() {
+        let response = response.context("the simulation printed an incomplete result")?;
+        let recording = response.map_err(anyhow::Error::msg)?;
         let injected = plans
             .iter()
             .filter(|plan| plan.seed == recording.seed)
