@@ -113,3 +113,13 @@ pub fn request(method: &str, path: &str, body: Option<&serde_json::Value>) -> Re
     headers.insert("accept", json);
     request
 }
+
+/// An executor that runs hyper's tasks on the current simulated host.
+#[derive(Clone, Copy)]
+pub struct LocalExecutor;
+
+impl<F: Future + 'static> hyper::rt::Executor<F> for LocalExecutor {
+    fn execute(&self, task: F) {
+        tokio::task::spawn_local(task);
+    }
+}

@@ -24,6 +24,7 @@ use super::mesh_invariants;
 use super::network::{APPLICATION, Sandbox};
 use super::topology::node_host;
 use super::upstream::{PROBE_HEADER, Upstream};
+use crate::connection::LocalExecutor;
 use crate::scenarios::job::Suite;
 
 /// The 99th percentile of the standard normal distribution.
@@ -46,15 +47,6 @@ enum Work {
     Probe,
     /// A probe that only waits for its turn.
     Ping,
-}
-
-#[derive(Clone)]
-struct LocalExecutor;
-
-impl<F: Future + 'static> hyper::rt::Executor<F> for LocalExecutor {
-    fn execute(&self, task: F) {
-        spawn_local(task);
-    }
 }
 
 pub async fn serve(sandbox: Rc<Sandbox>, cgroup: Rc<Cgroup>, terminate: CancellationToken) {

@@ -48,27 +48,14 @@ impl Samples {
             let live = instance.shared.live();
             for state in live.in_use().filter(|state| state.config.outlier.is_some()) {
                 let name = &state.config.name;
-                let sample = sampler::sample(
-                    id,
-                    &instance,
-                    name,
-                    name,
-                    Some(state),
-                    &instance.shared.snapshot(),
-                    &Names::default(),
-                );
+                let names = Names::default();
                 let sample = Sample {
                     pools: POOLS,
                     dangling: sampler::dangling(&live),
-                    ..sample
+                    ..sampler::sample(id, &instance, name, name, Some(state), &names)
                 };
                 let samples = self.0.entry((id, name.to_string())).or_default();
-                if samples.last().is_none_or(|last| {
-                    Sample {
-                        at_ms: sample.at_ms,
-                        ..last.clone()
-                    } != sample
-                }) {
+                if !sampler::is_unchanged(samples.last(), &sample) {
                     samples.push(sample);
                 }
             }

@@ -13,7 +13,7 @@ use trireme_model::{ambient, meta, schema};
 use trireme_proxy::net::{
     Accepted, ConnectOptions, ListenOptions, Listener, Local, Net, Resolved, Stream,
 };
-use trireme_proxy::{Drain, Shared, Worker, xds};
+use trireme_proxy::{Drain, Shared, Worker};
 use trireme_proxy_xds::node::NodeMetadata;
 use trireme_proxy_xds::{NodeId, NodeType};
 use trireme_scenario::{ClusterStatistic, EJECTED_HOSTS};
@@ -22,7 +22,7 @@ use super::network::{APPLICATION, Role, Sandbox};
 use super::propagation::delay_reads;
 use super::topology::{SERVERS, XDS_PORT, server_addresses};
 use crate::machine;
-use crate::proxies::proxy::Instance;
+use crate::proxies::proxy::{Instance, spawn_xds_client};
 use crate::scenarios::job::Job;
 use crate::scenarios::load::{LOAD_LABEL, LoadGenerator};
 use crate::scenarios::pods;
@@ -130,7 +130,7 @@ pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
 
     let unix_nanos = trireme_client::now().as_nanosecond() as u64;
     let shared = Shared::new(Default::default(), rand::random(), unix_nanos);
-    let began_ms = crate::determinism::elapsed_ns() / 1_000_000;
+    let began_ms = crate::determinism::elapsed_ms();
     let instance = Rc::new(Instance {
         number: began_ms,
         began_ms,
@@ -141,14 +141,9 @@ pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
 
     let net: Rc<dyn Net> = Rc::new(PodNet(sandbox));
     trireme_proxy::spawn_background(&shared, &net);
-    let options = xds::Options {
-        servers: server_addresses(XDS_PORT),
-        ca_file: None,
-        server_name: None,
-        token: None,
-        node: trireme_proxy_xds::node::node(&id, &metadata, "simulation", None),
-    };
-    tokio::task::spawn_local(xds::run(shared.clone(), net.clone(), options));
+    let servers = server_addresses(XDS_PORT);
+    let node = trireme_proxy_xds::node::node(&id, &metadata, "simulation", None);
+    spawn_xds_client(&shared, net.clone(), servers, node);
 
     let drain = Drain::new();
     let stop = async {

@@ -14,8 +14,7 @@ use trireme_proxy::net::{
     Accepted, ConnectOptions, ListenOptions, Listener, Local, Net, Resolved, Stream,
 };
 
-use crate::sim;
-use crate::sim::{TcpListener, TcpStream};
+use crate::sim::{self, TcpListener, TcpStream};
 
 /// The listening ports of one proxy.
 pub struct Ports {
@@ -37,8 +36,11 @@ impl Ports {
 
     /// Returns the network of one worker.
     pub fn net(self: &Rc<Self>, worker: usize) -> SimulatedNet {
-        let ports = self.clone();
-        SimulatedNet { ports, worker }
+        SimulatedNet {
+            ports: self.clone(),
+            worker,
+            refuses: Box::new(|_| false),
+        }
     }
 
     /// Returns the port that listens on `address`, and binds it if no worker has done so yet.
@@ -79,6 +81,8 @@ impl Port {
 pub struct SimulatedNet {
     ports: Rc<Ports>,
     worker: usize,
+    /// Returns true if a connection to this address must be refused at once.
+    pub refuses: Box<dyn Fn(SocketAddr) -> bool>,
 }
 
 struct WorkerListener {
@@ -165,6 +169,9 @@ impl Net for SimulatedNet {
         address: SocketAddr,
         _options: ConnectOptions,
     ) -> Local<'_, io::Result<Stream>> {
+        if (self.refuses)(address) {
+            return Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) });
+        }
         Box::pin(async move {
             let stream = TcpStream::connect(address).await?;
             Ok(Box::new(stream) as Stream)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use trireme_check::traffic::{BreakerCounts, Host, Sample};
 use trireme_proxy_core::circuit_breaker::Resource;
-use trireme_proxy_core::config::{Cluster, ClusterSpecifier, Priority, RouteAction, Snapshot};
+use trireme_proxy_core::config::{Cluster, ClusterSpecifier, Priority, RouteAction};
 use trireme_proxy_core::upstream::{ClusterState, LiveConfig};
 
 use super::objects::cluster;
@@ -60,12 +60,11 @@ impl Sampler {
                 end_outage(*id, record);
             }
             let live = instance.shared.live();
-            let received = instance.shared.snapshot();
             let dangling = dangling(&live);
             for name in CLUSTERS {
                 let full_name = cluster(name);
                 let state = live.in_use().find(|state| *state.config.name == *full_name);
-                let mut sample = sample(*id, instance, name, &full_name, state, &received, names);
+                let mut sample = sample(*id, instance, name, &full_name, state, names);
                 sample.dangling.clone_from(&dangling);
                 let history = self.clusters.entry((*id, name)).or_default();
                 sample.waiting += history.pending_on_removed_states(instance.number, state);
@@ -99,11 +98,7 @@ impl Sampler {
 
 impl ClusterHistory {
     fn record_if_changed(&mut self, sample: Sample, record: &Record) {
-        let at_same_time = |last: &Sample| Sample {
-            at_ms: sample.at_ms,
-            ..last.clone()
-        };
-        if self.last.as_ref().map(at_same_time).as_ref() == Some(&sample) {
+        if is_unchanged(self.last.as_ref(), &sample) {
             return;
         }
         let summary = describe_hosts(&sample);
@@ -148,6 +143,15 @@ impl ClusterHistory {
             .retain(|at_ms| at_ms + CONNECTION_LINGER_MS >= now_ms());
         self.changes_ms.len() as u32
     }
+}
+
+/// Returns true if a sample differs from the `last` one only in its time.
+pub fn is_unchanged(last: Option<&Sample>, sample: &Sample) -> bool {
+    let at_same_time = |last: &Sample| Sample {
+        at_ms: sample.at_ms,
+        ..last.clone()
+    };
+    last.is_some_and(|last| at_same_time(last) == *sample)
 }
 
 fn describe_hosts(Sample { cluster, hosts, .. }: &Sample) -> String {
@@ -198,11 +202,11 @@ pub fn sample(
     name: &str,
     full_name: &str,
     state: Option<&Arc<ClusterState>>,
-    received: &Snapshot,
     names: &Names,
 ) -> Sample {
     // Use the endpoints that the proxy received over xDS, not the host list that the proxy derived from them. If the
     // endpoints resource of an existing cluster was removed, the proxy keeps the cluster's previous hosts.
+    let received = instance.shared.snapshot();
     let configured = received.clusters.get(full_name);
     let endpoints = configured.and_then(|cluster| received.endpoints_of(cluster));
     let assigned = endpoints

@@ -18,7 +18,7 @@ use trireme_proxy_core::config::{
 use trireme_proxy_core::upstream::ClusterState;
 
 use super::Scenario;
-use super::upstreams::{FIRST_PORT, RefusingNet, Upstreams};
+use super::upstreams::{FIRST_PORT, Upstreams};
 use crate::proxies::net::Ports;
 use crate::proxies::proxy;
 use crate::proxies::wire::Http1Connection;
@@ -145,10 +145,10 @@ impl Fixture {
         let cluster = shared.live().cluster(CLUSTER, shared.now()).cloned();
         let ports = Ports::new(scenario.random.random(), address);
         for worker in 0..workers {
-            let net: Rc<dyn Net> = Rc::new(RefusingNet {
-                net: ports.net(worker),
-                upstreams: upstreams.clone(),
-            });
+            let upstreams = upstreams.clone();
+            let mut net = ports.net(worker);
+            net.refuses = Box::new(move |address| upstreams.refuses(address));
+            let net: Rc<dyn Net> = Rc::new(net);
             if worker == 0 {
                 trireme_proxy::spawn_background(&shared, &net);
             }

@@ -12,9 +12,8 @@ use hyper::server::conn::{http1, http2};
 use hyper_util::rt::TokioIo;
 use tokio::sync::oneshot;
 use trireme_check::ejection::HostResult;
-use trireme_proxy::net::{ConnectOptions, ListenOptions, Listener, Local, Net, Resolved, Stream};
 
-use crate::proxies::net::SimulatedNet;
+use crate::connection::LocalExecutor;
 use crate::sim::{TcpListener, TcpStream};
 
 /// The port of host 0. The other hosts use the following ports.
@@ -79,6 +78,17 @@ impl Upstreams {
         self.held.borrow_mut().remove(&id);
     }
 
+    /// Returns true, and records the attempt, if the host at `address` refuses connections. A closed port would not
+    /// reveal which host the proxy had selected.
+    pub fn refuses(&self, address: SocketAddr) -> bool {
+        let host = host_of(address);
+        let refuses = self.behaviors.borrow()[host] == Behavior::Refuse;
+        if refuses {
+            self.attempts.borrow_mut().push((host, HostResult::Refused));
+        }
+        refuses
+    }
+
     async fn serve(self: Rc<Self>, host: usize, stream: TcpStream, http2: bool) {
         let service = hyper::service::service_fn(move |request: http::Request<_>| {
             let id = request.uri().path()[1..].parse().unwrap_or_default();
@@ -122,50 +132,5 @@ impl Upstreams {
         };
         let response = http::Response::builder().status(status);
         response.body(Full::from("body")).map_err(io::Error::other)
-    }
-}
-
-/// An executor that runs hyper's tasks on the current simulated host.
-#[derive(Clone, Copy)]
-struct LocalExecutor;
-
-impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for LocalExecutor {
-    fn execute(&self, future: F) {
-        tokio::task::spawn_local(future);
-    }
-}
-
-/// The proxy's network in a resilience scenario. It rejects and records connections to hosts whose behaviour is
-/// [`Behavior::Refuse`]. A closed port would not reveal which host the proxy had selected.
-pub struct RefusingNet {
-    pub net: SimulatedNet,
-    pub upstreams: Rc<Upstreams>,
-}
-
-impl Net for RefusingNet {
-    fn listen(
-        &self,
-        address: SocketAddr,
-        options: ListenOptions,
-    ) -> Local<'_, io::Result<Box<dyn Listener>>> {
-        self.net.listen(address, options)
-    }
-
-    fn connect(
-        &self,
-        address: SocketAddr,
-        options: ConnectOptions,
-    ) -> Local<'_, io::Result<Stream>> {
-        let host = host_of(address);
-        if self.upstreams.behaviors.borrow()[host] != Behavior::Refuse {
-            return self.net.connect(address, options);
-        }
-        let mut attempts = self.upstreams.attempts.borrow_mut();
-        attempts.push((host, HostResult::Refused));
-        Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) })
-    }
-
-    fn resolve<'a>(&'a self, name: &'a str) -> Local<'a, io::Result<Resolved>> {
-        self.net.resolve(name)
     }
 }
