@@ -106,7 +106,10 @@ fn load(scenario: &Scenario, manifests: &Manifests, findings: &mut StaticFinding
         }
         if is_for_peers(manifests, service) && !is_expected(&id) {
             if !service.is_headless() {
-                findings.assumption(service.object, "spec.publishNotReadyAddresses", "The Service includes pods that are not ready, so it is assumed to serve only their peers, and gets no load.", "If clients use it, remove this field, or add a load to the scenario.");
+                findings
+                    .assumption(service.object, "spec.publishNotReadyAddresses")
+                    .because("The Service includes pods that are not ready, so it is assumed to serve only their peers, and gets no load.")
+                    .suggest("If clients use it, remove this field, or add a load to the scenario.");
             }
             continue;
         }
@@ -114,12 +117,12 @@ fn load(scenario: &Scenario, manifests: &Manifests, findings: &mut StaticFinding
             Some(path) => destinations.push(format!("{id}/{}", path.trim_start_matches('/'))),
             None if is_expected(&id) => destinations.push(id),
             None => {
-                findings.assumption(
-                    service.object,
-                    "load",
-                    "The Service gets no load, because no plain request matches its routes.",
-                    "Add a load with a path to the scenario.",
-                );
+                findings
+                    .assumption(service.object, "load")
+                    .because(
+                        "The Service gets no load, because no plain request matches its routes.",
+                    )
+                    .suggest("Add a load with a path to the scenario.");
             }
         }
     }
@@ -290,12 +293,10 @@ fn expectations(
             });
             continue;
         };
-        findings.assumption(
-            workload.object,
-            "expectations",
-            exemption,
-            "To require more, write an expectation in the scenario.",
-        );
+        findings
+            .assumption(workload.object, "expectations")
+            .because(exemption)
+            .suggest("To require more, write an expectation in the scenario.");
     }
 
     // Without a drain or a rollout, this check would pass without having tested anything.

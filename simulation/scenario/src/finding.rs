@@ -45,6 +45,12 @@ pub struct Finding {
     /// True if only the manifests show the mistake, so that no timeline does.
     #[serde(skip)]
     pub(crate) is_static: bool,
+    /// True if the manifests do not show whether the field is right.
+    #[serde(skip)]
+    pub(crate) is_assumption: bool,
+    /// The ID of the Service or workload whose failure a static finding would explain.
+    #[serde(skip)]
+    pub(crate) subject: Option<String>,
 }
 
 /// The endings of the fields that refer to something else. The values of other fields can be confidential.
@@ -93,32 +99,6 @@ pub(crate) fn describe(object: &Value) -> String {
 }
 
 impl Finding {
-    pub(crate) fn new(
-        rule: Rule,
-        object: &Value,
-        field: &str,
-        explanation: &str,
-        suggestion: &str,
-    ) -> Finding {
-        Finding {
-            rule,
-            severity: rule.severity(),
-            object: describe(object),
-            location: String::new(),
-            file: None,
-            line: None,
-            field: field.into(),
-            reference: reference_in(object, field).or_else(|| container_of(object, field)),
-            explanation: explanation.into(),
-            suggestion: suggestion.into(),
-            suppressed: None,
-            sizes: Vec::new(),
-            evidence: None,
-            replay: None,
-            is_static: false,
-        }
-    }
-
     /// Returns the kind of the finding's object.
     pub(crate) fn kind(&self) -> &str {
         self.object.split(' ').next().unwrap_or_default()
@@ -199,32 +179,23 @@ impl Finding {
     }
 }
 
-/// Collects one finding for each rule and field.
+/// The findings of a run. Those with the same identity are merged when they are read.
 #[derive(Default)]
 pub(crate) struct Findings(Vec<Finding>);
 
 impl Findings {
-    /// Starts a finding about a field. [`Draft::suggest`] completes it.
+    /// Starts a finding about a field.
     pub(crate) fn add(&mut self, rule: Rule, object: &Value, field: &str) -> Draft<'_> {
-        Draft {
-            finding: Finding::new(rule, object, field, "", ""),
-            findings: self,
-        }
-    }
-
-    pub(crate) fn insert(&mut self, finding: Finding) {
-        finding.merge_into(&mut self.0);
+        Draft::new(&mut self.0, rule, object, field)
     }
 
     pub(crate) fn extend(&mut self, findings: impl IntoIterator<Item = Finding>) {
-        for finding in findings {
-            self.insert(finding);
-        }
+        self.0.extend(findings);
     }
 
     /// Changes each finding.
     pub(crate) fn map(self, change: impl FnMut(Finding) -> Finding) -> Vec<Finding> {
-        self.0.into_iter().map(change).collect()
+        self.into_vec().into_iter().map(change).collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -232,21 +203,54 @@ impl Findings {
     }
 
     pub(crate) fn into_vec(self) -> Vec<Finding> {
-        self.0
+        let mut merged = Vec::new();
+        for finding in self.0 {
+            finding.merge_into(&mut merged);
+        }
+        merged
     }
 }
 
-/// An incomplete finding of a run.
+/// An incomplete finding. [`Draft::suggest`] completes it.
 #[must_use = "only `suggest` adds the finding"]
 pub(crate) struct Draft<'a> {
     finding: Finding,
-    findings: &'a mut Findings,
+    findings: &'a mut Vec<Finding>,
 }
 
-impl Draft<'_> {
-    /// Names the peer that the finding is about, if the field affects several.
-    pub(crate) fn for_peer(mut self, peer: &str) -> Self {
-        self.finding.reference = Some(peer.into());
+impl<'a> Draft<'a> {
+    fn new(findings: &'a mut Vec<Finding>, rule: Rule, object: &Value, field: &str) -> Self {
+        let finding = Finding {
+            rule,
+            severity: rule.severity(),
+            object: describe(object),
+            location: String::new(),
+            file: None,
+            line: None,
+            field: field.into(),
+            reference: reference_in(object, field).or_else(|| container_of(object, field)),
+            explanation: String::new(),
+            suggestion: String::new(),
+            suppressed: None,
+            sizes: Vec::new(),
+            evidence: None,
+            replay: None,
+            is_static: false,
+            is_assumption: false,
+            subject: None,
+        };
+        Draft { finding, findings }
+    }
+
+    /// Sets the [reference](Finding::reference) of a finding whose field does not show it.
+    pub(crate) fn refers_to(mut self, reference: &str) -> Self {
+        self.finding.reference = Some(reference.into());
+        self
+    }
+
+    /// Makes a static finding an explanation for a failure of this Service or workload.
+    pub(crate) fn explains(mut self, subject: &str) -> Self {
+        self.finding.subject = Some(subject.into());
         self
     }
 
@@ -255,12 +259,18 @@ impl Draft<'_> {
         self
     }
 
-    /// Makes the finding a warning if the field may be right, or a choice.
-    pub(crate) fn warning_if(self, is_uncertain: bool) -> Self {
-        match is_uncertain {
-            true => self.with_severity(Severity::Warning),
-            false => self,
+    /// Makes the finding at most a warning if the field may be right, or a choice.
+    pub(crate) fn warning_if(mut self, is_uncertain: bool) -> Self {
+        if is_uncertain {
+            self.finding.severity = self.finding.severity.min(Severity::Warning);
         }
+        self
+    }
+
+    /// Makes a static finding an assumption if `is_uncertain`.
+    pub(crate) fn unless(mut self, is_uncertain: bool) -> Self {
+        self.finding.is_assumption |= is_uncertain;
+        self.warning_if(is_uncertain)
     }
 
     /// Sets the [explanation](Finding::explanation).
@@ -272,82 +282,25 @@ impl Draft<'_> {
     /// Sets the [suggestion](Finding::suggestion), and adds the finding.
     pub(crate) fn suggest(mut self, suggestion: impl Into<String>) {
         self.finding.suggestion = suggestion.into();
-        self.findings.insert(self.finding);
+        self.findings.push(self.finding);
     }
 }
 
-/// A finding that follows from the manifests alone.
-#[derive(Clone, Debug)]
-pub(crate) struct StaticFinding {
-    pub(crate) finding: Finding,
-    /// True for a mistake. Otherwise the input does not show whether the field is right, and it is an assumption.
-    pub(crate) is_mistake: bool,
-    /// The ID of the Service or workload whose failure the finding would explain.
-    pub(crate) subject: Option<String>,
-}
-
-impl StaticFinding {
-    /// Makes the finding an explanation for a failure of this Service or workload.
-    pub(crate) fn explains(&mut self, subject: &str) -> &mut Self {
-        self.subject = Some(subject.into());
-        self
-    }
-
-    /// Sets the [reference](Finding::reference) of a finding whose field does not show it.
-    pub(crate) fn refers_to(&mut self, reference: &str) -> &mut Self {
-        self.finding.reference = Some(reference.into());
-        self
-    }
-
-    pub(crate) fn with_severity(&mut self, severity: Severity) -> &mut Self {
-        self.finding.severity = severity;
-        self
-    }
-
-    /// Makes the finding an assumption if `is_uncertain`.
-    pub(crate) fn unless(&mut self, is_uncertain: bool) -> &mut Self {
-        if is_uncertain {
-            self.is_mistake = false;
-            self.finding.severity = self.finding.severity.min(Severity::Warning);
-        }
-        self
-    }
-}
-
-/// The mistakes and assumptions that are known before a run.
+/// The mistakes and assumptions that follow from the manifests alone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct StaticFindings(pub(crate) Vec<StaticFinding>);
+pub(crate) struct StaticFindings(pub(crate) Vec<Finding>);
 
 impl StaticFindings {
-    pub(crate) fn mistake(
-        &mut self,
-        rule: Rule,
-        object: &Value,
-        field: &str,
-        explanation: &str,
-        suggestion: &str,
-    ) -> &mut StaticFinding {
-        self.0.push_mut(StaticFinding {
-            finding: Finding::new(rule, object, field, explanation, suggestion),
-            is_mistake: true,
-            subject: None,
-        })
+    pub(crate) fn mistake(&mut self, rule: Rule, object: &Value, field: &str) -> Draft<'_> {
+        Draft::new(&mut self.0, rule, object, field)
     }
 
-    pub(crate) fn assumption(
-        &mut self,
-        object: &Value,
-        field: &str,
-        explanation: &str,
-        suggestion: &str,
-    ) -> &mut StaticFinding {
-        self.mistake(Rule::Assumption, object, field, explanation, suggestion)
-            .unless(true)
+    pub(crate) fn assumption(&mut self, object: &Value, field: &str) -> Draft<'_> {
+        self.mistake(Rule::Assumption, object, field).unless(true)
     }
 
     pub(crate) fn mistakes(&self) -> impl Iterator<Item = Finding> {
-        let mistakes = self.0.iter().filter(|entry| entry.is_mistake);
-        let mistakes = mistakes.map(|entry| &entry.finding);
+        let mistakes = self.0.iter().filter(|finding| !finding.is_assumption);
 
         // One entry of a baseline matches a reference at every position in a list, so it needs their number.
         let key = |finding: &Finding| {
@@ -384,16 +337,17 @@ impl StaticFindings {
     }
 
     pub(crate) fn assumptions(&self) -> impl Iterator<Item = &Finding> {
-        let assumptions = self.0.iter().filter(|entry| !entry.is_mistake);
-        assumptions.map(|entry| &entry.finding)
+        self.0.iter().filter(|finding| finding.is_assumption)
+    }
+
+    /// Returns true if a finding would explain the failure of some Service or workload.
+    pub(crate) fn predict_failure(&self) -> bool {
+        self.0.iter().any(|finding| finding.subject.is_some())
     }
 
     /// Returns the findings that would explain a failure of this Service or workload.
     pub(crate) fn about(&self, subject: &str) -> impl Iterator<Item = Finding> {
-        let matching = self
-            .0
-            .iter()
-            .filter(move |entry| entry.subject.as_deref() == Some(subject));
-        matching.map(|entry| entry.finding.clone())
+        let explains = move |finding: &&Finding| finding.subject.as_deref() == Some(subject);
+        self.0.iter().filter(explains).cloned()
     }
 }

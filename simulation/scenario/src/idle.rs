@@ -54,10 +54,6 @@ pub(crate) fn max_latency(scenario: &Scenario, manifests: &Manifests) -> Option<
         && ACTIVE_KINDS
             .iter()
             .all(|kind| manifests.of_kind(kind).next().is_none())
-        && manifests
-            .findings
-            .0
-            .iter()
-            .all(|entry| entry.subject.is_none());
+        && !manifests.findings.predict_failure();
     may_skip.then_some(Millis(timeout.0 / 4))
 }

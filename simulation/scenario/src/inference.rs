@@ -245,14 +245,12 @@ fn add_health_ports(
             if let Some(port) = container.resolve_port(&probe.port)
                 && ports.insert(port)
             {
-                findings.assumption(
-                    workload.object,
-                    &probe.field,
-                    &format!(
+                findings
+                    .assumption(workload.object, &probe.field)
+                    .because(format!(
                         "Port {port} is not declared, and is assumed to be open for health checks."
-                    ),
-                    "Correct it, or declare the port in the container's ports.",
-                );
+                    ))
+                    .suggest("Correct it, or declare the port in the container's ports.");
             }
         }
     }
@@ -301,15 +299,12 @@ fn check_heap_margin(
         .limit("memory")
         .and_then(|limit| Quantity::parse(limit).ok());
     if limit.is_some_and(|limit| limit.value() == heap.into()) {
+        let field = container.field("resources.limits.memory");
         findings
-            .mistake(
-                Rule::OomKill,
-                workload.object,
-                &container.field("resources.limits.memory"),
-                "The heap may grow to the whole limit, so the container is killed before the heap is full.",
-                "Leave room for the runtime's own memory.",
-            )
-            .with_severity(Severity::Warning);
+            .mistake(Rule::OomKill, workload.object, &field)
+            .with_severity(Severity::Warning)
+            .because("The heap may grow to the whole limit, so the container is killed before the heap is full.")
+            .suggest("Leave room for the runtime's own memory.");
     }
 }
 
@@ -346,14 +341,13 @@ fn infer_quorum(
     };
 
     application.quorum = majority;
-    findings.assumption(
-        workload.object,
-        &format!("applications.{}.quorum", workload.id),
-        &format!(
+    let field = format!("applications.{}.quorum", workload.id);
+    findings
+        .assumption(workload.object, &field)
+        .because(format!(
             "Because of its {source}, the workload is assumed to need a quorum of {majority}."
-        ),
-        "Set its quorum in the scenario; 0 means none.",
-    );
+        ))
+        .suggest("Set its quorum in the scenario; 0 means none.");
 }
 
 /// Returns the number of pods that a PodDisruptionBudget keeps ready.

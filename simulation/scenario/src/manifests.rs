@@ -137,12 +137,10 @@ impl Manifests {
                 json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
             if uses_istio && !name.ends_with("-system") {
                 meta::set_label(&mut namespace, "istio-injection", "enabled");
-                self.findings.assumption(
-                    &namespace,
-                    "metadata.labels",
-                    &format!("Namespace {name} is not in the input. It gets sidecars, because the input has Istio objects."),
-                    "Add the Namespace to the input.",
-                );
+                self.findings
+                    .assumption(&namespace, "metadata.labels")
+                    .because(format!("Namespace {name} is not in the input. It gets sidecars, because the input has Istio objects."))
+                    .suggest("Add the Namespace to the input.");
             }
             self.add_stand_in(namespace)?;
         }
@@ -192,7 +190,7 @@ impl Manifests {
         let name = describe(object);
         let key = source::kind_key(object).to_owned();
         if self.find(&key, &self.id(object)).is_some() {
-            self.findings.0.retain(|entry| entry.finding.object != name);
+            self.findings.0.retain(|finding| finding.object != name);
         }
 
         let is_simulated = SIMULATED_KINDS.contains(&key.as_str())
@@ -223,26 +221,19 @@ impl Manifests {
     fn skip(&mut self, mut source: Source) {
         let object = &mut source.object;
         let kind = meta::kind(object);
+        let api_version = meta::api_version(object);
         if source::has_removed_api_version(object) {
-            let explanation = format!(
-                "Neither Kubernetes nor Trireme serves {}.",
-                meta::api_version(object)
-            );
-            self.findings.mistake(
-                Rule::RemovedApi,
-                object,
-                "apiVersion",
-                &explanation,
-                "Use the stable version.",
-            );
+            self.findings
+                .mistake(Rule::RemovedApi, object, "apiVersion")
+                .because(format!(
+                    "Neither Kubernetes nor Trireme serves {api_version}."
+                ))
+                .suggest("Use the stable version.");
         } else if !IRRELEVANT_KINDS.contains(&kind) {
-            let explanation = format!("{kind} ({}) is not simulated.", meta::api_version(object));
-            self.findings.assumption(
-                object,
-                "kind",
-                &explanation,
-                "Test its effect on a cluster.",
-            );
+            self.findings
+                .assumption(object, "kind")
+                .because(format!("{kind} ({api_version}) is not simulated."))
+                .suggest("Test its effect on a cluster.");
         } else if kind == "Secret" {
             adapt::remove_secret_values(object);
         }
@@ -391,7 +382,9 @@ impl Manifests {
     pub fn assume(&mut self, topic: &str, explanation: &str, suggestion: &str) {
         let namespace = json!({"kind": "Namespace", "metadata": {"name": self.namespace}});
         self.findings
-            .assumption(&namespace, topic, explanation, suggestion);
+            .assumption(&namespace, topic)
+            .because(explanation)
+            .suggest(suggestion);
     }
 
     /// Returns a Namespace. The main one and those of all objects exist; any other is `Null`.

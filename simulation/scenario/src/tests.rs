@@ -290,16 +290,24 @@ fn the_manual_describes_each_rule_under_its_severity() {
 
 #[test]
 fn equal_warnings_are_one_group_and_errors_come_first() {
-    let finding = |rule, name: &str| {
+    let mut findings = finding::Findings::default();
+    let mut add = |rule, name: &str| {
         let object = serde_json::json!({"kind": "Deployment", "metadata": {"name": name}});
-        Finding::new(rule, &object, "spec", "An explanation.", "A suggestion.")
+        findings
+            .add(rule, &object, "spec")
+            .because("An explanation.")
+            .suggest("A suggestion.");
     };
+    for number in 0..12 {
+        add(Rule::SingleReplica, &format!("app-{number}"));
+    }
+    add(Rule::NoReplicas, "web");
+
     let (scenario, manifests) = load("{}").unwrap();
-    let mut report = Report::default();
-    report
-        .findings
-        .extend((0..12).map(|number| finding(Rule::SingleReplica, &format!("app-{number}"))));
-    report.findings.push(finding(Rule::NoReplicas, "web"));
+    let mut report = Report {
+        findings: findings.into_vec(),
+        ..Report::default()
+    };
     report.finish(&manifests, &scenario);
 
     let text = report.text(Detail::Brief);

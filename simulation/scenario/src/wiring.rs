@@ -87,17 +87,14 @@ pub(crate) fn add_stand_ins(
                     .object(kind, &manifests.id_in(namespace, name))
                     .is_none()
             {
-                let explanation =
-                    format!("The {kind} {name} is not in the input. Without it, no pod runs.");
+                let path = workload.pod_field(field);
                 findings
-                    .mistake(
-                        Rule::MissingObject,
-                        workload.object,
-                        &workload.pod_field(field),
-                        &explanation,
-                        "Correct the name, or add the object to the input.",
-                    )
-                    .unless(is_class || manifests.snapshot_of.is_some());
+                    .mistake(Rule::MissingObject, workload.object, &path)
+                    .unless(is_class || manifests.snapshot_of.is_some())
+                    .because(format!(
+                        "The {kind} {name} is not in the input. Without it, no pod runs."
+                    ))
+                    .suggest("Correct the name, or add the object to the input.");
                 stand_in["metadata"] = json!({"name": name, "namespace": namespace});
                 stand_ins.push(stand_in);
             }

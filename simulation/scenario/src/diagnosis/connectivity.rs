@@ -71,13 +71,13 @@ pub(super) fn explain_dependency(client: &Suspect, service: &str, findings: &mut
     if let Some(sidecar) = sidecars.next() {
         return findings
             .add(Rule::Unreachable, sidecar, "spec.egress")
-            .for_peer(service)
+            .refers_to(service)
             .because(explanation)
             .suggest("Add the Service to the egress hosts.");
     }
     findings
         .add(Rule::Unreachable, client.object, &format!("applications.{id}.dependencies"))
-        .for_peer(service)
+        .refers_to(service)
         .because(explanation)
         .suggest("Fix that Service first. If the workload does not use it, set the dependencies in the scenario.");
 }
@@ -113,7 +113,7 @@ pub(super) fn explain_network_policies(workload: &Suspect, findings: &mut Findin
         for policy in policies {
             findings
                 .add(Rule::NetworkPolicy, policy.object, field)
-                .for_peer(&symptom.message)
+                .refers_to(&symptom.message)
                 .warning_if(may_be_allowed)
                 .because(format!("No rule allows {}.", symptom.message))
                 .suggest(suggestion);
@@ -184,7 +184,7 @@ fn explain_plaintext_client(client: &Suspect, service: &str, findings: &mut Find
         {
             findings
                 .add(Rule::MeshPolicy, policy, "spec.mtls.mode")
-                .for_peer(&client.id)
+                .refers_to(&client.id)
                 .because(format!(
                     "{} requires mTLS, but its client {} is not in the mesh.",
                     server.id, client.id
@@ -201,7 +201,7 @@ fn explain_denial(evidence: &Evidence, service: &str, client: &str, findings: &m
         for policy in manifests.mesh_policies_of::<AuthorizationPolicySpec>(&server) {
             findings
                 .add(Rule::MeshPolicy, policy.object, "spec.rules")
-                .for_peer(client)
+                .refers_to(client)
                 .because(format!("This policy selects the pods of {id}, and the requests of {client} were denied."))
                 .suggest("Allow the caller, its path and the pod's port, or set the load's serviceAccount to one that is allowed.");
         }

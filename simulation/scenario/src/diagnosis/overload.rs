@@ -23,7 +23,7 @@ fn explain_probe_restart(workload: &Suspect, probe: &ProbeName, findings: &mut F
     let wrong_port = static_findings
         .find(|finding| finding.rule == Rule::ProbePort && finding.field.starts_with(&field));
     if let Some(finding) = wrong_port {
-        return findings.insert(finding);
+        return findings.extend([finding]);
     }
 
     if let Some(failure) = workload.symptom(&SymptomKind::ProbeFailed(probe.clone())) {

@@ -30,12 +30,9 @@ pub(super) fn explain_missing_pods(workload: &Suspect, findings: &mut Findings) 
         && !workload.evidence.timeline.has_started()
         && workload.has_symptom(&SymptomKind::NoQuorum)
     {
+        let field = "spec.podManagementPolicy";
         findings
-            .add(
-                Rule::StartOrder,
-                workload.object,
-                "spec.podManagementPolicy",
-            )
+            .add(Rule::StartOrder, workload.object, field)
             .because(
                 "The first pod is not ready without a quorum, and the others wait for the first.",
             )
@@ -142,12 +139,9 @@ fn explain_unschedulable(workload: &Suspect, pod: &Unschedulable, findings: &mut
         is_explained |= !workload.evidence.timeline.has_started()
             && explain_pinning_volumes(workload, &explanation, findings);
         if !is_explained {
+            let field = storage_field(workload);
             findings
-                .add(
-                    Rule::Unschedulable,
-                    workload.object,
-                    &storage_field(workload),
-                )
+                .add(Rule::Unschedulable, workload.object, &field)
                 .because(explanation)
                 .suggest("Use storage that another node for this pod can reach.");
         }

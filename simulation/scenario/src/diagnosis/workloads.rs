@@ -107,8 +107,10 @@ pub(super) fn suggest_replicas(
     findings: &mut Findings,
 ) {
     let mut add = |rule, object, field: &str, suggestion: &str| {
-        let finding = Finding::new(rule, object, field, explanation, suggestion);
-        findings.insert(finding);
+        findings
+            .add(rule, object, field)
+            .because(explanation)
+            .suggest(suggestion);
     };
     let object = workload.object;
     let rule = match workload.replicas() {

@@ -120,17 +120,13 @@ fn resolve(
             && host.starts_with(char::is_alphabetic)
             && !host.starts_with("kubernetes.")
         {
-            let explanation = format!(
-                "The Service {service} is not in the input, and is assumed to be available."
-            );
             findings
-                .assumption(
-                    workload.object,
-                    &setting.field,
-                    &explanation,
-                    "Check the name, or add it to the input.",
-                )
-                .refers_to(&service);
+                .assumption(workload.object, &setting.field)
+                .refers_to(&service)
+                .because(format!(
+                    "The Service {service} is not in the input, and is assumed to be available."
+                ))
+                .suggest("Check the name, or add it to the input.");
         }
         return None;
     };
@@ -143,18 +139,14 @@ fn resolve(
         && let Some(backend) = backends.first()
     {
         findings
-            .mistake(
-                Rule::NoReplicas,
-                backend.object,
-                "spec.replicas",
-                &format!(
-                    "{} uses the Service {service}, which has no pods.",
-                    workload.id
-                ),
-                "Scale the workload up.",
-            )
+            .mistake(Rule::NoReplicas, backend.object, "spec.replicas")
             .refers_to("0")
-            .unless(manifests.has_custom_resources());
+            .unless(manifests.has_custom_resources())
+            .because(format!(
+                "{} uses the Service {service}, which has no pods.",
+                workload.id
+            ))
+            .suggest("Scale the workload up.");
     }
     if has_no_pods || workload.is_behind(object) {
         return None;
@@ -169,19 +161,14 @@ fn resolve(
         Err(TargetError::UnknownPort { port, .. }) if is_certain && !object.is_headless() => {
             let number = address.port?;
             if !object.has_port(number) {
-                let explanation = format!(
-                    "The address has port {port}, which the Service {service} does not have."
-                );
                 findings
-                    .mistake(
-                        Rule::ServicePort,
-                        workload.object,
-                        &setting.field,
-                        &explanation,
-                        "Use the Service's port, not its targetPort.",
-                    )
+                    .mistake(Rule::ServicePort, workload.object, &setting.field)
                     .refers_to(&destination)
-                    .unless(!is_variable);
+                    .unless(!is_variable)
+                    .because(format!(
+                        "The address has port {port}, which the Service {service} does not have."
+                    ))
+                    .suggest("Use the Service's port, not its targetPort.");
             }
             None
         }

@@ -67,12 +67,10 @@ pub(super) fn remove_external_dependencies(
         ISTIO_GATEWAY => {
             let selector = json!({"istio": "ingressgateway"});
             if object["spec"]["selector"] != selector {
-                findings.assumption(
-                    object,
-                    "spec.selector",
-                    "The selector is assumed to match the pods of a gateway.",
-                    "Compare it with their labels.",
-                );
+                findings
+                    .assumption(object, "spec.selector")
+                    .because("The selector is assumed to match the pods of a gateway.")
+                    .suggest("Compare it with their labels.");
             }
             object["spec"]["selector"] = selector;
             return use_plain_http(object, "servers", "/port/protocol", findings);
@@ -94,12 +92,10 @@ fn adapt_pod_spec(object: &mut Value, findings: &mut StaticFindings) {
             .pointer_mut(pod_spec_pointer(object))
             .map(|spec| remove(spec, field));
         if removed.is_some_and(|gates| !items(&gates).is_empty()) {
-            findings.assumption(
-                object,
-                &pod_field(object, field),
-                explanation,
-                "Check that their controller runs.",
-            );
+            findings
+                .assumption(object, &pod_field(object, field))
+                .because(explanation)
+                .suggest("Check that their controller runs.");
         }
     }
     remove_external_affinity(object, findings);
@@ -122,12 +118,10 @@ fn remove_external_affinity(object: &mut Value, findings: &mut StaticFindings) {
         namespaces.is_empty() || namespaces.contains(&namespace)
     });
     if terms.len() < count {
-        findings.assumption(
-            object,
-            &pod_field(object, "affinity.podAffinity"),
-            "The required pods of other namespaces are assumed to run on every node.",
-            "Check where they run.",
-        );
+        findings
+            .assumption(object, &pod_field(object, "affinity.podAffinity"))
+            .because("The required pods of other namespaces are assumed to run on every node.")
+            .suggest("Check where they run.");
     }
 }
 
@@ -138,12 +132,10 @@ fn adapt_ingress(ingress: &mut Value, findings: &mut StaticFindings) {
         .keys()
         .any(|key| key.contains("ingress.") && !key.ends_with("/ingress.class"))
     {
-        findings.assumption(
-            ingress,
-            "metadata.annotations",
-            "The annotations of ingress controllers have no effect.",
-            "Test them on a cluster.",
-        );
+        findings
+            .assumption(ingress, "metadata.annotations")
+            .because("The annotations of ingress controllers have no effect.")
+            .suggest("Test them on a cluster.");
     }
     remove(&mut ingress["metadata"], "annotations");
     remove(&mut ingress["spec"], "ingressClassName");
@@ -189,12 +181,10 @@ fn use_plain_http(
         match listener.pointer_mut(protocol_pointer) {
             Some(protocol) if is_http(protocol) && terminates_tls => *protocol = "HTTP".into(),
             _ => {
-                findings.assumption(
-                    gateway,
-                    &field,
-                    "Only HTTP and HTTPS listeners are simulated.",
-                    "Test it on a cluster.",
-                );
+                findings
+                    .assumption(gateway, &field)
+                    .because("Only HTTP and HTTPS listeners are simulated.")
+                    .suggest("Test it on a cluster.");
                 continue;
             }
         }
@@ -210,10 +200,8 @@ fn use_plain_http(
 }
 
 fn assume_tls_works(object: &Value, field: &str, findings: &mut StaticFindings) {
-    findings.assumption(
-        object,
-        field,
-        "Requests use plain HTTP, so the certificate is assumed to be valid.",
-        "Test it on a cluster.",
-    );
+    findings
+        .assumption(object, field)
+        .because("Requests use plain HTTP, so the certificate is assumed to be valid.")
+        .suggest("Test it on a cluster.");
 }

@@ -176,16 +176,12 @@ impl Manifests {
                     None => class != "manual",
                 };
                 self.findings
-                    .mistake(
-                        Rule::VolumeBinding,
-                        owner,
-                        &class_field,
-                        &format!(
-                            "The claim binds its volume only if it has the same class, \"{class}\"."
-                        ),
-                        "Set it to that class.",
-                    )
-                    .unless(requested.is_none() && may_be_default);
+                    .mistake(Rule::VolumeBinding, owner, &class_field)
+                    .unless(requested.is_none() && may_be_default)
+                    .because(format!(
+                        "The claim binds its volume only if it has the same class, \"{class}\"."
+                    ))
+                    .suggest("Set it to that class.");
             }
             spec["storageClassName"] = class.into();
             return;
@@ -220,21 +216,18 @@ impl Manifests {
             && claim.volume_mode.as_deref() != Some("Block");
         match topology {
             None => {
-                self.findings.assumption(
-                    owner,
-                    &class_field,
-                    "The type of storage is unknown. A volume is assumed to be a network disk in one zone, unless it is shared.",
-                    "Add the StorageClass or the PersistentVolumes to the input.",
-                );
+                self.findings
+                    .assumption(owner, &class_field)
+                    .because("The type of storage is unknown. A volume is assumed to be a network disk in one zone, unless it is shared.")
+                    .suggest("Add the StorageClass or the PersistentVolumes to the input.");
             }
             Some(VolumeTopology::Node | VolumeTopology::Zone) if is_shared_filesystem => {
-                self.findings.mistake(
-                    Rule::AccessMode,
-                    owner,
-                    &format!("{path}.accessModes"),
-                    &format!("The StorageClass {class} cannot provide a ReadWriteMany filesystem."),
-                    "Use ReadWriteOnce, or the class of a network filesystem.",
-                );
+                self.findings
+                    .mistake(Rule::AccessMode, owner, &format!("{path}.accessModes"))
+                    .because(format!(
+                        "The StorageClass {class} cannot provide a ReadWriteMany filesystem."
+                    ))
+                    .suggest("Use ReadWriteOnce, or the class of a network filesystem.");
             }
             Some(_) => {}
         }

@@ -115,13 +115,10 @@ pub(crate) fn default_nodes(manifests: &Manifests, findings: &mut StaticFindings
     let mut assume = |name: &str, value: &str, explanation: String| {
         let namespace = manifests.namespace_object(&manifests.namespace);
         findings
-            .assumption(
-                namespace,
-                &format!("nodes.{name}"),
-                &explanation,
-                "Describe your nodes in the scenario.",
-            )
-            .refers_to(value);
+            .assumption(namespace, &format!("nodes.{name}"))
+            .refers_to(value)
+            .because(explanation)
+            .suggest("Describe your nodes in the scenario.");
     };
 
     for (key, values) in Requirements::of(manifests).0 {

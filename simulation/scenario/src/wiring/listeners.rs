@@ -27,13 +27,11 @@ impl Checker<'_> {
                 .chain(setting.value.split([' ', '=']))
             {
                 if setting.field.starts_with(&main.path) && binds_to_loopback(&main, option, word) {
-                    self.findings.mistake(
-                        Rule::Unreachable,
-                        workload.object,
-                        &setting.field,
-                        &format!("If the container listens only on {word}, neither probes nor clients reach it."),
-                        "Listen on 0.0.0.0 if the port is meant for other pods.",
-                    ).unless(!is_certain);
+                    self.findings
+                        .mistake(Rule::Unreachable, workload.object, &setting.field)
+                        .unless(!is_certain)
+                        .because(format!("If the container listens only on {word}, neither probes nor clients reach it."))
+                        .suggest("Listen on 0.0.0.0 if the port is meant for other pods.");
                 }
                 option = word;
             }
@@ -58,13 +56,12 @@ impl Checker<'_> {
             && self.manifests.is_meshed(workload)
             && (DATABASE_PORTS.contains(&number) || TLS_PORTS.contains(&number))
         {
-            self.findings.mistake(
-                Rule::ServicePort,
-                service.object,
-                &format!("spec.ports[{index}].{field}"),
-                &format!("The mesh parses this traffic as plain HTTP, which port {number} usually does not serve."),
-                "Set appProtocol to tcp, or to tls for an encrypted port.",
-            ).unless(TLS_PORTS.contains(&number));
+            let path = format!("spec.ports[{index}].{field}");
+            self.findings
+                .mistake(Rule::ServicePort, service.object, &path)
+                .unless(TLS_PORTS.contains(&number))
+                .because(format!("The mesh parses this traffic as plain HTTP, which port {number} usually does not serve."))
+                .suggest("Set appProtocol to tcp, or to tls for an encrypted port.");
         }
     }
 }

@@ -23,17 +23,13 @@ impl Checker<'_> {
 
             if let Some(path) = mount.sub_path.as_deref().filter(|path| !path.is_empty()) {
                 if lacks(path) {
-                    let explanation =
-                        format!("The volume has no file {path}, so an empty directory is mounted.");
                     self.findings
-                        .mistake(
-                            Rule::MissingObject,
-                            workload.object,
-                            &field("subPath"),
-                            &explanation,
-                            "Use a key of the ConfigMap.",
-                        )
-                        .with_severity(Severity::Warning);
+                        .mistake(Rule::MissingObject, workload.object, &field("subPath"))
+                        .with_severity(Severity::Warning)
+                        .because(format!(
+                            "The volume has no file {path}, so an empty directory is mounted."
+                        ))
+                        .suggest("Use a key of the ConfigMap.");
                 }
             } else if let Some(program) = container.spec.command.iter().flatten().next()
                 && let Some(path) = below(mount, program)
@@ -43,15 +39,13 @@ impl Checker<'_> {
                         || !program.starts_with(&other.mount_path)
                 })
             {
-                self.findings.mistake(
-                    Rule::ContainerSettings,
-                    workload.object,
-                    &field("mountPath"),
-                    &format!(
+                let path = field("mountPath");
+                self.findings
+                    .mistake(Rule::ContainerSettings, workload.object, &path)
+                    .because(format!(
                         "The volume hides the command {program}, so the container does not start."
-                    ),
-                    "Mount it elsewhere, or mount single files with subPath.",
-                );
+                    ))
+                    .suggest("Mount it elsewhere, or mount single files with subPath.");
             }
         }
     }

@@ -53,17 +53,14 @@ impl Checker<'_> {
 
         let Some(content) = Content::of(self.manifests, kind, workload.namespace(), name) else {
             // Secrets are usually kept out of the repository.
+            let field = reference.name_field();
             self.findings
-                .mistake(
-                    Rule::MissingObject,
-                    workload.object,
-                    &reference.name_field(),
-                    &format!(
-                        "The {kind} {name} is not in the input. Without it, the pods do not start."
-                    ),
-                    "Correct the name, or add the object to the input.",
-                )
-                .unless(kind == "Secret");
+                .mistake(Rule::MissingObject, workload.object, &field)
+                .unless(kind == "Secret")
+                .because(format!(
+                    "The {kind} {name} is not in the input. Without it, the pods do not start."
+                ))
+                .suggest("Correct the name, or add the object to the input.");
             return;
         };
 
@@ -71,18 +68,13 @@ impl Checker<'_> {
             if content.keys().all(|known| known != key) {
                 // A controller fills an empty object.
                 let is_empty = content.data.is_empty();
-                let explanation = format!(
-                    "The {kind} {name} has no key {key}. Without it, the pods do not start."
-                );
                 self.findings
-                    .mistake(
-                        Rule::MissingObject,
-                        workload.object,
-                        &field,
-                        &explanation,
-                        "Correct the key, or add it.",
-                    )
-                    .unless(is_empty);
+                    .mistake(Rule::MissingObject, workload.object, &field)
+                    .unless(is_empty)
+                    .because(format!(
+                        "The {kind} {name} has no key {key}. Without it, the pods do not start."
+                    ))
+                    .suggest("Correct the key, or add it.");
             }
         }
     }
@@ -105,14 +97,12 @@ impl Checker<'_> {
                 ),
             };
             self.findings
-                .mistake(
-                    Rule::ProbePort,
-                    workload.object,
-                    &probe.field,
-                    &explanation,
+                .mistake(Rule::ProbePort, workload.object, &probe.field)
+                .explains(&workload.id)
+                .because(explanation)
+                .suggest(
                     "Correct it, or declare the port in the container's ports or in the scenario.",
-                )
-                .explains(&workload.id);
+                );
         }
     }
 
@@ -120,17 +110,14 @@ impl Checker<'_> {
         let mut taken = BTreeSet::new();
         for container in workload.app_containers() {
             if let Some(port) = container.ports().find(|port| taken.contains(port)) {
+                let field = container.field("ports");
                 self.findings
-                    .mistake(
-                        Rule::ContainerSettings,
-                        workload.object,
-                        &container.field("ports"),
-                        &format!(
-                            "Two containers declare port {port}, but only one can listen on it."
-                        ),
-                        "Give each container its own port.",
-                    )
-                    .unless(self.manifests.snapshot_of.is_some());
+                    .mistake(Rule::ContainerSettings, workload.object, &field)
+                    .unless(self.manifests.snapshot_of.is_some())
+                    .because(format!(
+                        "Two containers declare port {port}, but only one can listen on it."
+                    ))
+                    .suggest("Give each container its own port.");
             }
             taken.extend(container.ports());
         }
@@ -154,17 +141,14 @@ impl Checker<'_> {
                 .skip(1)
                 .filter_map(|rest| rest.split(')').next());
             if let Some(name) = references.find(|name| undefined.contains(name)) {
+                let field = container.field(&format!("env[{index}].value"));
                 self.findings
-                    .mistake(
-                        Rule::ContainerSettings,
-                        workload.object,
-                        &container.field(&format!("env[{index}].value")),
-                        &format!(
-                            "$({name}) is not expanded, because no earlier variable has that name."
-                        ),
-                        "Define that variable first.",
-                    )
-                    .unless(container.spec.env_from.is_some());
+                    .mistake(Rule::ContainerSettings, workload.object, &field)
+                    .unless(container.spec.env_from.is_some())
+                    .because(format!(
+                        "$({name}) is not expanded, because no earlier variable has that name."
+                    ))
+                    .suggest("Define that variable first.");
             }
             undefined.remove(variable.name.as_str());
         }
@@ -183,14 +167,10 @@ impl Checker<'_> {
                     .arguments()
                     .any(|argument| argument.contains("kill"));
             self.findings
-                .mistake(
-                    Rule::JobSidecar,
-                    job.object,
-                    &container.path,
-                    "The Job never completes unless this container exits too.",
-                    "Move a sidecar to initContainers, with restartPolicy: Always.",
-                )
-                .unless(!is_proxy || may_be_stopped);
+                .mistake(Rule::JobSidecar, job.object, &container.path)
+                .unless(!is_proxy || may_be_stopped)
+                .because("The Job never completes unless this container exits too.")
+                .suggest("Move a sidecar to initContainers, with restartPolicy: Always.");
         }
     }
 
@@ -198,20 +178,16 @@ impl Checker<'_> {
         let delay = container.pre_stop_time();
         let grace_period = workload.grace_period();
         if delay > grace_period {
-            self.findings.mistake(
-                Rule::GracePeriod,
-                workload.object,
-                &workload.pod_field("terminationGracePeriodSeconds"),
-                &format!("The preStop hook sleeps for {delay}, but the container is killed after {grace_period}, with no time to shut down."),
-                "Make the grace period longer than the hook and the shutdown together.",
-            );
+            let field = workload.pod_field("terminationGracePeriodSeconds");
+            self.findings
+                .mistake(Rule::GracePeriod, workload.object, &field)
+                .because(format!("The preStop hook sleeps for {delay}, but the container is killed after {grace_period}, with no time to shut down."))
+                .suggest("Make the grace period longer than the hook and the shutdown together.");
         } else if container.has_unknown_pre_stop() {
-            self.findings.assumption(
-                workload.object,
-                &container.field("lifecycle.preStop"),
-                "The hook is assumed to wait until the pod gets no more requests.",
-                "Make it sleep for a few seconds first.",
-            );
+            self.findings
+                .assumption(workload.object, &container.field("lifecycle.preStop"))
+                .because("The hook is assumed to wait until the pod gets no more requests.")
+                .suggest("Make it sleep for a few seconds first.");
         }
     }
 
@@ -227,13 +203,10 @@ impl Checker<'_> {
             .or_else(|| of_pod?.run_as_user);
         if run_as_non_root == Some(true) && run_as_user == Some(0) {
             let field = container.field("securityContext.runAsNonRoot");
-            self.findings.mistake(
-                Rule::ContainerSettings,
-                workload.object,
-                &field,
-                "The container does not start, because its runAsUser is 0.",
-                "Use another user, or exempt this container.",
-            );
+            self.findings
+                .mistake(Rule::ContainerSettings, workload.object, &field)
+                .because("The container does not start, because its runAsUser is 0.")
+                .suggest("Use another user, or exempt this container.");
         }
 
         // An empty value in a chart leaves such a reference.
@@ -243,30 +216,25 @@ impl Checker<'_> {
             || image.contains("//")
             || image.contains("<nil>")
         {
-            self.findings.mistake(
-                Rule::ContainerSettings,
-                workload.object,
-                &container.field("image"),
-                &format!(
+            let field = container.field("image");
+            self.findings
+                .mistake(Rule::ContainerSettings, workload.object, &field)
+                .because(format!(
                     "\"{image}\" is not a valid image reference, so the container does not start."
-                ),
-                "Complete its registry, name and tag.",
-            );
+                ))
+                .suggest("Complete its registry, name and tag.");
         }
 
         if let Some(limit) = container.limit("memory")
             && Quantity::parse(limit)
                 .is_ok_and(|quantity| (1..MIN_MEMORY_BYTES).contains(&quantity.value()))
         {
+            let field = container.field("resources.limits.memory");
             self.findings
-                .mistake(
-                    Rule::ContainerSettings,
-                    workload.object,
-                    &container.field("resources.limits.memory"),
-                    &format!("No container starts within \"{limit}\"."),
-                    "Check the unit: m is a thousandth of a byte.",
-                )
-                .explains(&workload.id);
+                .mistake(Rule::ContainerSettings, workload.object, &field)
+                .explains(&workload.id)
+                .because(format!("No container starts within \"{limit}\"."))
+                .suggest("Check the unit: m is a thousandth of a byte.");
         }
     }
 
@@ -277,13 +245,11 @@ impl Checker<'_> {
             policy => policy == "Default",
         };
         if uses_node_dns && application.is_client() {
-            self.findings.mistake(
-                Rule::Unreachable,
-                workload.object,
-                &workload.pod_field("dnsPolicy"),
-                "The pods call Services, but use the node's DNS servers, which do not know them.",
-                "Use ClusterFirst, or ClusterFirstWithHostNet with hostNetwork.",
-            );
+            let field = workload.pod_field("dnsPolicy");
+            self.findings
+                .mistake(Rule::Unreachable, workload.object, &field)
+                .because("The pods call Services, but use the node's DNS servers, which do not know them.")
+                .suggest("Use ClusterFirst, or ClusterFirstWithHostNet with hostNetwork.");
         }
     }
 
@@ -303,13 +269,10 @@ impl Checker<'_> {
                 .iter()
                 .any(is_disk)
         {
-            self.findings.mistake(
-                Rule::StuckRollout,
-                workload.object,
-                "spec.strategy.type",
-                "A rollout never finishes if the new pod gets another node, because the old pod keeps the ReadWriteOnce volume.",
-                "Use Recreate, or a StatefulSet.",
-            );
+            self.findings
+                .mistake(Rule::StuckRollout, workload.object, "spec.strategy.type")
+                .because("A rollout never finishes if the new pod gets another node, because the old pod keeps the ReadWriteOnce volume.")
+                .suggest("Use Recreate, or a StatefulSet.");
         }
     }
 
@@ -321,35 +284,29 @@ impl Checker<'_> {
         let lacks_cpu = main.limit("cpu").is_some() && application.cpu == default.cpu;
         let lacks_memory = main.limit("memory").is_some() && application.memory == default.memory;
         if lacks_cpu || lacks_memory {
-            self.findings.assumption(
-                workload.object,
-                &main.field("resources.limits"),
-                "The application's resource usage is unknown, so its limits are assumed to suffice.",
-                "Set its cpu and memory in the scenario.",
-            );
+            self.findings
+                .assumption(workload.object, &main.field("resources.limits"))
+                .because("The application's resource usage is unknown, so its limits are assumed to suffice.")
+                .suggest("Set its cpu and memory in the scenario.");
         }
 
         let Some(probe) = &main.spec.liveness_probe else {
             return;
         };
         if main.spec.startup_probe.is_none() && application.startup == default.startup {
-            self.findings.assumption(
-                workload.object,
-                &main.field("startupProbe"),
-                &format!("The application is assumed to start in {}, before its liveness probe kills it.", default.startup),
-                "Set its startup in the scenario, or add a startup probe.",
-            );
+            self.findings
+                .assumption(workload.object, &main.field("startupProbe"))
+                .because(format!("The application is assumed to start in {}, before its liveness probe kills it.", default.startup))
+                .suggest("Set its startup in the scenario, or add a startup probe.");
         }
 
         let timeout = main.probe_timeout("livenessProbe");
         let can_fail = application.latency >= timeout || !application.calls.is_empty();
         if probe.http_get.is_some() && application.probes == ProbeHandling::Queued && can_fail {
-            self.findings.assumption(
-                workload.object,
-                &main.field("livenessProbe.httpGet.path"),
-                "A probe of a path without load is assumed to skip the application's latency and calls.",
-                "Set its probes to full or separate in the scenario.",
-            );
+            self.findings
+                .assumption(workload.object, &main.field("livenessProbe.httpGet.path"))
+                .because("A probe of a path without load is assumed to skip the application's latency and calls.")
+                .suggest("Set its probes to full or separate in the scenario.");
         }
     }
 
@@ -363,31 +320,26 @@ impl Checker<'_> {
             .iter()
             .any(|fault| fault.fault_type == FaultType::NodeUpgrade);
         if is_drained && replicas > 1 && self.manifests.budgets_of(workload).is_empty() {
-            self.findings.assumption(
-                workload.object,
-                "PodDisruptionBudget",
-                "No budget protects the pods, so the verdict depends on nodes being drained slowly and one at a time.",
-                "Add a PodDisruptionBudget with maxUnavailable: 1.",
-            );
+            self.findings
+                .assumption(workload.object, "PodDisruptionBudget")
+                .because("No budget protects the pods, so the verdict depends on nodes being drained slowly and one at a time.")
+                .suggest("Add a PodDisruptionBudget with maxUnavailable: 1.");
         }
         if self.manifests.snapshot_of.is_some() || !self.scenario.nodes.is_empty() {
             return;
         }
 
         if workload.needs_node_per_pod() && workload.is_deployment() {
-            self.findings.assumption(
-                workload.object,
-                "nodes",
-                "Each pod needs its own node, so drains and rollouts depend on the spare nodes of the default cluster.",
-                "Describe your nodes in the scenario.",
-            );
+            self.findings
+                .assumption(workload.object, "nodes")
+                .because("Each pod needs its own node, so drains and rollouts depend on the spare nodes of the default cluster.")
+                .suggest("Describe your nodes in the scenario.");
         } else if replicas > 1 && !has_rule && !must_share_node(workload) {
-            self.findings.assumption(
-                workload.object,
-                &workload.pod_field("affinity.podAntiAffinity"),
-                "Only the scheduler's preference spreads the pods. On unevenly loaded nodes, they can share a node.",
-                "Add an anti-affinity or topologySpreadConstraints.",
-            );
+            let field = workload.pod_field("affinity.podAntiAffinity");
+            self.findings
+                .assumption(workload.object, &field)
+                .because("Only the scheduler's preference spreads the pods. On unevenly loaded nodes, they can share a node.")
+                .suggest("Add an anti-affinity or topologySpreadConstraints.");
         }
     }
 }

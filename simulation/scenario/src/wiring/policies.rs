@@ -50,12 +50,10 @@ impl<'a> Checker<'a> {
 
         if self.scenario.mode.has_default_load {
             for policy in self.manifests.of_kind("AuthorizationPolicy") {
-                self.findings.assumption(
-                    policy,
-                    "spec",
-                    "The clients outside the input are assumed to be authorized.",
-                    "Describe the load and the calls in the scenario.",
-                );
+                self.findings
+                    .assumption(policy, "spec")
+                    .because("The clients outside the input are assumed to be authorized.")
+                    .suggest("Describe the load and the calls in the scenario.");
             }
         }
     }
@@ -82,16 +80,13 @@ impl<'a> Checker<'a> {
             && rules.any(|rule| rule.from.is_empty() && rule.to.is_empty() && rule.when.is_empty())
             && let Some(workload) = manifests.workloads().find(is_affected)
         {
-            self.findings.mistake(
-                Rule::MeshPolicy,
-                policy.object,
-                "spec.rules",
-                &format!(
+            self.findings
+                .mistake(Rule::MeshPolicy, policy.object, "spec.rules")
+                .because(format!(
                     "An empty rule denies every request to {}, whatever other policies allow.",
                     workload.id
-                ),
-                "To deny by default, use an ALLOW policy without rules.",
-            );
+                ))
+                .suggest("To deny by default, use an ALLOW policy without rules.");
         }
     }
 
@@ -106,14 +101,10 @@ impl<'a> Checker<'a> {
                     && self.manifests.budgets_of(&workload).is_empty()
             });
             self.findings
-                .mistake(
-                    Rule::BudgetSelector,
-                    budget.object,
-                    "spec.selector",
-                    "The selector matches no workload, so the budget protects no pod.",
-                    "Use the workload's own selector.",
-                )
-                .unless(self.has_operator || !has_candidate);
+                .mistake(Rule::BudgetSelector, budget.object, "spec.selector")
+                .unless(self.has_operator || !has_candidate)
+                .because("The selector matches no workload, so the budget protects no pod.")
+                .suggest("Use the workload's own selector.");
         }
 
         for job in selected.iter().filter(|owner| owner.is_batch()) {
@@ -133,25 +124,21 @@ impl<'a> Checker<'a> {
                 || meta::annotation(job.object, "helm.sh/hook-delete-policy")
                     .is_some_and(|policy| policy.contains("succeeded"));
             self.findings
-                .mistake(
-                    Rule::BudgetSelector,
-                    budget.object,
-                    "spec.selector",
-                    &explanation,
-                    "Select by a label that only the servers have.",
-                )
+                .mistake(Rule::BudgetSelector, budget.object, "spec.selector")
                 .refers_to(&job.id)
-                .unless(!needs_replicas || is_brief || selected.len() == 1);
+                .unless(!needs_replicas || is_brief || selected.len() == 1)
+                .because(explanation)
+                .suggest("Select by a label that only the servers have.");
         }
     }
 
     fn list_unmatched_selector(&mut self, policy: &Value, field: &str) {
-        self.findings.assumption(
-            policy,
-            field,
-            "The selector matches no workload of the input, so the policy has no effect here.",
-            "Correct it, or add the workload to the input.",
-        );
+        self.findings
+            .assumption(policy, field)
+            .because(
+                "The selector matches no workload of the input, so the policy has no effect here.",
+            )
+            .suggest("Correct it, or add the workload to the input.");
     }
 
     /// Checks the selector of an Istio policy, and its ports, each of which comes with the path of its field.
@@ -194,15 +181,11 @@ impl<'a> Checker<'a> {
                 );
                 // A policy with a target applies at a waypoint, which does see the Service's port.
                 self.findings
-                    .mistake(
-                        Rule::MeshPolicy,
-                        policy.object,
-                        &field,
-                        &explanation,
-                        "Use the Service's targetPort.",
-                    )
+                    .mistake(Rule::MeshPolicy, policy.object, &field)
                     .unless(has_target)
-                    .explains(&id);
+                    .explains(&id)
+                    .because(explanation)
+                    .suggest("Use the Service's targetPort.");
             }
         }
     }
@@ -215,14 +198,10 @@ impl<'a> Checker<'a> {
                 "Deployment" | "StatefulSet"
             );
             self.findings
-                .mistake(
-                    Rule::Autoscaler,
-                    object,
-                    "spec.scaleTargetRef.name",
-                    "The target is not a workload of the input.",
-                    "Correct its kind and name.",
-                )
-                .unless(!is_built_in);
+                .mistake(Rule::Autoscaler, object, "spec.scaleTargetRef.name")
+                .unless(!is_built_in)
+                .because("The target is not a workload of the input.")
+                .suggest("Correct its kind and name.");
             return;
         };
 
@@ -231,13 +210,10 @@ impl<'a> Checker<'a> {
             .autoscaler_of(&workload)
             .is_none_or(|first| first.object != object)
         {
-            self.findings.mistake(
-                Rule::Autoscaler,
-                object,
-                "spec.scaleTargetRef.name",
-                "Another autoscaler has the same target, so neither scales it.",
-                "Put all metrics into one autoscaler.",
-            );
+            self.findings
+                .mistake(Rule::Autoscaler, object, "spec.scaleTargetRef.name")
+                .because("Another autoscaler has the same target, so neither scales it.")
+                .suggest("Put all metrics into one autoscaler.");
         }
 
         if spec
@@ -246,55 +222,47 @@ impl<'a> Checker<'a> {
             .flatten()
             .any(|metric| !metric.type_.ends_with("Resource"))
         {
-            self.findings.assumption(
-                object,
-                "spec.metrics",
-                "Only CPU and memory metrics are simulated.",
-                "Test the others on a cluster.",
-            );
+            self.findings
+                .assumption(object, "spec.metrics")
+                .because("Only CPU and memory metrics are simulated.")
+                .suggest("Test the others on a cluster.");
         } else if self.scenario.application(&workload.id).cpu == Millis::ZERO {
-            self.findings.assumption(
-                object,
-                "spec.metrics",
-                "Requests are assumed to take no CPU, so the autoscaler adds no pods for them.",
-                "Set the application's cpu and the load in the scenario.",
-            );
+            self.findings
+                .assumption(object, "spec.metrics")
+                .because(
+                    "Requests are assumed to take no CPU, so the autoscaler adds no pods for them.",
+                )
+                .suggest("Set the application's cpu and the load in the scenario.");
         }
 
         if let Some(&written) = self.manifests.written_replicas.get(&workload.id) {
             let minimum = self.manifests.min_replicas(&workload);
             self.findings
-                .mistake(
-                    Rule::Autoscaler,
-                    workload.object,
-                    "spec.replicas",
-                    &format!("Each apply scales the workload to {written}, although its autoscaler keeps it at {minimum} or more."),
-                    "Remove spec.replicas from the manifest.",
-                )
-                .unless(written >= minimum);
+                .mistake(Rule::Autoscaler, workload.object, "spec.replicas")
+                .unless(written >= minimum)
+                .because(format!("Each apply scales the workload to {written}, although its autoscaler keeps it at {minimum} or more."))
+                .suggest("Remove spec.replicas from the manifest.");
         }
     }
 
     fn list_unknown_peers(&mut self, policy: NetworkPolicy) {
         let mut ingress = policy.spec.ingress.iter().flatten();
         if ingress.any(|rule| !is_empty(&rule.from)) {
-            self.findings.assumption(
-                policy.object,
-                "spec.ingress[*].from",
-                "The load and the gateway are assumed to be among the allowed peers.",
-                "Add the clients to the input, and set their dependencies in the scenario.",
-            );
+            self.findings
+                .assumption(policy.object, "spec.ingress[*].from")
+                .because("The load and the gateway are assumed to be among the allowed peers.")
+                .suggest(
+                    "Add the clients to the input, and set their dependencies in the scenario.",
+                );
         }
 
         let mut egress = policy.spec.egress.iter().flatten();
         let allows_all = egress.any(|rule| is_empty(&rule.to) && is_empty(&rule.ports));
         if policy.isolates(Direction::Egress) && !allows_all {
-            self.findings.assumption(
-                policy.object,
-                "spec.policyTypes",
-                "Egress is checked only for DNS and for the known calls and dependencies.",
-                "Set the dependencies of the selected workloads in the scenario.",
-            );
+            self.findings
+                .assumption(policy.object, "spec.policyTypes")
+                .because("Egress is checked only for DNS and for the known calls and dependencies.")
+                .suggest("Set the dependencies of the selected workloads in the scenario.");
         }
     }
 }

@@ -33,7 +33,10 @@ impl Checker<'_> {
             for backend in &rule.backends {
                 self.check_backend(&rule, backend);
                 if rule.path.is_none() {
-                    self.findings.assumption(rule.route.object(), &backend.path, "The default load has no request for a rule that matches headers or a pattern.", "Test it on a cluster.");
+                    self.findings
+                        .assumption(rule.route.object(), &backend.path)
+                        .because("The default load has no request for a rule that matches headers or a pattern.")
+                        .suggest("Test it on a cluster.");
                 }
             }
         }
@@ -51,13 +54,11 @@ impl Checker<'_> {
         if let Some(index) = rules.iter().position(matches_all)
             && index + 1 < rules.len()
         {
-            self.findings.mistake(
-                Rule::Route,
-                route.object,
-                &format!("spec.http[{index}].match"),
-                "This rule matches every request, so the later ones get none.",
-                "Move it to the end.",
-            );
+            let field = format!("spec.http[{index}].match");
+            self.findings
+                .mistake(Rule::Route, route.object, &field)
+                .because("This rule matches every request, so the later ones get none.")
+                .suggest("Move it to the end.");
         }
     }
 
@@ -68,18 +69,11 @@ impl Checker<'_> {
             .virtual_services_of(service)
             .filter(|route| !route.spec.http.is_empty() && route.spec.export_to.is_empty());
         for route in routes.skip(1) {
-            let explanation = format!(
-                "Another VirtualService also routes {service}, and sidecars use only the oldest."
-            );
             self.findings
-                .mistake(
-                    Rule::Route,
-                    route.object,
-                    "spec.hosts",
-                    &explanation,
-                    "Merge their rules.",
-                )
-                .explains(service);
+                .mistake(Rule::Route, route.object, "spec.hosts")
+                .explains(service)
+                .because(format!("Another VirtualService also routes {service}, and sidecars use only the oldest."))
+                .suggest("Merge their rules.");
         }
     }
 
@@ -95,14 +89,10 @@ impl Checker<'_> {
         let has_unused_gateway = self.manifests.of_kind(kind).next().is_some()
             && routes.all(|other| self.manifests.listeners_of(other).is_empty());
         self.findings
-            .mistake(
-                Rule::Route,
-                route.object(),
-                field,
-                "The route's Gateway is not in the input, so no request takes this route.",
-                "Correct its name and namespace, or add it to the input.",
-            )
-            .unless(!has_unused_gateway);
+            .mistake(Rule::Route, route.object(), field)
+            .unless(!has_unused_gateway)
+            .because("The route's Gateway is not in the input, so no request takes this route.")
+            .suggest("Correct its name and namespace, or add it to the input.");
     }
 
     fn check_backend(&mut self, rule: &RouteRule, backend: &Backend) {
@@ -120,19 +110,15 @@ impl Checker<'_> {
                 (_, BackendPort::Name(_)) => "port.name",
                 (_, BackendPort::Number(_)) => "port.number",
             };
-            let explanation = format!(
-                "The Service {id} does not have this port. It has {}.",
-                list(service.ports().iter().map(|port| port.port))
-            );
+            let path = format!("{}.{field}", backend.path);
             self.findings
-                .mistake(
-                    Rule::Route,
-                    rule.route.object(),
-                    &format!("{}.{field}", backend.path),
-                    &explanation,
-                    "Use a port of the Service, not of its pods.",
-                )
-                .explains(id);
+                .mistake(Rule::Route, rule.route.object(), &path)
+                .explains(id)
+                .because(format!(
+                    "The Service {id} does not have this port. It has {}.",
+                    list(service.ports().iter().map(|port| port.port))
+                ))
+                .suggest("Use a port of the Service, not of its pods.");
         }
 
         if let Some(destination) = backend.destination
@@ -164,16 +150,13 @@ impl Checker<'_> {
             Route::Istio(route) => route.spec.hosts.first().map_or("", String::as_str),
             _ => "",
         };
+        let path = format!("{}.{field}", backend.path);
         self.findings
-            .mistake(
-                Rule::Route,
-                route.object(),
-                &format!("{}.{field}", backend.path),
-                &explanation,
-                "Correct the name, or add the Service to the input.",
-            )
+            .mistake(Rule::Route, route.object(), &path)
             .unless(is_elsewhere)
-            .explains(&self.manifests.id_of_host(routed_host, namespace));
+            .explains(&self.manifests.id_of_host(routed_host, namespace))
+            .because(explanation)
+            .suggest("Correct the name, or add the Service to the input.");
     }
 
     fn check_subset(&mut self, rule: &RouteRule, backend: &Backend, name: &str) {
@@ -188,15 +171,12 @@ impl Checker<'_> {
                 Some((destination_rule, index))
             });
         let Some((destination_rule, index)) = definition else {
+            let field = format!("{}.subset", backend.path);
             self.findings
-                .mistake(
-                    Rule::Route,
-                    rule.route.object(),
-                    &format!("{}.subset", backend.path),
-                    &format!("No DestinationRule defines the subset {name} of {service}, so its requests get a 503."),
-                    "Define the subset before a route uses it.",
-                )
-                .explains(service);
+                .mistake(Rule::Route, rule.route.object(), &field)
+                .explains(service)
+                .because(format!("No DestinationRule defines the subset {name} of {service}, so its requests get a 503."))
+                .suggest("Define the subset before a route uses it.");
             return;
         };
 
@@ -206,18 +186,15 @@ impl Checker<'_> {
             .iter()
             .any(|workload| workload.has_labels(labels) && workload.has_replicas())
         {
+            let field = format!("spec.subsets[{index}].labels");
             self.findings
-                .mistake(
-                    Rule::Route,
-                    destination_rule.object,
-                    &format!("spec.subsets[{index}].labels"),
-                    &format!(
-                        "The subset {name} matches no pod of {service}, so its requests get a 503."
-                    ),
-                    "Correct the labels, or remove the route to the subset.",
-                )
+                .mistake(Rule::Route, destination_rule.object, &field)
                 .unless(workloads.is_empty())
-                .explains(service);
+                .explains(service)
+                .because(format!(
+                    "The subset {name} matches no pod of {service}, so its requests get a 503."
+                ))
+                .suggest("Correct the labels, or remove the route to the subset.");
         }
     }
 }

@@ -25,12 +25,10 @@ const DYNAMIC_LABELS: [&str; 8] = [
 impl Checker<'_> {
     pub(super) fn check_service(&mut self, service: Service) {
         let Some(selector) = service.selector().filter(|_| !service.is_external_name()) else {
-            self.findings.assumption(
-                service.object,
-                "spec",
-                "The Service leads outside the cluster, so calls to it always succeed.",
-                "Test it on a cluster.",
-            );
+            self.findings
+                .assumption(service.object, "spec")
+                .because("The Service leads outside the cluster, so calls to it always succeed.")
+                .suggest("Test it on a cluster.");
             return;
         };
 
@@ -66,16 +64,12 @@ impl Checker<'_> {
             || manifests.autoscaler_of(workload).is_some()
             || manifests.workloads().all(|other| other.replicas() == 0);
         self.findings
-            .mistake(
-                Rule::NoReplicas,
-                workload.object,
-                "spec.replicas",
-                &format!("The Service {service} has no pods."),
-                "Scale the workload up.",
-            )
+            .mistake(Rule::NoReplicas, workload.object, "spec.replicas")
             .refers_to("0")
             .unless(!is_needed || self.has_operator)
-            .explains(service);
+            .explains(service)
+            .because(format!("The Service {service} has no pods."))
+            .suggest("Scale the workload up.");
     }
 
     /// Checks a port whose protocol is not TCP.
@@ -102,20 +96,15 @@ impl Checker<'_> {
                 workload.id,
                 json!(target)
             );
-            self.findings.mistake(
-                Rule::ServicePort,
-                service.object,
-                &field,
-                &explanation,
-                "Use the same protocol in the Service and in the container.",
-            );
+            self.findings
+                .mistake(Rule::ServicePort, service.object, &field)
+                .because(explanation)
+                .suggest("Use the same protocol in the Service and in the container.");
         } else {
-            self.findings.assumption(
-                service.object,
-                &field,
-                "Only TCP ports get requests.",
-                "Test it on a cluster.",
-            );
+            self.findings
+                .assumption(service.object, &field)
+                .because("Only TCP ports get requests.")
+                .suggest("Test it on a cluster.");
         }
     }
 
@@ -168,18 +157,14 @@ impl Checker<'_> {
                 .any(|owner| owner.is_behind(service));
 
         self.findings
-            .mistake(
-                Rule::ServiceSelector,
-                service.object,
-                "spec.selector",
-                &format!(
-                    "The selector {} matches the pod template of no workload.",
-                    json!(selector)
-                ),
-                "Correct it, or add the workload to the input.",
-            )
+            .mistake(Rule::ServiceSelector, service.object, "spec.selector")
             .unless(may_match_later)
-            .explains(id);
+            .explains(id)
+            .because(format!(
+                "The selector {} matches the pod template of no workload.",
+                json!(selector)
+            ))
+            .suggest("Correct it, or add the workload to the input.");
     }
 
     fn check_target_port(&mut self, service: Service, index: usize, workloads: &[Workload]) {
@@ -209,15 +194,11 @@ impl Checker<'_> {
                     other.id
                 );
                 self.findings
-                    .mistake(
-                        Rule::ServiceSelector,
-                        service.object,
-                        "spec.selector",
-                        &explanation,
-                        "Select by a label that only the servers have.",
-                    )
+                    .mistake(Rule::ServiceSelector, service.object, "spec.selector")
                     .unless(is_optional)
-                    .explains(&id);
+                    .explains(&id)
+                    .because(explanation)
+                    .suggest("Select by a label that only the servers have.");
             }
             return;
         }
@@ -229,12 +210,10 @@ impl Checker<'_> {
                 .containers()
                 .flat_map(|container| container.probe_ports());
             if matches!(target, IntOrString::Int(_)) && !probes.any(|probe| probe.port == *target) {
-                self.findings.assumption(
-                    service.object,
-                    &field,
-                    "The pods declare no port, so the targetPort is assumed to be right.",
-                    "Declare it in the container's ports.",
-                );
+                self.findings
+                    .assumption(service.object, &field)
+                    .because("The pods declare no port, so the targetPort is assumed to be right.")
+                    .suggest("Declare it in the container's ports.");
             }
             return;
         }
@@ -250,15 +229,11 @@ impl Checker<'_> {
             ),
         };
         self.findings
-            .mistake(
-                Rule::ServicePort,
-                service.object,
-                &field,
-                &explanation,
-                "Correct it, or declare the port in the container's ports.",
-            )
+            .mistake(Rule::ServicePort, service.object, &field)
             .unless(is_optional)
-            .explains(&id);
+            .explains(&id)
+            .because(explanation)
+            .suggest("Correct it, or declare the port in the container's ports.");
     }
 
     fn check_traffic_policies(&mut self, service: Service, workloads: &[Workload]) {
@@ -271,26 +246,22 @@ impl Checker<'_> {
                     Rule::Unreachable,
                     service.object,
                     "spec.internalTrafficPolicy",
-                    "Clients on nodes without a pod of this Service cannot reach it.",
-                    "Use Cluster, or run a DaemonSet.",
                 )
-                .explains(&self.manifests.id(service.object));
+                .explains(&self.manifests.id(service.object))
+                .because("Clients on nodes without a pod of this Service cannot reach it.")
+                .suggest("Use Cluster, or run a DaemonSet.");
         }
         if spec.external_traffic_policy.as_deref() == Some("Local") {
-            self.findings.assumption(
-                service.object,
-                "spec.externalTrafficPolicy",
-                "The external load balancer is assumed to follow the pods at once.",
-                "Make the preStop delay longer than the load balancer's health check.",
-            );
+            self.findings
+                .assumption(service.object, "spec.externalTrafficPolicy")
+                .because("The external load balancer is assumed to follow the pods at once.")
+                .suggest("Make the preStop delay longer than the load balancer's health check.");
         }
         if spec.session_affinity.as_deref() == Some("ClientIP") {
-            self.findings.assumption(
-                service.object,
-                "spec.sessionAffinity",
-                "The load is assumed to come from many addresses.",
-                "Check that no proxy hides them.",
-            );
+            self.findings
+                .assumption(service.object, "spec.sessionAffinity")
+                .because("The load is assumed to come from many addresses.")
+                .suggest("Check that no proxy hides them.");
         }
     }
 }

@@ -68,15 +68,12 @@ impl Checker<'_> {
                 && container.spec.restart_policy.is_none()
                 && sleep_time(container.arguments()) >= ENDLESS_SLEEP
             {
+                let field = container.field("restartPolicy");
                 self.findings
-                    .mistake(
-                        Rule::StartOrder,
-                        workload.object,
-                        &container.field("restartPolicy"),
-                        "The init container sleeps for an hour or more, and no other container starts before it exits.",
-                        "Set it to Always if the container is a sidecar.",
-                    )
-                    .explains(&workload.id);
+                    .mistake(Rule::StartOrder, workload.object, &field)
+                    .explains(&workload.id)
+                    .because("The init container sleeps for an hour or more, and no other container starts before it exits.")
+                    .suggest("Set it to Always if the container is a sidecar.");
             }
         }
     }
@@ -87,13 +84,11 @@ impl Checker<'_> {
         let mut require = |field: &str, object: Option<&Value>| {
             if let Some(object) = object.filter(|object| Step::of(object) > Step::of(job.object)) {
                 let name = describe(object);
-                self.findings.mistake(
-                    Rule::StartOrder,
-                    job.object,
-                    field,
-                    &format!("The Job needs {name}, which a first installation creates only after this hook or sync wave."),
-                    "Run the Job later, or make that object an earlier hook.",
-                ).refers_to(meta::name(object));
+                self.findings
+                    .mistake(Rule::StartOrder, job.object, field)
+                    .refers_to(meta::name(object))
+                    .because(format!("The Job needs {name}, which a first installation creates only after this hook or sync wave."))
+                    .suggest("Run the Job later, or make that object an earlier hook.");
             }
         };
 
@@ -126,20 +121,15 @@ impl Checker<'_> {
     fn check_init_containers(&mut self, workload: &Workload) {
         for container in workload.containers().filter(|container| container.is_init) {
             if self.waits_for_itself(workload, &container) {
-                self.findings.mistake(
-                    Rule::StartOrder,
-                    workload.object,
-                    &container.path,
-                    "The init container waits for a Service that has no ready pod until this pod has started.",
-                    "Remove the wait, and retry in the application.",
-                );
+                self.findings
+                    .mistake(Rule::StartOrder, workload.object, &container.path)
+                    .because("The init container waits for a Service that has no ready pod until this pod has started.")
+                    .suggest("Remove the wait, and retry in the application.");
             } else {
-                self.findings.assumption(
-                    workload.object,
-                    &workload.pod_field("initContainers"),
-                    "The init containers are assumed to succeed, whatever they wait for.",
-                    "Check that they do not depend on these pods.",
-                );
+                self.findings
+                    .assumption(workload.object, &workload.pod_field("initContainers"))
+                    .because("The init containers are assumed to succeed, whatever they wait for.")
+                    .suggest("Check that they do not depend on these pods.");
             }
         }
     }

@@ -17,7 +17,10 @@ impl<'a> Checker<'a> {
         let main = workload.container(&application.container);
         let is_store = !workload.is_batch() && may_drop_connections(workload, &application);
         if is_store && !application.single_writer && self.scenario.has_check(Check::ZeroDowntime) {
-            self.findings.assumption(workload.object, "expectations", "The workload is a database, so its requests and those of its callers may fail during drains and rollouts.", "To require more, expect a successRate in the scenario.");
+            self.findings
+                .assumption(workload.object, "expectations")
+                .because("The workload is a database, so its requests and those of its callers may fail during drains and rollouts.")
+                .suggest("To require more, expect a successRate in the scenario.");
         }
         if is_store && (application.quorum > 0 || has_image(&main, &DATABASE_IMAGES)) {
             self.check_persistence(workload, &main);
@@ -58,13 +61,12 @@ impl<'a> Checker<'a> {
         });
         if !is_mounted {
             // A store without any volume can be a cache.
-            self.findings.mistake(
-                Rule::UnmountedVolume,
-                workload.object,
-                &main.field("volumeMounts"),
-                "No persistent volume is mounted, so each drain or rollout erases a pod's data.",
-                "Mount a PersistentVolumeClaim at the data directory, unless the data is disposable.",
-            ).unless(persistent.is_empty());
+            let field = main.field("volumeMounts");
+            self.findings
+                .mistake(Rule::UnmountedVolume, workload.object, &field)
+                .unless(persistent.is_empty())
+                .because("No persistent volume is mounted, so each drain or rollout erases a pod's data.")
+                .suggest("Mount a PersistentVolumeClaim at the data directory, unless the data is disposable.");
         }
     }
 
@@ -87,13 +89,11 @@ impl<'a> Checker<'a> {
             .iter()
             .any(Service::is_headless);
         if uses_names || has_headless_service {
-            self.findings.mistake(
-                Rule::Unreachable,
-                set.object,
-                "spec.serviceName",
-                "No Service of this name selects the pods, so their own DNS names do not resolve.",
-                "Set it to the name of a headless Service that selects the pods.",
-            ).unless(!uses_names);
+            self.findings
+                .mistake(Rule::Unreachable, set.object, "spec.serviceName")
+                .unless(!uses_names)
+                .because("No Service of this name selects the pods, so their own DNS names do not resolve.")
+                .suggest("Set it to the name of a headless Service that selects the pods.");
         }
         None
     }
@@ -103,22 +103,18 @@ impl<'a> Checker<'a> {
             && service.is_headless()
             && !service.publishes_unready_pods()
         {
-            self.findings.mistake(
-                Rule::StartOrder,
-                service.object,
-                "spec.publishNotReadyAddresses",
-                "Only ready members have DNS names. If their readiness needs a quorum, they never find each other.",
-                "Set it to true, and give the clients another Service.",
-            ).unless(!needs_quorum);
+            self.findings
+                .mistake(Rule::StartOrder, service.object, "spec.publishNotReadyAddresses")
+                .unless(!needs_quorum)
+                .because("Only ready members have DNS names. If their readiness needs a quorum, they never find each other.")
+                .suggest("Set it to true, and give the clients another Service.");
         }
         if set.starts_in_order() {
-            self.findings.mistake(
-                Rule::StartOrder,
-                set.object,
-                "spec.podManagementPolicy",
-                "The second member starts when the first is ready. If readiness needs a quorum, that never happens.",
-                "Use Parallel.",
-            ).unless(!needs_quorum);
+            self.findings
+                .mistake(Rule::StartOrder, set.object, "spec.podManagementPolicy")
+                .unless(!needs_quorum)
+                .because("The second member starts when the first is ready. If readiness needs a quorum, that never happens.")
+                .suggest("Use Parallel.");
         }
     }
 }

@@ -67,8 +67,7 @@ fn load(template: &str, value: &str) -> (Manifests, Scenario) {
 /// Returns the mistakes and the assumptions.
 fn findings(template: &str, value: &str) -> Vec<Finding> {
     let (manifests, _) = load(template, value);
-    let entries = manifests.findings.0.into_iter();
-    entries.map(|entry| entry.finding).collect()
+    manifests.findings.0
 }
 
 fn mistakes(template: &str, value: &str) -> Vec<Finding> {

@@ -21,12 +21,11 @@ impl Checker<'_> {
                 "While it is available, the webhook is assumed to allow every request unchanged."
             }
         };
-        self.findings.assumption(
-            webhook.configuration,
-            &format!("{}.clientConfig", webhook.path),
-            explanation,
-            "Test it on a cluster.",
-        );
+        let field = format!("{}.clientConfig", webhook.path);
+        self.findings
+            .assumption(webhook.configuration, &field)
+            .because(explanation)
+            .suggest("Test it on a cluster.");
     }
 
     fn check_webhook_service(&mut self, webhook: &Webhook, reference: &ServiceReference) {
@@ -36,27 +35,22 @@ impl Checker<'_> {
             && manifests.object("Service", &id).is_none()
             && manifests.workloads_in(&reference.namespace).count() > 0
         {
+            let field = format!("{}.clientConfig.service.name", webhook.path);
             self.findings
-                .mistake(
-                    Rule::MissingObject,
-                    webhook.configuration,
-                    &format!("{}.clientConfig.service.name", webhook.path),
-                    &format!("The Service {id} is not in the input. Without it, every request that the webhook intercepts is rejected."),
-                    "Correct the name, or add the Service to the input.",
-                )
-                .unless(self.has_operator);
+                .mistake(Rule::MissingObject, webhook.configuration, &field)
+                .unless(self.has_operator)
+                .because(format!("The Service {id} is not in the input. Without it, every request that the webhook intercepts is rejected."))
+                .suggest("Correct the name, or add the Service to the input.");
         }
 
         let port = reference.port.unwrap_or(DEFAULT_WEBHOOK_PORT);
         let target = manifests.target(&format!("{id}:{port}"));
         if let Err(error @ TargetError::UnknownPort { .. }) = target {
-            self.findings.mistake(
-                Rule::ServicePort,
-                webhook.configuration,
-                &format!("{}.clientConfig.service.port", webhook.path),
-                &format!("{error}."),
-                "Use a port of the Service.",
-            );
+            let field = format!("{}.clientConfig.service.port", webhook.path);
+            self.findings
+                .mistake(Rule::ServicePort, webhook.configuration, &field)
+                .because(format!("{error}."))
+                .suggest("Use a port of the Service.");
         }
     }
 
@@ -70,15 +64,12 @@ impl Checker<'_> {
             && rules.any(matches_pod_creation)
             && backends.iter().any(is_selected)
         {
+            let field = format!("{}.namespaceSelector", webhook.path);
             self.findings
-                .mistake(
-                    Rule::WebhookDeadlock,
-                    webhook.configuration,
-                    &format!("{}.namespaceSelector", webhook.path),
-                    "The webhook intercepts its own pods and fails closed. On Kubernetes, it cannot come back once it is down.",
-                    "Exclude the webhook's namespace, or its pods with an objectSelector.",
-                )
-                .unless(!is_empty(&webhook.spec.match_conditions));
+                .mistake(Rule::WebhookDeadlock, webhook.configuration, &field)
+                .unless(!is_empty(&webhook.spec.match_conditions))
+                .because("The webhook intercepts its own pods and fails closed. On Kubernetes, it cannot come back once it is down.")
+                .suggest("Exclude the webhook's namespace, or its pods with an objectSelector.");
         }
     }
 
