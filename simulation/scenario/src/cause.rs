@@ -6,44 +6,34 @@
 mod admission;
 mod scheduler;
 
-use crate::SymptomKind;
+use crate::Symptom;
 pub(crate) use admission::{Constraint, Plugin, RejectedField, Rejection};
 pub(crate) use scheduler::{Predicate, Unschedulable};
 
-/// The cause that the message of a symptom states.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Cause {
-    /// The API server rejected a request.
-    Rejection(Rejection),
-    /// A probe got a response with an error status, and did not time out.
-    ErrorStatus,
-    /// An autoscaler needs a resource request that a container lacks.
-    MissingRequest { container: String, resource: String },
-    /// The message states no cause that a diagnosis rule distinguishes.
-    Other,
+/// A resource request that an autoscaler needs, and that a container lacks.
+pub(crate) struct MissingRequest<'a> {
+    pub(crate) container: &'a str,
+    pub(crate) resource: &'a str,
 }
 
-impl Cause {
-    pub(crate) fn parse(kind: &SymptomKind, message: &str) -> Cause {
-        let name_after = |phrase| word_after(message, phrase).unwrap_or_default().to_owned();
-        match kind {
-            SymptomKind::CreateRejected | SymptomKind::StuckDrain => {
-                Cause::Rejection(Rejection::parse(message))
-            }
-            SymptomKind::StuckRollout if message.contains(admission::WEBHOOK_PREFIX) => {
-                Cause::Rejection(Rejection::parse(message))
-            }
-            SymptomKind::ProbeFailed(_) if message.contains("statuscode") => Cause::ErrorStatus,
-            SymptomKind::AutoscalerFailed => Cause::MissingRequest {
-                container: name_after("in container "),
-                resource: name_after("missing request for "),
-            },
-            _ => Cause::Other,
-        }
+impl Symptom {
+    /// Returns true if a webhook has stopped a rollout or a drain.
+    pub(crate) fn is_webhook_rejection(&self) -> bool {
+        self.message.contains(admission::WEBHOOK_PREFIX)
     }
 
-    pub(crate) fn is_webhook_rejection(&self) -> bool {
-        matches!(self, Cause::Rejection(rejection) if matches!(rejection.plugin, Plugin::Webhook(_)))
+    /// Returns true if a failed probe got a response with an error status, and did not time out.
+    pub(crate) fn has_error_status(&self) -> bool {
+        self.message.contains("statuscode")
+    }
+
+    /// Returns the cause of an autoscaler's failure.
+    pub(crate) fn missing_request(&self) -> MissingRequest<'_> {
+        let name_after = |phrase| word_after(&self.message, phrase).unwrap_or_default();
+        MissingRequest {
+            container: name_after("in container "),
+            resource: name_after("missing request for "),
+        }
     }
 }
 
@@ -55,12 +45,18 @@ fn word_after<'a>(message: &'a str, phrase: &str) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::{Symptom, SymptomKind};
 
     #[test]
     fn workload_named_webhook_is_no_webhook_rejection() {
-        let is_rejection =
-            |message| Cause::parse(&SymptomKind::StuckRollout, message).is_webhook_rejection();
+        let is_rejection = |message: &str| {
+            let symptom = Symptom {
+                subject: "web".into(),
+                kind: SymptomKind::StuckRollout,
+                message: message.into(),
+            };
+            symptom.is_webhook_rejection()
+        };
         assert!(is_rejection(r#"failed calling webhook "a.example": EOF"#));
         assert!(!is_rejection(
             r#"ReplicaSet "webhook-5d" has timed out progressing."#

@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::cause::Cause;
-
 /// An observation about one workload or entry point.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Symptom {
@@ -13,12 +11,6 @@ pub struct Symptom {
     pub kind: SymptomKind,
     /// The details of the latest occurrence, such as the message of an Event.
     pub message: String,
-}
-
-impl Symptom {
-    pub(crate) fn cause(&self) -> Cause {
-        Cause::parse(&self.kind, &self.message)
-    }
 }
 
 /// A connection that a NetworkPolicy has dropped.

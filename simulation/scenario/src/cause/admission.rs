@@ -58,7 +58,7 @@ pub(crate) enum RejectedField {
 }
 
 impl Rejection {
-    pub(super) fn parse(message: &str) -> Rejection {
+    pub(crate) fn parse(message: &str) -> Rejection {
         let reason = message
             .split_once("forbidden: ")
             .map_or(message, |(_, reason)| reason);

@@ -3,15 +3,13 @@
 use k8s_openapi::api::core::v1::LimitRangeSpec;
 
 use super::Suspect;
-use crate::cause::{Cause, Constraint, Plugin, RejectedField, Rejection};
+use crate::cause::{Constraint, Plugin, RejectedField, Rejection};
 use crate::finding::Findings;
 use crate::{Rule, Symptom};
 
-/// Explains why admission rejected a request about a workload's pods, if that is the cause of a symptom.
+/// Explains why admission rejected a request about a workload's pods.
 pub(super) fn explain_rejection(workload: &Suspect, symptom: &Symptom, findings: &mut Findings) {
-    let Cause::Rejection(rejection) = &symptom.cause() else {
-        return;
-    };
+    let rejection = Rejection::parse(&symptom.message);
     let manifests = workload.evidence.manifests;
     let id = &workload.id;
     let explanation = format!("A pod of {id} was rejected: {}.", rejection.reason);
@@ -48,7 +46,7 @@ pub(super) fn explain_rejection(workload: &Suspect, symptom: &Symptom, findings:
         }
         Plugin::Other => {}
     }
-    let field = rejected_field(workload, rejection);
+    let field = rejected_field(workload, &rejection);
     findings
         .add(Rule::Admission, workload.object, &field)
         .because(explanation)

@@ -46,7 +46,7 @@ pub(super) fn explain_stuck_rollout(
         ..cause
     }));
 
-    if findings.is_empty() && symptom.cause().is_webhook_rejection() {
+    if findings.is_empty() && symptom.is_webhook_rejection() {
         admission::explain_rejection(workload, symptom, findings);
     } else if findings.is_empty() {
         let field = match workload.is_deployment() {
@@ -66,7 +66,7 @@ pub(super) fn explain_stuck_drain(workload: &Suspect, symptom: &Symptom, finding
     let budgets = workload.evidence.manifests.budgets_of(workload);
     let was_killed = workload.symptoms().any(|symptom| symptom.kind.is_kill());
     match budgets[..] {
-        _ if budgets.is_empty() || symptom.cause().is_webhook_rejection() => {
+        _ if budgets.is_empty() || symptom.is_webhook_rejection() => {
             admission::explain_rejection(workload, symptom, findings)
         }
         [budget] if required_by_budget(budget, replicas) >= replicas => {

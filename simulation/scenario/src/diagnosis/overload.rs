@@ -1,7 +1,7 @@
 //! Diagnosis rules for running containers: probes, resource limits, capacity and autoscalers.
 
 use super::{Suspect, Suspects, connectivity, workloads};
-use crate::cause::Cause;
+use crate::cause::MissingRequest;
 use crate::finding::Findings;
 use crate::timeline::ready_counts;
 use crate::{FaultType, Millis, ProbeName, Rule, Symptom, SymptomKind};
@@ -81,7 +81,7 @@ fn explain_probe_failure(
     let waits_for_calls = !workload.application.calls.is_empty() && !is_slowed;
     let timeout = container.probe_timeout(&probe.field);
     let is_slow_itself = workload.application.latency >= timeout || workload.is_overloaded();
-    if (failure.cause() == Cause::ErrorStatus || waits_for_calls) && !is_slow_itself {
+    if (failure.has_error_status() || waits_for_calls) && !is_slow_itself {
         let field = container.field(&format!("{}.httpGet.path", probe.field));
         findings
             .add(Rule::ProbeDependency, workload.object, &field)
@@ -243,13 +243,10 @@ pub(super) fn explain_failed_autoscaler(
     symptom: &Symptom,
     findings: &mut Findings,
 ) {
-    let Cause::MissingRequest {
+    let MissingRequest {
         container,
         resource,
-    } = &symptom.cause()
-    else {
-        return;
-    };
+    } = symptom.missing_request();
     let container = workload.container(container);
     let field = container.field(&format!("resources.requests.{resource}"));
     findings
