@@ -89,8 +89,7 @@ impl<'a> References<'a> {
         name: &'a str,
         optional: Option<bool>,
     ) -> &mut Reference<'a> {
-        let index = self.0.len();
-        self.0.push(Reference {
+        self.0.push_mut(Reference {
             kind,
             path,
             name_field: "name",
@@ -98,8 +97,7 @@ impl<'a> References<'a> {
             is_optional: optional == Some(true),
             key: None,
             items: None,
-        });
-        &mut self.0[index]
+        })
     }
 
     fn add_environment(&mut self, container: &Container<'a>) {

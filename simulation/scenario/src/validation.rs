@@ -87,7 +87,7 @@ pub(crate) fn validate(scenario: &Scenario, manifests: &Manifests) -> Result<(),
         field.require_known(id, "workload", &pod_owners)?;
         validate_application(&field, application)?;
         validator.validate_references(&field, id, application)?;
-        call_graph.validate(id)?;
+        call_graph.count_calls(id)?;
     }
     for (index, load) in scenario.load.iter().enumerate() {
         validator.validate_load(&Field::new("load").index(index), load)?;
@@ -272,57 +272,36 @@ impl Validator<'_> {
             .child("from")
             .require(starts_in_time, Invalid::AfterEnd { end: self.duration })?;
 
-        match expectation.ready_replicas {
-            Some(ready_replicas) => {
-                self.validate_workload_subject(field, expectation, ready_replicas)
-            }
-            None => self.validate_service_subject(field, expectation),
-        }
-    }
-
-    fn validate_workload_subject(
-        &self,
-        field: &Field,
-        expectation: &Expectation,
-        ready_replicas: u64,
-    ) -> Result<(), FieldError> {
-        let subject = field.child("workload");
-        match &expectation.workload {
-            Some(workload) if expectation.service.is_none() => {
+        let Expectation {
+            service, workload, ..
+        } = expectation;
+        match (expectation.ready_replicas, workload, service) {
+            (Some(count), Some(workload), None) => {
+                let subject = field.child("workload");
                 subject.require_known(workload, "workload", &self.workloads)?;
-                self.require_replicas(&field.child("readyReplicas"), workload, ready_replicas)
+                self.require_replicas(&field.child("readyReplicas"), workload, count)
             }
-            _ => Err(subject.error(Invalid::NeedsWorkload)),
-        }
-    }
-
-    fn validate_service_subject(
-        &self,
-        field: &Field,
-        expectation: &Expectation,
-    ) -> Result<(), FieldError> {
-        let subject = field.child("service");
-        match &expectation.service {
-            Some(service) if expectation.workload.is_none() => {
+            (Some(_), _, _) => Err(field.child("workload").error(Invalid::NeedsWorkload)),
+            (None, None, Some(service)) => {
+                let subject = field.child("service");
                 subject.require_known(service, "Service under load", &self.services_under_load)
             }
-            _ => Err(subject.error(Invalid::NeedsService)),
+            (None, _, _) => Err(field.child("service").error(Invalid::NeedsService)),
         }
     }
 
     /// Requires that a workload has at least `count` replicas. A DaemonSet passes, because its size is not known yet.
     fn require_replicas(&self, field: &Field, id: &str, count: u64) -> Result<(), FieldError> {
-        match self.manifests.workload(id) {
-            Some(workload)
-                if !workload.is_daemon_set() && self.manifests.max_replicas(&workload) < count =>
-            {
-                Err(field.error(Invalid::TooFewReplicas {
-                    replicas: self.manifests.max_replicas(&workload),
-                    workload: workload.id,
-                }))
-            }
-            _ => Ok(()),
-        }
+        let workload = self.manifests.workload(id);
+        let Some(workload) = workload.filter(|workload| !workload.is_daemon_set()) else {
+            return Ok(());
+        };
+        let replicas = self.manifests.max_replicas(&workload);
+        let workload = workload.id;
+        field.require(
+            replicas >= count,
+            Invalid::TooFewReplicas { workload, replicas },
+        )
     }
 }
 

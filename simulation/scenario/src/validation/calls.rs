@@ -29,13 +29,8 @@ impl<'a> CallGraph<'a> {
         }
     }
 
-    /// Validates the direct and indirect calls of a workload.
-    pub(super) fn validate(&mut self, workload: &str) -> Result<(), FieldError> {
-        self.count_calls(workload).map(drop)
-    }
-
-    /// Returns the largest number of calls that one request to a workload can cause.
-    fn count_calls(&mut self, workload: &str) -> Result<u64, FieldError> {
+    /// Validates the direct and indirect calls of a workload. Returns the most calls that one request to it can cause.
+    pub(super) fn count_calls(&mut self, workload: &str) -> Result<u64, FieldError> {
         if let Some(count) = self.call_counts.get(workload) {
             return Ok(*count);
         }

@@ -15,7 +15,7 @@ pub(super) fn write_lane(
     lane: Lane,
 ) -> fmt::Result {
     let events: Vec<&Event> = timeline.events_in(lane).collect();
-    let mut rows = Rows::default();
+    let mut row_ends = Vec::new();
     let mut row_count = 1;
     let mut bars = String::new();
     for (index, event) in events.iter().enumerate() {
@@ -31,7 +31,7 @@ pub(super) fn write_lane(
         // The label of a fault extends beyond its bar, towards the middle, so each fault has its own row.
         let row = match lane {
             Lane::Faults => index,
-            Lane::Leadership | Lane::Pods => rows.place(left, right),
+            Lane::Leadership | Lane::Pods => place_bar(&mut row_ends, left, right),
         };
         row_count = row_count.max(row + 1);
         let side = if left > 50.0 { "late" } else { "early" };
@@ -50,22 +50,14 @@ pub(super) fn write_lane(
     )
 }
 
-/// Stacks overlapping bars in rows.
-#[derive(Default)]
-struct Rows {
-    /// The right edge of the last bar in each row.
-    right_edges: Vec<f64>,
-}
-
-impl Rows {
-    /// Places a bar in the first row that has space for it, and returns that row.
-    fn place(&mut self, left: f64, right: f64) -> usize {
-        let free_row = self.right_edges.iter().position(|edge| *edge <= left);
-        let row = free_row.unwrap_or(self.right_edges.len().min(MAX_ROWS - 1));
-        match self.right_edges.get_mut(row) {
-            Some(edge) => *edge = right,
-            None => self.right_edges.push(right),
-        }
-        row
+/// Places a bar in the first row that has space for it, and returns that row. `row_ends` has the right edge of the last
+/// bar in each row.
+fn place_bar(row_ends: &mut Vec<f64>, left: f64, right: f64) -> usize {
+    let free_row = row_ends.iter().position(|end| *end <= left);
+    let row = free_row.unwrap_or(row_ends.len().min(MAX_ROWS - 1));
+    match row_ends.get_mut(row) {
+        Some(end) => *end = right,
+        None => row_ends.push(right),
     }
+    row
 }
