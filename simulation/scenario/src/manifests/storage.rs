@@ -4,6 +4,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaimSpec, PersistentVolumeSpec
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use trireme_model::kinds::is_default_class;
 use trireme_model::{meta, volumes};
 
 use super::workload::{pod_field, pod_spec_pointer};
@@ -19,7 +20,6 @@ const ASSUMED_SHARED_CLASS: &str = "simulated-shared";
 /// Trireme's built-in class.
 const LOCAL_CLASS: &str = "local-path";
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
-const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 
 /// The nodes from which the volumes of a provisioner can be used.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -71,10 +71,6 @@ fn class_name(volume: Decoded<'_, PersistentVolumeSpec>) -> &str {
         .storage_class_name
         .as_deref()
         .unwrap_or_default()
-}
-
-fn is_default_class(class: &Value) -> bool {
-    meta::annotation(class, DEFAULT_CLASS_ANNOTATION) == Some("true")
 }
 
 /// Returns a claim without metadata that any number of pods can use.
