@@ -82,12 +82,7 @@ fn simulated() -> bool {
 /// Returns the next pseudorandom number (SplitMix64).
 fn entropy() -> u64 {
     const STEP: u64 = 0x9E37_79B9_7F4A_7C15;
-    let mut z = ENTROPY
-        .fetch_add(STEP, Ordering::Relaxed)
-        .wrapping_add(STEP);
-    z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    z ^ (z >> 31)
+    trireme_controllers::mix(ENTROPY.fetch_add(STEP, Ordering::Relaxed))
 }
 
 /// Fills `buffer` with pseudorandom bytes that are derived from the simulation's seed.

@@ -38,6 +38,7 @@ mod toleration;
 pub mod view;
 
 pub use control::{Configuration, Controller, controllers, metric_queries};
+pub use digest::mix;
 pub use pod::Pod;
 pub use trireme_reconcile::{
     Absent, Action, Change, EventKind, EventRecord, Intent, ObjectKey, Plan, Propagation,

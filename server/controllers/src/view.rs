@@ -104,6 +104,12 @@ pub struct View {
     scaling_histories: BTreeMap<ObjectKey, ScalingHistory>,
 }
 
+impl Default for View {
+    fn default() -> Self {
+        Self::new(Timestamp::UNIX_EPOCH)
+    }
+}
+
 impl View {
     /// Creates an empty view of a cluster that serves the built-in kinds.
     pub fn new(now: Timestamp) -> Self {

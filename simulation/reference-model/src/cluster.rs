@@ -46,6 +46,7 @@ pub enum Rejection {
     Forbidden(String),
 }
 
+#[derive(Default)]
 pub struct World {
     pub objects: BTreeMap<Id, Value>,
     revision: u64,
@@ -139,56 +140,26 @@ fn in_wave_order(plan: &Plan) -> Vec<&Intent> {
 impl World {
     pub fn new(seed: u64) -> World {
         let now: Timestamp = "2030-01-01T00:00:00Z".parse().unwrap();
-        World {
-            objects: BTreeMap::new(),
+        let mut world = World {
             revision: 100,
             now,
             random: seed,
             controllers: configured_controllers(None),
-            view: View::new(now),
-            pending: BTreeMap::new(),
-            queue: BTreeSet::new(),
-            blocked_until: BTreeMap::new(),
-            timers: BTreeMap::new(),
-            schedule_due: false,
-            schedule_at: None,
-            schedule_after: 0,
-            events: Vec::new(),
-            writes: 0,
-            rejected: 0,
-            binds: BTreeMap::new(),
-            alive: BTreeSet::new(),
             pods_get_ready: true,
-            lost_per_mille: 0,
-            repeated_per_mille: 0,
-            merged_per_mille: 0,
-            crash_after: None,
-            crashes: 0,
-            late_writes: false,
-            in_flight_writes: Vec::new(),
-            crash_pending: false,
-            decisions: 0,
-            delivered: BTreeSet::new(),
-            usage: BTreeMap::new(),
-            deterministic: false,
-            validates: false,
-            admission_plugins: false,
-            machines: None,
-            log: Vec::new(),
-            writes_by_controller: BTreeMap::new(),
             last_heartbeat: now,
-        }
+            ..World::default()
+        };
+        world.view.set_now(now);
+        world
     }
 
     pub fn random(&mut self, upper_bound: u64) -> u64 {
         if self.deterministic {
             return 0;
         }
+        let number = trireme_controllers::mix(self.random);
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.random;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % upper_bound.max(1)
+        number % upper_bound.max(1)
     }
 
     /// Returns one of the candidates at random, or `None` if there are none.
@@ -627,16 +598,7 @@ impl World {
 
     /// Asserts that a full resync after convergence writes nothing.
     pub fn assert_fixpoint(&mut self) {
-        self.settle();
-        let writes = self.writes;
-        self.restart();
-        self.settle();
-        assert_eq!(
-            self.writes,
-            writes,
-            "a resync after convergence should write nothing; last event: {:?}",
-            self.events.last()
-        );
+        assert_eq!(self.check_quiescent(0), Ok(()));
     }
 }
 

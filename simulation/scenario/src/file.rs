@@ -141,13 +141,12 @@ impl Scenario {
 
 struct ScenarioFile<'a> {
     name: &'a str,
-    bytes: &'a [u8],
-    /// The bytes after decoding from UTF-8 or UTF-16.
+    /// The content after decoding from UTF-8 or UTF-16.
     text: String,
 }
 
 impl<'a> ScenarioFile<'a> {
-    fn decode(name: &'a str, bytes: &'a [u8]) -> Result<Self, InputError> {
+    fn decode(name: &'a str, bytes: &[u8]) -> Result<Self, InputError> {
         let text = schema::decode_text(bytes).map_err(|error| {
             InputError::new(
                 format!("{name}:{FIRST_LINE}"),
@@ -155,7 +154,7 @@ impl<'a> ScenarioFile<'a> {
             )
         })?;
         let text = text.into();
-        Ok(ScenarioFile { name, bytes, text })
+        Ok(ScenarioFile { name, text })
     }
 
     fn parse<T: serde::de::DeserializeOwned>(&self) -> Result<T, InputError> {
@@ -170,7 +169,7 @@ impl<'a> ScenarioFile<'a> {
 
     /// Returns the file as JSON, which shows the sections that it omits. Rejects duplicate keys.
     fn parse_json(&self) -> Result<Value, InputError> {
-        let (written, duplicates) = schema::parse_yaml(self.bytes)
+        let (written, duplicates) = schema::parse_yaml(self.text.as_bytes())
             .map_err(|error| self.error(FIRST_LINE, Problem::Malformed(error.message)))?;
 
         if let Some(warning) = duplicates.into_iter().next() {

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
+use trireme_model::quantity::Quantity;
 use trireme_model::{kinds, meta, metallb};
 
 use super::{World, at, is_ready};
@@ -49,8 +50,8 @@ pub enum Violation {
     )]
     Overcommitted {
         node: String,
-        used: i64,
-        allocatable: i64,
+        used: i128,
+        allocatable: i128,
     },
     #[error(
         "controllers {writers} wrote after the cluster had converged; last event: {last_event}"
@@ -146,17 +147,14 @@ pub fn addresses_are_unique(world: &World) -> Result<(), Violation> {
 }
 
 /// Parses a CPU quantity into millicores.
-fn millicores(quantity: &Value) -> i64 {
+fn millicores(quantity: &Value) -> i128 {
     let text = quantity.as_str().unwrap_or("0");
-    match text.strip_suffix('m') {
-        Some(thousandths) => thousandths.parse().unwrap_or(0),
-        None => 1000 * text.parse::<i64>().unwrap_or(0),
-    }
+    Quantity::parse(text).map_or(0, |quantity| quantity.milli())
 }
 
 /// Checks that the CPU requests on each node do not exceed its allocatable CPU.
 pub fn not_overcommitted(world: &World) -> Result<(), Violation> {
-    let mut used: BTreeMap<String, i64> = BTreeMap::new();
+    let mut used: BTreeMap<String, i128> = BTreeMap::new();
     for pod in world.active_pods() {
         if let Some(node) = at(pod, "/spec/nodeName").as_str() {
             let request = at(pod, "/spec/containers/0/resources/requests/cpu");
