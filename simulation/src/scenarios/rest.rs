@@ -7,6 +7,7 @@ use http::{Method, Request, Response};
 use hyper::body::Incoming;
 use serde_json::Value;
 use trireme_client::kubeconfig::{self, ClusterAccess, Kubeconfig};
+use trireme_model::validate::name;
 use trireme_rest::{BufferedResponse, handshake_http1, http1_tls, json_body};
 use trireme_simulation_flags::Common;
 
@@ -30,9 +31,7 @@ impl RestClient {
         let namespace = flags.namespace.as_deref().unwrap_or(access.namespace());
 
         // The namespace becomes part of request paths.
-        let is_valid = namespace
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        let is_valid = name::label(namespace).is_empty();
         ensure!(is_valid, "invalid namespace {namespace:?}");
         let namespace = namespace.to_owned();
         Ok(RestClient { access, namespace })
