@@ -242,25 +242,26 @@ pub async fn watch_leadership(replica: Arc<Replica>, machine: u64, record: Recor
     }
 }
 
-/// Records the state hash and the new writes after every batch that this server applies.
-async fn sample(replica: Arc<Replica>, disk: Arc<Disk>, record: Record) {
+/// Records the state hash and the new writes after every batch that the replica applies.
+pub async fn sample(replica: Arc<Replica>, disk: Arc<Disk>, record: Record) {
     let mut last = 0;
     loop {
-        // There is no await between these two reads, so they are consistent.
         let status = replica.status();
-        let state = disk.state_hash();
         let index = status.applied_index;
-        if index != last {
-            record.applied(replica.id(), index, state, status.cluster_version);
+        // During a snapshot install, the data on the disk changes before the applied index does.
+        if index != last && !disk.has_diverged() && !disk.is_installing() {
+            record.applied(status.id, index, disk.state_hash(), status.cluster_version);
             last = index;
         }
-        verdict::record_writes(&record, &disk);
+        if status.revision > record.lock().written_through {
+            verdict::record_writes(&record, &disk);
+        }
         wait_for_next_revision(&replica).await;
     }
 }
 
 /// Waits until the replica has applied another revision, or until its state is due to be sampled anyway.
-pub async fn wait_for_next_revision(replica: &Replica) {
+async fn wait_for_next_revision(replica: &Replica) {
     const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
     let next = replica.revision() + 1;
     if !replica.wait_for_revision(next, SAMPLE_INTERVAL).await {

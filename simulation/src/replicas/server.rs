@@ -22,12 +22,10 @@ use super::plan::{Bug, Suite};
 use super::repair::replace_store;
 use super::transport::Transport;
 use super::{client, etcd_server, monitor, status_server};
-use crate::disk::{Disk, EngineOpenError, SimulatedEngine};
+use crate::disk::{EngineOpenError, SimulatedEngine};
 use crate::machine::{API_PORT, InstalledServer, name};
-use crate::record::Record;
-use crate::server::{replica_config, wait_for_next_revision, watch_leadership};
+use crate::server::{replica_config, sample, watch_leadership};
 use crate::sim::{Exit, TcpListener};
-use crate::verdict;
 
 /// Timeout of one request to add a server, and the pause before the next request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -366,23 +364,5 @@ async fn report_health(cluster: Rc<Cluster>, machine: u64, replica: Arc<Replica>
         cluster.state(machine).is_healthy = replica.health().is_healthy();
         cluster.state(machine).unresponsive = replica.status().unresponsive;
         tokio::time::sleep(REPORT_INTERVAL).await;
-    }
-}
-
-/// Records the state hash and the new writes after every batch that the replica applies.
-async fn sample(replica: Arc<Replica>, disk: Arc<Disk>, record: Record) {
-    let mut last = 0;
-    loop {
-        let status = replica.status();
-        let index = status.applied_index;
-        // During a snapshot install, the data on the disk changes before the applied index does.
-        if index != last && !disk.has_diverged() && !disk.is_installing() {
-            record.applied(status.id, index, disk.state_hash(), status.cluster_version);
-            last = index;
-        }
-        if status.revision > record.lock().written_through {
-            verdict::record_writes(&record, &disk);
-        }
-        wait_for_next_revision(&replica).await;
     }
 }
