@@ -28,6 +28,7 @@ use crate::finding::{Finding, StaticFindings, describe};
 use crate::target::{self, Target, TargetError};
 pub(crate) use container::{Container, command_of};
 pub use container::{hook_time, resolve_port, sleep_time};
+pub use decoded::WEBHOOK_KINDS;
 pub(crate) use decoded::{
     Autoscaler, Budget, Claim, Decoded, DestinationRule, HttpRoute, NetworkPolicy, Service,
     VirtualService, is_empty,
@@ -42,7 +43,6 @@ pub(crate) use source::ISTIO_GATEWAY;
 pub use source::{SIMULATED_KINDS, Source};
 pub(crate) use storage::stand_in_claim;
 pub use storage::{VolumeTopology, is_shared_claim};
-pub use webhook::WEBHOOK_KINDS;
 pub(crate) use webhook::Webhook;
 use workload::{BATCH_KINDS, WORKLOAD_KINDS};
 pub(crate) use workload::{Controller, Labels, Toleration, parse_selector};

@@ -5,6 +5,7 @@
 use std::any::Any;
 use std::sync::Arc;
 
+use k8s_openapi::api::admissionregistration::v1::ValidatingWebhook;
 use k8s_openapi::api::apps::v1 as apps;
 use k8s_openapi::api::autoscaling::v2 as autoscaling;
 use k8s_openapi::api::batch::v1 as batch;
@@ -25,7 +26,6 @@ use trireme_rules::{defaults, schema, validate};
 
 use super::Manifests;
 use super::source::{Source, kind_key};
-use super::webhook::{self, WEBHOOK_KINDS};
 use super::workload::{Controller, WorkloadSpec};
 use crate::error::{InputError, Problem};
 use crate::json::{items_mut, remove};
@@ -56,6 +56,25 @@ impl<S> Copy for Decoded<'_, S> {}
 impl<'a, S> Decoded<'a, S> {
     pub(crate) fn namespace(&self) -> &'a str {
         meta::namespace(self.object)
+    }
+}
+
+/// The kinds that configure admission webhooks.
+pub const WEBHOOK_KINDS: [&str; 2] = [
+    "MutatingWebhookConfiguration",
+    "ValidatingWebhookConfiguration",
+];
+
+/// An object of either of the [`WEBHOOK_KINDS`]. A mutating webhook has all fields of a validating one.
+#[derive(Deserialize)]
+pub(super) struct WebhookConfiguration {
+    #[serde(default)]
+    pub(super) webhooks: Vec<ValidatingWebhook>,
+}
+
+impl Typed for WebhookConfiguration {
+    fn read(value: Value) -> serde_json::Result<Self> {
+        serde_json::from_value(value)
     }
 }
 
@@ -162,7 +181,7 @@ fn decode(object: &Value) -> Result<Option<AnySpec>, Problem> {
         "Job" => Controller::Job(read::<batch::Job>(object)?.spec.unwrap_or_default()),
         "CronJob" => Controller::CronJob(read::<batch::CronJob>(object)?.spec),
         kind if WEBHOOK_KINDS.contains(&kind) => {
-            return Ok(Some(Arc::new(read::<webhook::Configuration>(object)?)));
+            return Ok(Some(Arc::new(read::<WebhookConfiguration>(object)?)));
         }
         _ => return decode_spec(object),
     };

@@ -1,30 +1,10 @@
 //! The entries of admission webhook configurations.
 
 use k8s_openapi::api::admissionregistration::v1::ValidatingWebhook;
-use serde::Deserialize;
 use serde_json::Value;
-use trireme_model::typed::Typed;
 
+use super::decoded::{WEBHOOK_KINDS, WebhookConfiguration};
 use super::{Manifests, Service, Workload};
-
-/// The kinds that configure admission webhooks.
-pub const WEBHOOK_KINDS: [&str; 2] = [
-    "MutatingWebhookConfiguration",
-    "ValidatingWebhookConfiguration",
-];
-
-/// An object of either of the [`WEBHOOK_KINDS`]. A mutating webhook has all fields of a validating one.
-#[derive(Deserialize)]
-pub(super) struct Configuration {
-    #[serde(default)]
-    webhooks: Vec<ValidatingWebhook>,
-}
-
-impl Typed for Configuration {
-    fn read(value: Value) -> serde_json::Result<Self> {
-        serde_json::from_value(value)
-    }
-}
 
 /// One entry of a webhook configuration.
 pub(crate) struct Webhook<'a> {
@@ -37,7 +17,7 @@ pub(crate) struct Webhook<'a> {
 impl Manifests {
     pub(crate) fn webhooks(&self) -> impl Iterator<Item = Webhook<'_>> {
         let entries = WEBHOOK_KINDS.iter().flat_map(|kind| self.entries(kind));
-        let configurations = entries.filter_map(|entry| entry.decoded::<Configuration>());
+        let configurations = entries.filter_map(|entry| entry.decoded::<WebhookConfiguration>());
         configurations.flat_map(|configuration| {
             let specs = configuration.spec.webhooks.iter().enumerate();
             specs.map(move |(index, spec)| Webhook {
