@@ -136,9 +136,12 @@ fn every_planted_bug_of_machine_events_is_found_in_a_few_seeds() {
 
 #[test]
 fn every_planted_bug_of_the_status_is_found_in_a_few_seeds() {
-    for bug in ["links-unprobed", "stuck-server-healthy"] {
+    for (bug, violation) in [
+        ("links-unprobed", "a cluster without faults reports"),
+        ("stuck-server-healthy", "falsely claims"),
+    ] {
         let (_, text) = find_planted("status", bug, STATUS_BUGS_WITHIN);
-        assert!(text.contains("falsely claims"), "{text}");
+        assert!(text.contains(violation), "{text}");
     }
 }
 

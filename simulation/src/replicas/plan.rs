@@ -96,7 +96,7 @@ pub enum Bug {
     MinorityLeaderBlocksElection,
     /// A new leader does not report its dead predecessor as unresponsive.
     DeadLeaderUnnoticed,
-    /// The status does not probe the links between the servers.
+    /// Servers do not answer the probes of their links.
     LinksUnprobed,
     /// A server that is isolated, or whose disk hangs, reports that it is healthy.
     StuckServerHealthy,
