@@ -16,7 +16,7 @@ BUILT_TRIREME = $(firstword $(wildcard $(TRIREME) $(CARGO_TARGET_DIR)/release/tr
 PROXY_VARIABLES = http_proxy,https_proxy,no_proxy,HTTP_PROXY,HTTPS_PROXY,NO_PROXY
 SUDO = $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=$(PROXY_VARIABLES))
 
-.PHONY: help setup build simulator package release up down status test lint test-e2e test-long bench fmt clean
+.PHONY: help setup build simulator package release site up down status test lint test-e2e test-long bench fmt clean
 
 help:
 	@echo 'make up         build and start a local cluster with $(SERVERS) servers, $(NODES) nodes and a sample app'
@@ -26,6 +26,7 @@ help:
 	@echo 'make simulator  also build the binary behind trireme simulate and trireme chaos run'
 	@echo 'make package    build a Debian package that uses the libraries of this distribution'
 	@echo 'make release    build the tarballs, .deb and .rpm packages for x86-64 and arm64; ARCH=amd64 selects one'
+	@echo 'make site       build the manual as a searchable site'
 	@echo 'make test       run the unit tests, simulations and the main end-to-end tests'
 	@echo 'make lint       run rustfmt, tidy, Clippy and the other static checks'
 	@echo 'make test-e2e   run the remaining end-to-end tests; CI runs make test, make lint and this'
@@ -48,6 +49,10 @@ package: setup
 	@scripts/setup.sh package
 	@scripts/build.sh simulator release
 	@scripts/package.sh
+
+site: setup
+	@scripts/peers.sh site
+	@bash -c 'source scripts/environment.sh && scripts/build_site.py "$$CARGO_TARGET_DIR/site"'
 
 up:
 	@scripts/check-disk-space.sh product

@@ -290,6 +290,14 @@ group_test() {
   fi
 }
 
+group_site() {
+  if is_x86_64; then
+    provide mdbook conda_programs 2657d098213214b835a905e8fadb4e07420e74743462e3fa8951c5b7cc6e1947 \
+      mdbook-0.5.2-hb17b654_0 mdbook
+    link_programs mdbook mdbook
+  fi
+}
+
 group_kubernetes() {
   provide_venv schemas
   if is_x86_64; then

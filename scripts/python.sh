@@ -39,15 +39,15 @@ lint_test_scripts() {
   mypy --config-file "$config" "${scripts[@]}"
 }
 
-# The generators and the release script are checked with the package's settings.
+# The generators and the scripts are checked with the package's settings.
 lint_package() {
   build_package
-  cp proto/generate_k8s.py lib/rules/src/openapi/enums.py scripts/release/trace_functions.py "$work/package"
+  cp proto/generate_k8s.py lib/rules/src/openapi/enums.py scripts/{build_site,release/trace_functions}.py "$work/package"
   (
     cd "$work/package"
     ruff check
     ruff format --check
-    mypy setup.py enums.py generate_k8s.py trace_functions.py
+    mypy setup.py build_site.py enums.py generate_k8s.py trace_functions.py
     # Only the wheel has the generated modules.
     python -m zipfile -e dist/*.whl .
     mypy trireme

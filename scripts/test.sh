@@ -47,7 +47,7 @@ quick() {
 }
 
 lint() {
-  set_up
+  set_up site
   scripts/checkout.sh
   step 'format' cargo fmt --all --check
   step 'tidy' cargo run --locked --quiet --package xtask -- tidy
@@ -55,6 +55,7 @@ lint() {
   step 'workflows' scripts/workflows.sh
   step 'shell scripts' scripts/shellcheck.sh
   step 'Python' scripts/python.sh lint
+  step 'site' scripts/build_site.py "$CARGO_TARGET_DIR/site"
   step 'build budget' scripts/build-budget.sh
   step 'clippy' cargo clippy --locked --workspace --all-targets -- -D warnings
   scripts/checkout.sh built

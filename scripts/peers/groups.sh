@@ -14,6 +14,7 @@ KNOWN_GROUPS=(
   engine       # Builds the RocksDB that the packages link.
   package      # `make package`.
   release      # `make release` and the installation tests.
+  site         # `make site`.
   bench        # The load generators and baselines of the benchmarks.
 )
 
