@@ -1,0 +1,326 @@
+//! The records of a publisher, and the log of their recent differences.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+use std::sync::OnceLock;
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::wire::{Key, RecordDifference, RecordHasher, RecordKind, ShardDifference, Sum, encode};
+
+/// A node that reconnects after a few changes receives only a small part of a large cluster.
+const CLUSTER_SHARDS: u64 = 256;
+/// Limits of the log. A subscription that falls behind it must start again. The latest batch is kept whatever its size.
+const MAX_LOG_BATCHES: usize = 1024;
+const MAX_LOG_BYTES: usize = 16 << 20;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ShardId {
+    Cluster(u64),
+    Namespace(String),
+    PeerSet(Key),
+}
+
+impl ShardId {
+    pub fn of(key: &Key) -> ShardId {
+        match key.kind() {
+            RecordKind::Node | RecordKind::Service | RecordKind::EndpointSlice => {
+                ShardId::Cluster(RecordHasher::new(&encode(key)).key() % CLUSTER_SHARDS)
+            }
+            _ if key.namespace.is_empty() => ShardId::PeerSet(key.clone()),
+            _ => ShardId::Namespace(key.namespace.clone()),
+        }
+    }
+
+    pub fn cluster() -> impl Iterator<Item = ShardId> {
+        (0..CLUSTER_SHARDS).map(ShardId::Cluster)
+    }
+}
+
+/// The name of the shard in updates and digests. Nodes do not interpret it.
+impl fmt::Display for ShardId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ShardId::Cluster(number) => write!(f, "{number}"),
+            ShardId::Namespace(name) => write!(f, "/{name}"),
+            ShardId::PeerSet(key) => write!(f, "{};{};{}", key.kind, key.name, key.qualifier),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Table {
+    shards: BTreeMap<ShardId, Shard>,
+    /// The sum of the digests of the cluster shards.
+    cluster_digest: Sum,
+    unpublished: BTreeMap<Key, Unpublished>,
+    log: VecDeque<Batch>,
+    log_bytes: usize,
+    published_batches: u64,
+}
+
+#[derive(Default)]
+struct Shard {
+    records: BTreeMap<Key, Record>,
+    digest: Sum,
+    /// The encoding of the whole shard, which all nodes that connect before its next change share.
+    encoded: OnceLock<Bytes>,
+}
+
+#[derive(Default)]
+struct Record {
+    value: Bytes,
+    /// How often each member was added. Two pods can have the same IP while the status of the older one is outdated.
+    members: BTreeMap<Bytes, usize>,
+}
+
+/// How a record differs from its published state.
+struct Unpublished {
+    /// The published value, or `None` if the record is new.
+    old_value: Option<Bytes>,
+    added: BTreeSet<Bytes>,
+    removed: BTreeSet<Bytes>,
+}
+
+/// The encoded differences of one call of [`Table::publish`].
+pub(crate) struct Batch {
+    /// The differences of all cluster shards.
+    pub cluster: Bytes,
+    pub others: BTreeMap<ShardId, Bytes>,
+}
+
+impl Batch {
+    fn bytes(&self) -> usize {
+        self.cluster.len() + self.others.values().map(Bytes::len).sum::<usize>()
+    }
+}
+
+/// Changes one record.
+pub(crate) struct RecordEditor<'a> {
+    record: &'a mut Record,
+    unpublished: &'a mut Unpublished,
+}
+
+impl RecordEditor<'_> {
+    pub fn set_value(&mut self, value: Bytes) {
+        self.record.value = value;
+    }
+
+    pub fn add_member(&mut self, member: Bytes) {
+        let count = self.record.members.entry(member.clone()).or_default();
+        *count += 1;
+        if *count == 1 && !self.unpublished.removed.remove(&member) {
+            self.unpublished.added.insert(member);
+        }
+    }
+
+    pub fn remove_member(&mut self, member: Bytes) {
+        match self.record.members.get_mut(&member) {
+            None => {}
+            Some(1) => self.discard_member(member),
+            Some(count) => *count -= 1,
+        }
+    }
+
+    pub fn set_members(&mut self, mut members: BTreeSet<Bytes>) {
+        let existing: Vec<Bytes> = self.record.members.keys().cloned().collect();
+        for member in existing {
+            if !members.remove(&member) {
+                self.discard_member(member);
+            }
+        }
+        for member in members {
+            self.add_member(member);
+        }
+    }
+
+    /// Removes a member, however often it was added.
+    fn discard_member(&mut self, member: Bytes) {
+        self.record.members.remove(&member);
+        if !self.unpublished.added.remove(&member) {
+            self.unpublished.removed.insert(member);
+        }
+    }
+}
+
+impl Table {
+    /// Returns an editor of a record. Creates the record if it does not exist.
+    pub fn edit(&mut self, key: &Key) -> RecordEditor<'_> {
+        let records = &mut self.shards.entry(ShardId::of(key)).or_default().records;
+        let unpublished = self
+            .unpublished
+            .entry(key.clone())
+            .or_insert_with(|| Unpublished {
+                old_value: records.get(key).map(|record| record.value.clone()),
+                added: BTreeSet::new(),
+                removed: BTreeSet::new(),
+            });
+        RecordEditor {
+            record: records.entry(key.clone()).or_default(),
+            unpublished,
+        }
+    }
+
+    pub fn delete(&mut self, key: &Key) {
+        self.edit(key).set_members(BTreeSet::new());
+        if let Some(shard) = self.shards.get_mut(&ShardId::of(key)) {
+            shard.records.remove(key);
+        }
+    }
+
+    /// Appends the changes since the last call to the log. Returns false if they amount to no difference.
+    pub fn publish(&mut self) -> bool {
+        let mut by_shard: BTreeMap<ShardId, Vec<(Key, Unpublished)>> = BTreeMap::new();
+        for (key, unpublished) in std::mem::take(&mut self.unpublished) {
+            by_shard
+                .entry(ShardId::of(&key))
+                .or_default()
+                .push((key, unpublished));
+        }
+
+        let mut cluster = Vec::new();
+        let mut others = BTreeMap::new();
+        for (id, changes) in by_shard {
+            let Some(difference) = self.publish_shard(&id, changes) else {
+                continue;
+            };
+            match id {
+                ShardId::Cluster(_) => cluster.extend(difference),
+                _ => _ = others.insert(id, difference),
+            }
+        }
+        if cluster.is_empty() && others.is_empty() {
+            return false;
+        }
+
+        let cluster = cluster.into();
+        self.append(Batch { cluster, others });
+        true
+    }
+
+    fn publish_shard(&mut self, id: &ShardId, changes: Vec<(Key, Unpublished)>) -> Option<Bytes> {
+        let shard = self.shards.get_mut(id)?;
+        let old_digest = shard.digest;
+        let changes = changes.into_iter();
+        let records: Vec<RecordDifference> = changes
+            .filter_map(|(key, unpublished)| shard.publish_record(&key, unpublished))
+            .collect();
+
+        if let ShardId::Cluster(_) = id {
+            self.cluster_digest += shard.digest - old_digest;
+        }
+        if shard.records.is_empty() {
+            self.shards.remove(id);
+        }
+        (!records.is_empty()).then(|| encode_shard(id, false, records))
+    }
+
+    fn append(&mut self, batch: Batch) {
+        self.log_bytes += batch.bytes();
+        self.log.push_back(batch);
+        self.published_batches += 1;
+        while self.log.len() > 1
+            && (self.log.len() > MAX_LOG_BATCHES || self.log_bytes > MAX_LOG_BYTES)
+            && let Some(oldest) = self.log.pop_front()
+        {
+            self.log_bytes -= oldest.bytes();
+        }
+    }
+
+    pub fn published_batches(&self) -> u64 {
+        self.published_batches
+    }
+
+    /// Returns the batches after the first `count`, or `None` if the log no longer has all of them.
+    pub fn batches_after(&self, count: u64) -> Option<impl Iterator<Item = &Batch>> {
+        let missing = usize::try_from(self.published_batches - count).ok()?;
+        Some(self.log.range(self.log.len().checked_sub(missing)?..))
+    }
+
+    pub fn cluster_digest(&self) -> Sum {
+        self.cluster_digest
+    }
+
+    pub fn digest(&self, id: &ShardId) -> Sum {
+        self.shards
+            .get(id)
+            .map(|shard| shard.digest)
+            .unwrap_or_default()
+    }
+
+    /// Returns the difference that replaces a node's copy of a shard.
+    pub fn complete_shard(&self, id: &ShardId) -> Bytes {
+        let Some(shard) = self.shards.get(id) else {
+            return empty_shard(id);
+        };
+        let complete = |(key, record): (&Key, &Record)| RecordDifference {
+            key: encode(key),
+            value: Some(record.value.clone()),
+            added: record.members.keys().cloned().collect(),
+            ..RecordDifference::default()
+        };
+        let encode = || encode_shard(id, true, shard.records.iter().map(complete).collect());
+        shard.encoded.get_or_init(encode).clone()
+    }
+}
+
+impl Shard {
+    /// Updates the digest for one changed record, and returns its difference.
+    fn publish_record(&mut self, key: &Key, unpublished: Unpublished) -> Option<RecordDifference> {
+        let Unpublished {
+            old_value,
+            added,
+            removed,
+        } = unpublished;
+        let value = self.records.get(key).map(|record| record.value.clone());
+        if value == old_value && added.is_empty() && removed.is_empty() {
+            return None;
+        }
+
+        let key = encode(key);
+        let hasher = RecordHasher::new(&key);
+        let hash = |value: &Option<Bytes>| {
+            value
+                .as_ref()
+                .map(|value| hasher.value(value))
+                .unwrap_or_default()
+        };
+        self.digest += hash(&value) + hasher.members(&added);
+        self.digest -= hash(&old_value) + hasher.members(&removed);
+        self.encoded.take();
+
+        Some(match value {
+            None => RecordDifference {
+                key,
+                is_deleted: true,
+                ..RecordDifference::default()
+            },
+            Some(value) => RecordDifference {
+                key,
+                value: (Some(&value) != old_value.as_ref()).then_some(value),
+                is_deleted: false,
+                added: added.into_iter().collect(),
+                removed: removed.into_iter().collect(),
+            },
+        })
+    }
+}
+
+/// Returns the difference that removes a node's copy of a shard.
+pub(crate) fn empty_shard(name: &impl fmt::Display) -> Bytes {
+    encode_shard(name, true, Vec::new())
+}
+
+fn encode_shard(
+    name: &impl fmt::Display,
+    is_complete: bool,
+    records: Vec<RecordDifference>,
+) -> Bytes {
+    let difference = ShardDifference {
+        name: name.to_string(),
+        is_complete,
+        records,
+    };
+    difference.encode_length_delimited_to_vec().into()
+}
