@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "trireme/v1/heartbeats.proto",
         "trireme/v1/members.proto",
         "trireme/v1/mesh.proto",
+        "trireme/v1/network_feed.proto",
         "trireme/v2/objects.proto",
         "trireme/raft/keys.proto",
         "trireme/raft/maintenance.proto",
@@ -21,6 +22,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     tonic_prost_build::configure()
         .bytes(".")
+        .btree_map(".trireme.v1.NetworkFeedRequest")
         .compile_fds(descriptors)?;
 
     // The server encodes Kubernetes' messages without generated types, so only reflection needs them.

@@ -35,6 +35,8 @@ mod members;
 mod mesh;
 #[doc(hidden)]
 pub mod metrics;
+#[doc(hidden)]
+pub mod network_feed;
 mod page;
 mod pool;
 mod rpc;

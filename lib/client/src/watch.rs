@@ -86,7 +86,7 @@ pub(crate) async fn open(
 
 /// Completes when the client fails over from `watch_connection` to another server. The watch must then end. The client
 /// monitors only its current server, so a watch on the previous server could stall unnoticed.
-async fn moved(
+pub(crate) async fn moved(
     confirmed: &mut watch::Receiver<Option<Arc<Connection>>>,
     watch_connection: &Arc<Connection>,
 ) {
@@ -97,6 +97,22 @@ async fn moved(
         }
     }
     std::future::pending().await
+}
+
+/// Converts the error that has ended a stream.
+pub(crate) fn stream_error(
+    operation: &str,
+    connection: &Connection,
+    error: &tonic::Status,
+) -> Error {
+    match status_of(error) {
+        Some(status) => Error::Status(status),
+        None => Error::Lost {
+            operation: operation.to_owned(),
+            server: connection.address.clone(),
+            cause: format!("{:?}: {}", error.code(), error.message()),
+        },
+    }
 }
 
 impl Watch {
@@ -122,14 +138,7 @@ impl Watch {
                 Ok(Some(event)) => event,
                 Ok(None) => return None,
                 Err(error) => {
-                    return Some(Err(match status_of(&error) {
-                        Some(status) => Error::Status(status),
-                        None => Error::Lost {
-                            operation: self.operation.clone(),
-                            server: self.connection.address.clone(),
-                            cause: format!("{:?}: {}", error.code(), error.message()),
-                        },
-                    }));
+                    return Some(Err(stream_error(&self.operation, &self.connection, &error)));
                 }
             };
 

@@ -1,5 +1,5 @@
 //! Assembles the components of a server that run on top of its Raft replica. These are the API server with the xDS
-//! service, the informer that feeds the service mesh, and revision compaction.
+//! service and the network feed, the informer that feeds the service mesh, and revision compaction.
 //!
 //! This needs neither a data directory nor TLS, so the simulator can build its servers from the same components in the
 //! same way. It also gets the leader's tasks and the heartbeat service from here.
@@ -11,10 +11,12 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use trireme_api::{Api, ApiConfig, ConfigError, ExternalPlugins};
+use trireme_proto::v1::network_feed_server::NetworkFeedServer;
 use trireme_server_xds::{Ads, MeshSource, Registry};
 
 pub use crate::heartbeats::{HeartbeatEndpoint, HeartbeatService};
 pub use crate::leader_tasks::{API_SERVICE_CONTROLLER, LeaderInputs, supervise_leader_tasks};
+use crate::network_feed::NetworkFeedService;
 pub use crate::peers::Peers;
 use crate::policy_admission::PolicyTargets;
 pub use crate::threads::use_single_thread;
@@ -68,9 +70,13 @@ pub fn assemble(
         registry,
         shutdown.clone(),
     );
-    api.extra_grpc = api.extra_grpc.with(ads.into_service());
-
     let replica = api.replica.clone();
+    let network_feed = NetworkFeedService::new(replica.clone(), shutdown.clone());
+    api.extra_grpc = api
+        .extra_grpc
+        .with(ads.into_service())
+        .with(NetworkFeedServer::new(network_feed));
+
     let plugins = ExternalPlugins {
         mutating: Vec::new(),
         validating: vec![Arc::new(PolicyTargets {

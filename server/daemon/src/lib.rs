@@ -61,6 +61,7 @@ mod mesh;
 mod mesh_ca;
 mod mesh_service;
 mod metrics;
+mod network_feed;
 mod node_options;
 mod options;
 pub mod peer_query;

@@ -18,8 +18,8 @@ const REGISTRY: &str = "/registry/";
 pub const UNAFFECTED_PAUSE: Duration = Duration::from_millis(10);
 /// Delay before a failed read of the local replica is repeated.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Bounds the memory of a [`PutFeed`] while it lists.
-const PAGE_BYTES: usize = 256 << 10;
+/// Bounds the memory of a list that is read page by page.
+pub const PAGE_BYTES: usize = 256 << 10;
 
 /// The reason that an informer has stopped, and must list its objects again.
 #[derive(Debug, thiserror::Error)]

@@ -41,6 +41,8 @@ pub enum Permission<'a> {
     Maintain,
     /// Permission to report heartbeats on behalf of any node. Followers pass them on to the leader.
     RelayHeartbeats,
+    /// Permission to read the network feed. The Node authorizer grants it to all nodes.
+    WatchNetworkFeed,
     MeshStatus,
     /// Permission to ask how the mesh routes requests that are sent by the workloads in one namespace.
     ExplainRoute {
@@ -64,6 +66,7 @@ impl<'a> Permission<'a> {
             Permission::RevokeCredential => ("delete", "credentials"),
             Permission::Maintain => ("update", "maintenances"),
             Permission::RelayHeartbeats => ("create", "heartbeats"),
+            Permission::WatchNetworkFeed => ("watch", "networkfeeds"),
             Permission::MeshStatus => ("get", "proxies"),
             Permission::ExplainRoute { .. } => ("get", "routes"),
         };

@@ -39,7 +39,8 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
     let reads = READ.contains(&request.verb);
     let writes = matches!(request.verb, "update" | "patch");
     match (request.group, request.resource, request.subresource) {
-        // A node builds its routes from the network view of the other Nodes.
+        ("trireme.io", "networkfeeds", "") => request.verb == "watch",
+        // A node of release 0.3.0 has no network feed, and builds its routes from the network view of the other Nodes.
         ("", "nodes", "") if reads => request.name == node || request.is_network_view,
         // In a create request, the Node's name is only in the request body, which the authorizer does not see.
         // NodeRestriction admission checks the name instead.
