@@ -12,7 +12,7 @@ use trireme_model::meta;
 use trireme_model::selector::{LabelSelector, SelectorError};
 
 use crate::Labels;
-use crate::wire::{Key, RecordKind, decode_address, encode_address};
+use crate::wire::{Key, RecordKind, decode_address, encode, encode_address};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
@@ -205,6 +205,11 @@ fn port_number(value: &Value) -> Option<u16> {
 }
 
 impl PeerSet {
+    /// Returns a value that is equal for equal sets, for use as the key of a map.
+    pub fn id(&self) -> Bytes {
+        encode(&self.key())
+    }
+
     pub(crate) fn key(&self) -> Key {
         match self {
             PeerSet::InNamespace { namespace, pods } => {
