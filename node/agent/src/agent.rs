@@ -13,8 +13,11 @@ use crate::images::Images;
 use crate::kubelet_api;
 use crate::mesh::ambient::{self, Ambient};
 use crate::network::data_plane::supervisor::{Succession, Supervisor};
-use crate::network::services::{self, Services};
-use crate::network::{NodeNetwork, cni, ipam, ipv6, loadbalancer, network_policy, routes};
+use crate::network::feed::Feed;
+use crate::network::network_policy::enforcer::PolicyEnforcer;
+use crate::network::{
+    NodeNetwork, cni, ipam, ipv6, loadbalancer, network_policy, routes, services,
+};
 use crate::node::eviction::{self, EvictionManager};
 use crate::node::image_gc::{self, ImageGc};
 use crate::node::reachability;
@@ -103,7 +106,6 @@ pub(crate) async fn run(
     crate::node::allocatable::enforce(&config);
     let images = ImageStore::open(&config.data.join("images"), config.registries.clone()).await?;
     import_builtin(&mut config, &images).await?;
-    let (view, services) = watch::channel(Arc::new(Services::default()));
     let (events, event_writer) = events::channel(client.clone(), &config.name);
     let (references, reference_changes) = ObjectCache::new(client.clone());
     let (node_sender, node) = watch::channel(None);
@@ -114,6 +116,11 @@ pub(crate) async fn run(
         tracing::error!(%error, "failed to list the pod checkpoints written by the previous agent process");
         Vec::new()
     });
+    let policies = match config.network.has_network_policy {
+        true => network_policy::restore_enforcer(&records),
+        false => PolicyEnforcer::disabled(),
+    };
+    let (feed, snapshots) = Feed::new(client.clone(), policies.requests());
     let cpus = std::thread::available_parallelism().map_or(1, |n| n.get());
     let context = Arc::new(NodeContext {
         config,
@@ -127,7 +134,7 @@ pub(crate) async fn run(
     let ambient = Arc::new(Ambient::open(
         context.clone(),
         pods.clone(),
-        services.clone(),
+        snapshots.services.clone(),
         &records,
     ));
     let images = Arc::new(Images::new(images));
@@ -155,10 +162,10 @@ pub(crate) async fn run(
     let network = Arc::new(NodeNetwork::new(
         context.clone(),
         data_plane.inputs.clone(),
-        services,
+        &snapshots,
+        policies,
         range,
         ipv6,
-        &records,
     ));
     network.clear_disabled_parts()?;
     let pod_manager = Arc::new(PodManager {
@@ -254,7 +261,9 @@ pub(crate) async fn run(
         device_manager,
         shutdown.clone(),
     ));
-    tasks.spawn(services::run(network.clone(), view, shutdown.clone()));
+    tasks.spawn(until_shutdown(Box::pin(feed.run())));
+    tasks.spawn(services::sync_rules(network.clone(), shutdown.clone()));
+    tasks.spawn(services::sync_dns_records(network.clone()));
     if context.config.network.has_service_rules {
         tasks.spawn(services::health_check::serve(
             network.clone(),
@@ -262,7 +271,6 @@ pub(crate) async fn run(
         ));
     }
     tasks.spawn(crate::cri::serve(pod_manager.clone(), shutdown.clone()));
-    tasks.spawn(routes::run(network.clone(), shutdown.clone()));
     tasks.spawn(loadbalancer::run(
         network.clone(),
         notices.announcer,
@@ -273,6 +281,7 @@ pub(crate) async fn run(
         notices.bgp_failures,
     ))));
     if context.config.network.has_pod_network {
+        tasks.spawn(routes::run(network.clone(), shutdown.clone()));
         tasks.spawn(until_shutdown(Box::pin(crate::network::probe::run(
             network.clone(),
         ))));
@@ -284,7 +293,8 @@ pub(crate) async fn run(
     tasks.spawn(until_shutdown(Box::pin(crate::network::custom_dns::run(
         network.clone(),
     ))));
-    tasks.spawn(network_policy::run(network.clone(), shutdown.clone()));
+    let policy_rules = network_policy::run(network.clone(), snapshots.policies);
+    tasks.spawn(until_shutdown(Box::pin(policy_rules)));
     tasks.spawn(ambient::run(ambient, shutdown.clone()));
     let pod_network = network.pod_network.clone();
     tasks.spawn(until_shutdown(Box::pin(network.follow_cluster_cidrs())));

@@ -1,7 +1,7 @@
 //! The node agent, Trireme's kubelet and kube-proxy: runs the pods that are bound to this node.
 //!
-//! **Inputs:** pods, Services, NetworkPolicies, nodes, ConfigMaps and Secrets, through `trireme-client`; decisions from
-//! `trireme-node-lifecycle`. **Outputs:** containers (`trireme-container`), images (`trireme-image`), networks and
+//! **Inputs:** this node's pods, their ConfigMaps and Secrets, and the network feed, through `trireme-client`; decisions
+//! from `trireme-node-lifecycle`. **Outputs:** containers (`trireme-container`), images (`trireme-image`), networks and
 //! packet rules (`trireme-network`), pod statuses and events, the Node object and its Lease, and an HTTPS server for
 //! logs, exec, port-forward and metrics. Device plugins register on a socket in the node's kubelet directory, where CSI
 //! and DRA drivers are also discovered (`plugin_watcher`).
@@ -11,6 +11,8 @@
 //! processes their reports and checkpoints the pod's state (`host::checkpoint`). `status` writes pod statuses to the
 //! API server asynchronously; only the deletion of the Pod object waits for it. `network::data_plane` serves DNS and
 //! announces load balancer IPs, and passes both to a standby process while the agent is not running.
+//! `network::feed` receives the other nodes, the Services, the NetworkPolicies and their peers (`trireme-network-feed`).
+//! If the server does not offer the feed, the agent watches those objects and derives the same records itself.
 //!
 //! **Layers.** Each module imports only those listed before it. A subsystem receives the `NodeContext` and a handle for
 //! each other subsystem that it uses.
@@ -21,7 +23,7 @@
 //! - `grpc_socket`: gRPC servers on Unix sockets
 //! - `plugin_client`: gRPC connections to CSI and DRA drivers
 //! - `context`: `NodeContext`, the pod index, events, cached API objects, operation metrics
-//! - `network`: pod IPs, routes, Services, NetworkPolicy, load balancers, CNI plugins
+//! - `network`: the network feed, pod IPs, routes, Services, NetworkPolicy, load balancers, CNI plugins
 //! - `images`: image pulls and built-in images
 //! - `mesh`: traffic interception and the ambient mode node proxy
 //! - `devices`: device plugins, DRA, and the CPU, memory and topology managers
@@ -40,6 +42,8 @@
 //! - The data plane outlives the agent too, and whatever the agent owns on the host is restored when it is changed.
 //! - State is checkpointed before the action that it describes starts. An exit is checkpointed before the runtime
 //!   removes the container.
+//! - No container starts before the kernel enforces the NetworkPolicies that existed when the agent learned of its pod.
+//!   Static pods are the exception. After a restart, the inherited rules stay until the policies of all pods are known.
 //! - A pod without an API object is removed only after a complete list from the API server.
 //! - While the API server is unreachable, pods keep running and restarting. Missing data, such as a ConfigMap that was
 //!   never fetched, fails only the affected container.
@@ -84,18 +88,21 @@ pub use network::loadbalancer::virtual_ip::VirtualIp;
 use tokio_util::sync::CancellationToken;
 pub use trireme_node_lifecycle::{numa, sysctl};
 
-/// The parts of the agent that do not depend on the machine. The simulator runs them.
+/// The parts of the agent that do not depend on the machine. The simulator and the scale benchmark run them.
 pub mod portable {
-    pub use crate::network::network_policy::derive::{
-        ClusterState as PolicyState, ParsedPolicy, PolicyPod, rules as policy_rules,
-    };
+    pub use crate::network::feed::local::LocalFeed;
+    pub use crate::network::feed::{Feed, PolicyAnswer, PolicyRequest, PolicySnapshot, Snapshots};
+    pub use crate::network::network_policy::derive::{PolicyPod, rules as policy_rules};
+    pub use crate::network::network_policy::enforcer::{PolicyEnforcer, PolicyTimeout};
     pub use crate::network::services::Services;
+    pub use crate::network::services::rule_cache::RuleCache;
     pub use crate::network::services::topology::{NodeTopology, select_endpoints};
     pub use crate::node::heartbeat::Heartbeat;
     pub use crate::pod::backend::{NodeBackend, PodBackend, PodEvent, PodState, RecoveredPod};
     pub use crate::pod::dispatcher::run_pods;
     pub use crate::pod::pod_failure_end;
     pub use trireme_container::{ContainerState, Exit};
+    pub use trireme_network::policy::{Direction, Policies as PolicyRules};
     pub use trireme_network::{Addresses, Protocol};
 }
 

@@ -1,12 +1,13 @@
 //! NetworkPolicies, which the agent's own code compiles and evaluates for each pair of pods.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
-use trireme_agent::portable::{ParsedPolicy, PolicyPod, PolicyState, Protocol, policy_rules};
-use trireme_model::meta;
+use trireme_agent::portable::{Direction, LocalFeed, PolicyPod, Protocol, policy_rules};
+use trireme_client::Change;
+use trireme_model::{kinds, meta};
 use trireme_scenario::{MESH_NAMESPACE, Manifests, OutsideClient, namespace_labels};
 
 const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 63, 0, 10);
@@ -42,7 +43,7 @@ pub enum Denial {
 /// The policies of the manifests.
 pub struct Policies {
     /// The policies as they apply to each type of client. It is empty if there are none.
-    states: RefCell<BTreeMap<Option<OutsideClient>, PolicyState>>,
+    feeds: BTreeMap<Option<OutsideClient>, LocalFeed>,
     /// A pod of CoreDNS. On Trireme, DNS runs on the node, and no policy applies to it.
     dns: Option<Peer>,
     decisions: RefCell<BTreeMap<(Ipv4Addr, Ipv4Addr, u16), Option<Denial>>>,
@@ -50,17 +51,7 @@ pub struct Policies {
 
 impl Policies {
     pub fn new(manifests: &Manifests, targets_trireme: bool) -> Policies {
-        let system =
-            [DNS_NAMESPACE, MESH_NAMESPACE].map(|name| json!({"metadata": {"name": name}}));
-        let namespaces = system.iter().chain(manifests.of_kind("Namespace"));
-        let empty = PolicyState {
-            namespaces: namespaces
-                .map(|namespace| (meta::name(namespace).into(), namespace_labels(namespace)))
-                .collect(),
-            ..PolicyState::default()
-        };
-
-        let mut states = BTreeMap::new();
+        let mut feeds = BTreeMap::new();
         for policy in manifests.of_kind("NetworkPolicy") {
             for client in [
                 None,
@@ -68,12 +59,11 @@ impl Policies {
                 Some(OutsideClient::Gateway),
             ] {
                 let adapted = client.map(|client| manifests.policy_for(client, policy));
-                // The API server rejects an invalid policy.
-                if let Ok(parsed) = ParsedPolicy::read(adapted.as_ref().unwrap_or(policy)) {
-                    let state = states.entry(client).or_insert_with(|| empty.clone());
-                    let key = (meta::namespace(policy).into(), meta::name(policy).into());
-                    state.policies.insert(key, parsed);
-                }
+                let policy = adapted.unwrap_or_else(|| policy.clone());
+                let feed = feeds
+                    .entry(client)
+                    .or_insert_with(|| feed_of_all_namespaces(manifests));
+                feed.apply(kinds::NETWORK_POLICY, Change::Upsert(policy));
             }
         }
 
@@ -82,7 +72,7 @@ impl Policies {
             "spec": {"containers": [{"ports": [{"name": "dns", "protocol": "UDP", "containerPort": DNS_PORT}]}]},
         });
         Policies {
-            states: states.into(),
+            feeds,
             dns: (!targets_trireme).then(|| Peer::new(DNS_ADDRESS, &dns, None)),
             decisions: RefCell::default(),
         }
@@ -101,20 +91,18 @@ impl Policies {
         protocol: Protocol,
         port: u16,
     ) -> Option<Denial> {
-        let mut states = self.states.borrow_mut();
-        let state = states.get_mut(&client.stands_for)?;
-        let pods = |peer: &Peer| {
-            peer.pod
-                .iter()
-                .filter(|_| peer.stands_for.is_none())
-                .map(|pod| (peer.ip.to_string(), pod.clone()))
-                .collect()
-        };
-        // Each node enforces the policies of its own pods.
-        let mut allows_on_node_of = |local: &Peer, remote: &Peer| {
-            state.local = pods(local);
-            state.all = pods(remote);
-            policy_rules(state).allows(client.ip, server.ip, protocol, port)
+        let policies = &self.feeds.get(&client.stands_for)?.view().policies;
+        // The client's node enforces the egress rules, and the server's node the ingress rules. Both pods are passed as
+        // local pods, so that the feed does not need them.
+        let allows = |direction: Direction| {
+            let peers = [client, server].into_iter();
+            let pods: Vec<PolicyPod> = peers
+                .filter(|peer| peer.stands_for.is_none())
+                .filter_map(|peer| peer.pod.clone())
+                .collect();
+            let mut rules = policy_rules(policies, &pods);
+            rules.chains.retain(|chain| chain.direction == direction);
+            rules.allows(client.ip, server.ip, protocol, port)
         };
 
         *self
@@ -122,11 +110,39 @@ impl Policies {
             .borrow_mut()
             .entry((client.ip, server.ip, port))
             .or_insert_with(|| {
-                if !allows_on_node_of(client, server) {
+                if !allows(Direction::Egress) {
                     Some(Denial::Client)
                 } else {
-                    (!allows_on_node_of(server, client)).then_some(Denial::Server)
+                    (!allows(Direction::Ingress)).then_some(Denial::Server)
                 }
             })
     }
+}
+
+/// Returns a feed that has the Namespaces, and subscribes to them and to the namespaces of all policies.
+fn feed_of_all_namespaces(manifests: &Manifests) -> LocalFeed {
+    let system = [DNS_NAMESPACE, MESH_NAMESPACE].map(|name| json!({"metadata": {"name": name}}));
+    let namespaces: Vec<&Value> = system
+        .iter()
+        .chain(manifests.of_kind("Namespace"))
+        .collect();
+
+    let mut names: BTreeSet<String> = namespaces
+        .iter()
+        .map(|namespace| meta::name(namespace).into())
+        .collect();
+    for policy in manifests.of_kind("NetworkPolicy") {
+        names.insert(meta::namespace(policy).into());
+    }
+
+    let mut feed = LocalFeed::subscribed_to(names);
+    for namespace in namespaces {
+        let metadata =
+            json!({"name": meta::name(namespace), "labels": namespace_labels(namespace)});
+        feed.apply(
+            kinds::NAMESPACE,
+            Change::Upsert(json!({"metadata": metadata})),
+        );
+    }
+    feed
 }

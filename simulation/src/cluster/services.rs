@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
+use k8s_openapi::api::core::v1::{self as core, Node};
 use rand::seq::IndexedRandom;
-use trireme_agent::portable::{self, NodeTopology, select_endpoints};
+use trireme_agent::portable::{LocalFeed, NodeTopology, select_endpoints};
 use trireme_client::Change;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
+use trireme_network_feed::service::{Port, Service};
 use trireme_scenario::ZONE_LABEL;
 
 use super::topology::LOAD_NODE;
@@ -17,7 +19,7 @@ use crate::scenarios::api;
 /// One node's view of the Services. The agent's own code selects their endpoints.
 #[derive(Default)]
 pub struct Services {
-    all: portable::Services,
+    feed: LocalFeed,
     /// The namespace and name of the Service with each cluster IP.
     by_address: BTreeMap<Ipv4Addr, (String, String)>,
 }
@@ -31,7 +33,7 @@ impl Services {
             {
                 labels.remove("service.kubernetes.io/headless");
             }
-            self.all.apply_slice_change(change);
+            self.feed.apply(kind, change);
             return;
         }
         if let Change::Upsert(service) = &change
@@ -40,24 +42,31 @@ impl Services {
             let key = (meta::namespace(service).into(), meta::name(service).into());
             self.by_address.insert(ip, key);
         }
-        self.all.apply_service_change(change);
+        self.feed.apply(kind, change);
     }
 
-    fn spec(&self, key: &(String, String)) -> Option<&ServiceSpec> {
-        self.all.services.get(key)?.spec.as_ref()
+    fn service(&self, key: &(String, String)) -> Option<&Service> {
+        self.feed.view().services.services.get(key).map(Arc::as_ref)
     }
 
     /// Resolves `NAME.NAMESPACE` to the cluster IP, or for a headless Service to a random endpoint with its own port.
     pub fn resolve(&self, host: &str, port: u16) -> Option<SocketAddrV4> {
         let (name, namespace) = host.split_once('.')?;
         let key = (namespace.to_owned(), name.to_owned());
-        let spec = self.spec(&key)?;
-        if let Ok(ip) = spec.cluster_ip.as_ref()?.parse() {
+        let service = self.service(&key)?;
+        if !service.is_headless
+            && let Ok(ip) = service.cluster_ips.first()?.parse()
+        {
             return Some(SocketAddrV4::new(ip, port));
         }
 
-        let port = find_port(spec, port)?;
-        let selected = select_endpoints(&self.all, &key, port, NodeTopology::default());
+        let port = find_port(service, port)?;
+        let selected = select_endpoints(
+            &self.feed.view().services,
+            &key,
+            port,
+            NodeTopology::default(),
+        );
         let endpoint = selected.cluster_wide.choose(&mut rand::rng())?;
         Some(SocketAddrV4::new(endpoint.address, endpoint.port))
     }
@@ -68,7 +77,7 @@ impl Services {
         let Some(key) = self.by_address.get(to.ip()) else {
             return Some(to);
         };
-        let spec = self.spec(key)?;
+        let service = self.service(key)?;
         let metadata = &node?.metadata;
         let labels = metadata.labels.as_ref();
         let topology = NodeTopology {
@@ -76,10 +85,15 @@ impl Services {
             zone: labels.and_then(|labels| Some(labels.get(ZONE_LABEL)?.as_str())),
         };
 
-        let selected = select_endpoints(&self.all, key, find_port(spec, to.port())?, topology);
+        let selected = select_endpoints(
+            &self.feed.view().services,
+            key,
+            find_port(service, to.port())?,
+            topology,
+        );
         let mut endpoints = selected.cluster_wide;
         // The load stands for clients on all nodes.
-        if spec.internal_traffic_policy.as_deref() == Some("Local") && topology.node != LOAD_NODE {
+        if service.is_internal_traffic_local && topology.node != LOAD_NODE {
             endpoints.retain(|endpoint| endpoint.local);
             endpoints.extend(selected.local_only);
         }
@@ -88,11 +102,11 @@ impl Services {
     }
 }
 
-fn cluster_ip(service: Service) -> Option<Ipv4Addr> {
+fn cluster_ip(service: core::Service) -> Option<Ipv4Addr> {
     service.spec?.cluster_ip?.parse().ok()
 }
 
-fn find_port(spec: &ServiceSpec, number: u16) -> Option<&ServicePort> {
-    let mut ports = spec.ports.iter().flatten();
-    ports.find(|port| port.port == i32::from(number))
+fn find_port(service: &Service, number: u16) -> Option<&Port> {
+    let mut ports = service.ports.iter();
+    ports.find(|port| port.port == Some(number.into()))
 }

@@ -1,6 +1,6 @@
 //! Event recorder for pods, PVCs, Services and the node, in the kubelet's format.
 
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use trireme_client::{Client, Event, EventWriter};
 use trireme_node_lifecycle::{EventRecord, EventType, field_path};
@@ -63,14 +63,20 @@ impl EventRecorder {
         self.record(regarding, event_type, reason.to_owned(), message);
     }
 
-    pub fn service(&self, service: &Service, event_type: EventType, reason: &str, message: String) {
+    pub fn service(
+        &self,
+        (namespace, name): &(String, String),
+        uid: &str,
+        event_type: EventType,
+        reason: &str,
+        message: String,
+    ) {
         let regarding = json!({
             "kind": "Service",
             "apiVersion": "v1",
-            "namespace": service.metadata.namespace,
-            "name": service.metadata.name,
-            "uid": service.metadata.uid,
-            "resourceVersion": service.metadata.resource_version,
+            "namespace": namespace,
+            "name": name,
+            "uid": uid,
         });
         self.record(regarding, event_type, reason.to_owned(), message);
     }

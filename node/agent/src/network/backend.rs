@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use trireme_client::PatchType;
+use trireme_model::kinds;
 use trireme_model::pod_network::{
     BACKEND_ANNOTATION, KEY_ANNOTATION, MTU_ANNOTATION, TUNNEL_LABEL,
 };
-use trireme_model::{kinds, meta};
 use trireme_network::{Backend, PeerRoute, wireguard};
+use trireme_network_feed::node::Node;
 
 const KEY_FILE: &str = "wireguard.key";
 
@@ -31,11 +32,14 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    pub fn new(route: PeerRoute, node: &Value) -> Peer {
+    pub fn new(route: PeerRoute, node: &Node) -> Peer {
         Peer {
             route,
-            is_tunnelled: meta::label(node, TUNNEL_LABEL) == Some("true"),
-            key: meta::annotation(node, KEY_ANNOTATION).map(str::to_owned),
+            is_tunnelled: node
+                .labels
+                .get(TUNNEL_LABEL)
+                .is_some_and(|value| value == "true"),
+            key: node.wireguard_key.clone(),
         }
     }
 }

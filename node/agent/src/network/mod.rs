@@ -5,6 +5,7 @@ mod checkpoint;
 pub(crate) mod cni;
 pub(crate) mod custom_dns;
 pub(crate) mod data_plane;
+pub(crate) mod feed;
 mod firewall;
 pub(crate) mod host;
 pub(crate) mod ipam;
@@ -16,13 +17,11 @@ pub(crate) mod routes;
 pub(crate) mod services;
 
 use crate::context::NodeContext;
-use crate::host::checkpoint::Record;
 use crate::host::sync::lock;
 use data_plane::Inputs;
 use firewall::FirewallPlan;
 use ipv6::Ipv6Cidrs;
-use loadbalancer::Candidates;
-use network_policy::Policies;
+use network_policy::enforcer::PolicyEnforcer;
 use services::Services;
 use services::host_port::HostPorts;
 use std::collections::BTreeMap;
@@ -30,6 +29,7 @@ use std::net::Ipv6Addr;
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 use trireme_network::{AddressPool, Cidr, NetworkError, PodNetwork};
+use trireme_network_feed::Nodes;
 
 /// The state that the networking tasks share with each other and with pod workers.
 pub(crate) struct NodeNetwork {
@@ -44,9 +44,9 @@ pub(crate) struct NodeNetwork {
     pub host_ports: watch::Sender<HostPorts>,
     /// When the Service rules were last applied.
     rules_synced_at: watch::Sender<Option<jiff::Timestamp>>,
-    /// The nodes that may announce load balancer addresses. `None` until the Nodes have been listed.
-    candidates: watch::Sender<Option<Candidates>>,
-    pub policies: Policies,
+    /// All nodes of the cluster. `None` until they are known.
+    nodes: watch::Receiver<Option<Arc<Nodes>>>,
+    pub policies: PolicyEnforcer,
     /// The pool of IPv4 pod addresses. In a dual-stack cluster, the offset of a pod's IPv4 address within the pool also
     /// determines the pod's IPv6 address.
     pool: Mutex<Option<AddressPool>>,
@@ -71,25 +71,25 @@ impl NodeNetwork {
         names.addresses_of(host)
     }
 
-    /// Creates the node's network state from the pod CIDRs and the pods that a previous agent process checkpointed.
+    /// Creates the node's network state from the pod CIDRs that a previous agent process checkpointed.
     pub fn new(
         context: Arc<NodeContext>,
         data_plane: Inputs,
-        services: watch::Receiver<Arc<Services>>,
+        snapshots: &feed::Snapshots,
+        policies: PolicyEnforcer,
         range: Option<Cidr>,
         ipv6: Option<Ipv6Cidrs>,
-        records: &[Record],
     ) -> Self {
         NodeNetwork {
             attachments: cni::attachments::Attachments::open(&context.config.data),
             context,
             pod_network: data_plane.host.pods.clone(),
             data_plane,
-            services,
+            services: snapshots.services.clone(),
             rules_synced_at: watch::Sender::default(),
             host_ports: watch::channel(HostPorts::default()).0,
-            candidates: watch::Sender::default(),
-            policies: Policies::new(records),
+            nodes: snapshots.nodes.clone(),
+            policies,
             pool: Mutex::new(None),
             ipv6_pool: Mutex::new(None),
             ipv4_pod_cidr: watch::channel(range).0,

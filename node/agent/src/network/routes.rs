@@ -3,18 +3,17 @@
 use crate::host::sync::lock;
 use crate::network::backend::Peer;
 use crate::network::checkpoint::Checkpoint;
-use crate::network::{NodeNetwork, loadbalancer, probe};
+use crate::network::{NodeNetwork, probe};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-use trireme_client::{Change, Informer, InformerOptions};
-use trireme_model::{kinds, meta};
 use trireme_network::{Addresses, NodeRoutes, PeerRoute};
+use trireme_network_feed::Nodes;
+use trireme_network_feed::node::Node;
 
-/// Debounce delay. Nodes change rarely, and the delay batches the initial list of nodes into one sync.
+/// Debounce delay. It batches the changes of nodes that join together into one sync.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 /// Delay before retrying a failed sync.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -26,26 +25,28 @@ pub(crate) struct RoutePlan {
     pub peers: Vec<PeerRoute>,
 }
 
-fn peer(object: &Value) -> Option<PeerRoute> {
-    let list = |path: &str| object.pointer(path).and_then(Value::as_array);
-    let addresses = list("/status/addresses")?.iter();
-    let addresses = addresses
-        .filter(|address| address["type"] == "InternalIP")
-        .filter_map(|address| address["address"].as_str());
-    let first = object.pointer("/spec/podCIDR")?;
-    let cidrs = [first]
-        .into_iter()
-        .chain(list("/spec/podCIDRs").into_iter().flatten());
-    let cidrs: Vec<&str> = cidrs.filter_map(Value::as_str).collect();
+/// Returns `None` until the node has a pod CIDR and an address.
+fn route_to(name: &str, node: &Node) -> Option<PeerRoute> {
+    let cidrs = &node.pod_cidrs;
+    if cidrs.is_empty() {
+        return None;
+    }
     Some(PeerRoute {
-        node: meta::name(object).to_owned(),
-        addresses: Addresses::read(addresses)?,
+        node: name.to_owned(),
+        addresses: Addresses::read(node.internal_ips.iter().map(String::as_str))?,
         ipv4: cidrs.iter().find_map(|range| range.parse().ok()),
         ipv6: cidrs.iter().find_map(|range| range.parse().ok()),
     })
 }
 
-/// Watches the nodes and maintains a route to each node's pod CIDR, until `shutdown`.
+fn peers_of(own_name: &str, nodes: &Nodes) -> BTreeMap<String, Peer> {
+    let others = nodes.iter().filter(|(name, _)| *name != own_name);
+    others
+        .filter_map(|(name, node)| Some((name.clone(), Peer::new(route_to(name, node)?, node))))
+        .collect()
+}
+
+/// Maintains a route to each other node's pod CIDR, until `shutdown`.
 pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
     let own_cidr = tokio::select! {
         cidr = network.pod_cidr() => cidr,
@@ -53,72 +54,40 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
     };
     let ipv4 = own_cidr.zip(network.context.config.ipv4_cidrs());
     let mut ipv6_cidrs = network.ipv6.subscribe();
-    let (_informer, mut changes) = Informer::start(
-        network.context.client.with_node_topology_only(),
-        kinds::NODE,
-        InformerOptions::default(),
-    );
-    let mut peers: BTreeMap<String, Peer> = BTreeMap::new();
+    let mut nodes = network.nodes.clone();
+    // `None` until the nodes are known.
+    let mut peers: Option<BTreeMap<String, Peer>> = None;
     let mut own_node = network.context.node.clone();
     let mut settings = None;
-    let mut listed = false;
-    let mut candidates = loadbalancer::Candidates::new();
     let mut delay = Duration::MAX;
     loop {
-        let mut changed = false;
+        let mut is_debouncing = false;
         let deadline = tokio::time::sleep(delay);
         tokio::pin!(deadline);
         loop {
-            let change = tokio::select! {
-                change = changes.recv() => change,
+            tokio::select! {
+                Ok(()) = nodes.changed() => {}
                 // Cannot fail, because `network` owns the sender.
                 _ = ipv6_cidrs.changed() => break,
                 Ok(()) = own_node.changed() => if network.settings() == settings { continue } else { break },
                 () = &mut deadline => break,
                 () = shutdown.cancelled() => return,
-            };
-            let Some(change) = change else { return };
-            let before = changed;
-            network
-                .candidates
-                .send_if_modified(|published| match published {
-                    Some(all) => loadbalancer::apply_node_change(all, &change),
-                    None => {
-                        loadbalancer::apply_node_change(&mut candidates, &change);
-                        if let Change::Progress { .. } = change {
-                            *published = Some(std::mem::take(&mut candidates));
-                        }
-                        published.is_some()
-                    }
-                });
-            match change {
-                Change::Upsert(object) => {
-                    let name = meta::name(&object).to_owned();
-                    let new = peer(&object).filter(|p| p.node != network.context.config.name);
-                    let new = new.map(|route| Peer::new(route, &object));
-                    if new.as_ref() != peers.get(&name) {
-                        changed = true;
-                        match new {
-                            Some(new) => peers.insert(name, new),
-                            None => peers.remove(&name),
-                        };
-                    }
-                }
-                Change::Delete(object) => changed |= peers.remove(meta::name(&object)).is_some(),
-                Change::Progress { .. } => changed |= !std::mem::replace(&mut listed, true),
             }
 
-            if changed && !before {
+            let latest = nodes.borrow_and_update().clone();
+            let latest = latest.map(|nodes| peers_of(&network.context.config.name, &nodes));
+            if latest != peers && !is_debouncing {
+                is_debouncing = true;
                 deadline
                     .as_mut()
                     .reset(tokio::time::Instant::now() + DEBOUNCE_DELAY);
             }
+            peers = latest;
         }
 
         settings = network.settings();
-        // The load balancer needs the Nodes even if a CNI plugin routes the pods.
-        let has_routes = listed && network.context.config.network.has_pod_network;
-        let Some(settings) = settings.as_ref().filter(|_| has_routes) else {
+        let (Some(settings), Some(peers)) = (&settings, &peers) else {
+            delay = Duration::MAX;
             continue;
         };
         let list: Vec<PeerRoute> = peers.values().map(|peer| peer.route.clone()).collect();
@@ -131,7 +100,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         if let Some(ipv6) = ipv6 {
             routes = routes.with_ipv6(ipv6.pods, ipv6.services);
         }
-        let backend = network.backend(settings, &peers).await;
+        let backend = network.backend(settings, peers).await;
         let mtu = settings.mtu;
         let host = network.data_plane.host.clone();
         let written = tokio::task::spawn_blocking(move || {
@@ -178,18 +147,20 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use crate::network::feed::local::LocalFeed;
+    use serde_json::{Value, json};
 
     #[test]
     fn derives_route_from_node() {
         let node = |addresses: &[&str], cidrs: &[&str]| {
             let addresses = addresses.iter();
             let addresses = addresses.map(|ip| json!({"type": "InternalIP", "address": ip}));
-            peer(&json!({
+            let node = LocalFeed::node(json!({
                 "metadata": {"name": "n2"},
                 "spec": {"podCIDR": cidrs[0], "podCIDRs": cidrs},
                 "status": {"addresses": addresses.collect::<Value>()},
-            }))
+            }));
+            route_to("n2", &node)
         };
         let both = ["10.42.2.0/24", "fd42:0:0:2::/64"];
         let cidrs = (both[0].parse().ok(), both[1].parse().ok());

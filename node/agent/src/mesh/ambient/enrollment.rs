@@ -48,7 +48,7 @@ pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, Enrollm
     let api = services
         .services
         .get(&("default".to_owned(), "kubernetes".to_owned()));
-    let api = api.and_then(|service| service.spec.as_ref()?.cluster_ip.as_ref()?.parse().ok());
+    let api = api.and_then(|service| service.cluster_ips.first()?.parse().ok());
     let api = api.ok_or(EnrollmentError::ApiServiceUnknown)?;
     let file = |name: &str| std::fs::read_to_string(member.etc.join(name)).unwrap_or_default();
     let settings = json!({

@@ -1,12 +1,12 @@
 //! Computes which nodes can announce each load balancer IP, and ranks them in order of priority for announcing it.
 
-use crate::network::services::{Services, endpoint_nodes};
-use serde_json::Value;
+use crate::network::services::{ServiceRecords, endpoint_nodes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
-use trireme_model::meta;
-use trireme_model::metallb::{self, IpAddressPool, L2Advertisement};
-use trireme_network::Address;
+use std::sync::Arc;
+use trireme_model::metallb::{IpAddressPool, L2Advertisement};
+use trireme_network_feed::Nodes;
+use trireme_network_feed::node::Node;
 use trireme_node_lifecycle::l2_election::RANKS;
 
 /// Node label that excludes a node from announcing load balancer IPs.
@@ -16,46 +16,37 @@ const AGENT_PORT: u16 = 10250;
 
 /// A node that is eligible to announce load balancer IPs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Candidate {
+pub(super) struct Candidate {
     /// The UDP address at which the node's agent receives the messages that elect the announcer of each load balancer
     /// IP.
     pub address: SocketAddr,
-    pub labels: BTreeMap<String, String>,
+    node: Arc<Node>,
 }
 
 /// The nodes that are eligible to announce load balancer IPs, keyed by node name.
-pub(crate) type Candidates = BTreeMap<String, Candidate>;
+pub(super) type Candidates = BTreeMap<String, Candidate>;
 
 impl Candidate {
-    /// Parses a Node object. Returns `None` if the node is not ready or is excluded.
-    pub fn read(node: &Value) -> Option<Candidate> {
-        let status = &node["status"];
-        let condition = |name: &str| {
-            let mut all = status["conditions"].as_array()?.iter();
-            all.find(|condition| condition["type"] == name)?["status"].as_str()
-        };
-        let usable = condition("Ready") == Some("True")
-            && condition("NetworkUnavailable") != Some("True")
-            && meta::label(node, EXCLUDED_LABEL).is_none()
-            && node["metadata"]["deletionTimestamp"].is_null();
-        if !usable {
+    /// Returns `None` if the node is not ready or is excluded.
+    pub fn of(node: &Arc<Node>) -> Option<Candidate> {
+        if !node.is_available || node.labels.contains_key(EXCLUDED_LABEL) {
             return None;
         }
-        let addresses = status["addresses"].as_array()?.iter();
-        let mut addresses = addresses.filter(|address| address["type"] == "InternalIP");
-        let address: Ipv4Addr =
-            addresses.find_map(|address| address["address"].as_str()?.parse().ok())?;
-        let port = status["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64();
-        let port = port.and_then(|port| u16::try_from(port).ok());
-        let labels = node["metadata"]["labels"].as_object();
-        let labels = labels.into_iter().flatten();
+        let mut addresses = node.internal_ips.iter();
+        let address: Ipv4Addr = addresses.find_map(|address| address.parse().ok())?;
+        let port = node.agent_port.and_then(|port| u16::try_from(port).ok());
         Some(Candidate {
             address: (address, port.unwrap_or(AGENT_PORT)).into(),
-            labels: labels
-                .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
-                .collect(),
+            node: node.clone(),
         })
     }
+}
+
+pub(super) fn candidates(nodes: &Nodes) -> Candidates {
+    let nodes = nodes.iter();
+    nodes
+        .filter_map(|(name, node)| Some((name.clone(), Candidate::of(node)?)))
+        .collect()
 }
 
 /// The MetalLB configuration: IPAddressPools and L2Advertisements.
@@ -94,21 +85,17 @@ pub(super) struct Owner {
 }
 
 /// Returns all load balancer IPs allocated from pools, with their Services.
-pub(super) fn owners(services: &Services) -> BTreeMap<Ipv4Addr, Owner> {
+pub(super) fn owners(services: &ServiceRecords) -> BTreeMap<Ipv4Addr, Owner> {
     let mut owners = BTreeMap::new();
     for (key, service) in &services.services {
-        let spec = service.spec.as_ref();
-        if spec.and_then(|spec| spec.type_.as_deref()) != Some("LoadBalancer") {
+        if !(service.is_load_balancer && service.has_pool_addresses) {
             continue;
         }
-        let policy = spec.and_then(|spec| spec.external_traffic_policy.as_deref());
-        for address in metallb::allocated_ips_typed(service)
-            .into_iter()
-            .filter_map(Ipv4Addr::from_ip)
-        {
+        let addresses = service.load_balancer_ips.iter();
+        for address in addresses.filter_map(|address| address.parse().ok()) {
             let owner = Owner {
                 key: key.clone(),
-                local: policy == Some("Local"),
+                local: service.is_external_traffic_local,
             };
             owners.insert(address, owner);
         }
@@ -118,7 +105,7 @@ pub(super) fn owners(services: &Services) -> BTreeMap<Ipv4Addr, Owner> {
 
 pub(super) fn assignments(
     owners: &BTreeMap<Ipv4Addr, Owner>,
-    services: &Services,
+    services: &ServiceRecords,
     candidates: &Candidates,
     config: &L2Config,
     links: &Links,
@@ -184,7 +171,7 @@ fn allowed_announcers<'a>(
     let applicable: Vec<&L2Advertisement> = advertisements
         .iter()
         .copied()
-        .filter(|advertisement| advertisement.allows(&local_node.labels))
+        .filter(|advertisement| advertisement.allows(&local_node.node.labels))
         .collect();
     if applicable.is_empty() && !advertisements.is_empty() {
         return None;
@@ -211,7 +198,7 @@ fn allowed_announcers<'a>(
         advertisements.is_empty()
             || advertisements
                 .iter()
-                .any(|advertisement| advertisement.allows(&candidate.labels))
+                .any(|advertisement| advertisement.allows(&candidate.node.labels))
     };
     Some((allowed, interfaces))
 }

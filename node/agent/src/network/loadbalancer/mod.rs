@@ -9,8 +9,8 @@ pub(crate) mod virtual_ip;
 
 use crate::network::NodeNetwork;
 pub(crate) use announcer::{Announcer, AnnouncerEvent, Assignments};
-pub(crate) use derive::{Assignment, Candidates};
-use derive::{Candidate, L2Config, Links, Owner, assignments, owners};
+pub(crate) use derive::Assignment;
+use derive::{Candidates, L2Config, Links, Owner, assignments, candidates, owners};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -25,7 +25,7 @@ use trireme_model::{kinds, meta};
 use trireme_network::{NetworkError, segment};
 use trireme_node_lifecycle::EventType;
 
-/// Debounce delay, so that the many changes from listing all Services are processed in one batch.
+/// Debounce delay, so that a burst of changes is processed in one batch.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
 /// Interval for polling the host's interfaces, whose changes are not watched.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
@@ -39,25 +39,6 @@ enum LinkQueryError {
     Network(#[from] NetworkError),
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
-}
-
-/// Updates the set of nodes that can announce load balancer IPs after a Node watch event. Returns true if the set
-/// changed.
-pub(crate) fn apply_node_change(candidates: &mut Candidates, change: &Change) -> bool {
-    match change {
-        Change::Upsert(node) => {
-            let name = meta::name(node);
-            let new = Candidate::read(node);
-            let changed = candidates.get(name) != new.as_ref();
-            match new {
-                Some(new) => candidates.insert(name.to_owned(), new),
-                None => candidates.remove(name),
-            };
-            changed
-        }
-        Change::Delete(node) => candidates.remove(meta::name(node)).is_some(),
-        Change::Progress { .. } => false,
-    }
 }
 
 /// Applies a change of an IPAddressPool or L2Advertisement. Returns true if the map was updated, or has become complete.
@@ -162,7 +143,7 @@ pub(crate) async fn run(
     let (_pools, mut pools) = start(kinds::IP_ADDRESS_POOL);
     let (_advertisements, mut advertisements) = start(kinds::L2_ADVERTISEMENT);
     let mut services = network.services.clone();
-    let mut candidates = network.candidates.subscribe();
+    let mut nodes = network.nodes.clone();
     let mut l2_config = L2Config::default();
     let mut pools_listed = false;
     let mut advertisements_listed = false;
@@ -175,8 +156,7 @@ pub(crate) async fn run(
                 Ok(()) => true,
                 Err(_) => break,
             },
-            // Cannot fail, because `network` owns the sender.
-            _ = candidates.changed() => true,
+            Ok(()) = nodes.changed() => true,
             change = pools.recv() => match change {
                 Some(change) => apply_change(&mut l2_config.pools, &mut pools_listed, change),
                 None => break,
@@ -192,7 +172,7 @@ pub(crate) async fn run(
             () = tokio::time::sleep_until(due) => {
                 due = Instant::now() + RESYNC_INTERVAL;
                 let view = services.borrow_and_update().clone();
-                let nodes = candidates.borrow_and_update().clone();
+                let nodes = nodes.borrow_and_update().as_deref().map(candidates);
                 // With a partial list, the node would stop announcing addresses that it has taken over at its start.
                 if let Some(nodes) = nodes.filter(|_| view.is_synced() && pools_listed && advertisements_listed) {
                     ip_owners = owners(&view);
@@ -250,14 +230,17 @@ fn record_event(
 ) {
     let (AnnouncerEvent::Started(address) | AnnouncerEvent::Conflict(address, _)) = event;
     let services = network.services.borrow().clone();
-    let service = ip_owners.get(&address);
-    let Some(service) = service.and_then(|owner| services.services.get(&owner.key)) else {
+    let Some(Owner { key, .. }) = ip_owners.get(&address) else {
+        return;
+    };
+    let Some(service) = services.services.get(key) else {
         return;
     };
     let node = &network.context.config.name;
     match event {
         AnnouncerEvent::Started(_) => network.context.events.service(
-            service,
+            key,
+            &service.uid,
             EventType::Normal,
             "nodeAssigned",
             format!("{address} is announced by node {node}"),
@@ -265,7 +248,8 @@ fn record_event(
         AnnouncerEvent::Conflict(_, mac) => {
             let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
             network.context.events.service(
-                service,
+                key,
+                &service.uid,
                 EventType::Warning,
                 "AddressConflict",
                 format!("{address} is in use by another host with MAC address {mac}"),

@@ -1,127 +1,28 @@
-//! Compiles NetworkPolicies, namespaces and pods into the packet rules for this node's pods.
+//! Compiles the NetworkPolicies and peers of the feed into the packet rules for this node's pods.
 
+use bytes::Bytes;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use trireme_model::selector::{LabelSelector, SelectorError};
-use trireme_model::{kinds, meta};
+use std::net::IpAddr;
+use std::sync::Arc;
 use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain, Ports};
 use trireme_network::{Address, Addresses, Cidr, Policies, Protocol};
+use trireme_network_feed as feed;
+use trireme_network_feed::policy::{Peer, PeerSet, PodProfile, Port, Rule};
 
-pub type Labels = BTreeMap<String, String>;
-
-/// The fields of a pod that NetworkPolicies use. `hostNetwork` pods are excluded.
+/// The fields of a local pod that NetworkPolicies use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PolicyPod {
-    namespace: String,
-    labels: Labels,
+    profile: Arc<PodProfile>,
     addresses: Addresses,
-    /// The named container ports.
-    ports: Vec<(String, Protocol, u16)>,
-}
-
-/// The input for computing rules: API objects and this node's pods.
-#[derive(Clone, Debug, Default)]
-pub struct ClusterState {
-    /// Policies by namespace and name.
-    pub policies: BTreeMap<(String, String), ParsedPolicy>,
-    pub namespaces: BTreeMap<String, Labels>,
-    /// This node's pods, by uid.
-    pub local: BTreeMap<String, PolicyPod>,
-    /// All pods that have an IP address in the API, by UID.
-    pub all: BTreeMap<String, PolicyPod>,
-}
-
-/// A parsed NetworkPolicy.
-#[derive(Clone, Debug)]
-pub struct ParsedPolicy {
-    pods: LabelSelector,
-    /// The policy's ingress rules, or `None` if the policy does not apply to ingress. The same holds for `egress`.
-    ingress: Option<Vec<Rule>>,
-    egress: Option<Vec<Rule>>,
-    /// True if enforcing the policy requires information about other pods, for example because it selects peers by
-    /// label. See [`kinds::policy_references_pods`].
-    pub references_pods: bool,
-}
-
-#[derive(Clone, Debug)]
-struct Rule {
-    /// The peers that this NetworkPolicy rule allows. An empty list allows all peers.
-    peers: Vec<Peer>,
-    /// The ports that this NetworkPolicy rule allows. `None` allows all ports.
-    ports: Option<Vec<Port>>,
-}
-
-#[derive(Clone, Debug)]
-enum Peer {
-    Pods {
-        /// Selects the namespaces of the peer pods. `None` selects only the NetworkPolicy's own namespace.
-        namespaces: Option<LabelSelector>,
-        pods: LabelSelector,
-    },
-    /// An `ipBlock`: a CIDR of either IP family and its exceptions.
-    Block { range: String, except: Vec<String> },
-}
-
-#[derive(Clone, Debug)]
-enum Port {
-    Numbers(Protocol, u16, u16),
-    Named(Protocol, String),
-}
-
-fn items(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-fn number(value: &Value) -> Option<u16> {
-    value.as_u64().and_then(|number| number.try_into().ok())
-}
-
-pub(super) fn labels(object: &Value) -> Labels {
-    let labels = object["metadata"]["labels"].as_object();
-    let labels = labels.into_iter().flatten();
-    labels
-        .map(|(key, value)| (key.clone(), text(value).to_owned()))
-        .collect()
 }
 
 impl PolicyPod {
     /// Extracts the fields that NetworkPolicies need from a pod that has the given IP addresses. Returns `None` for a
     /// `hostNetwork` pod.
     pub fn at(addresses: Addresses, pod: &Value) -> Option<PolicyPod> {
-        let spec = &pod["spec"];
-        if spec["hostNetwork"] == true {
-            return None;
-        }
-        let is_sidecar = |container: &&Value| container["restartPolicy"] == "Always";
-        let sidecars = items(&spec["initContainers"]).iter().filter(is_sidecar);
-        let containers = items(&spec["containers"]).iter().chain(sidecars);
-        let ports = containers.flat_map(|container| items(&container["ports"]));
-        let named = |port: &Value| {
-            let name = port["name"].as_str()?;
-            let protocol = Protocol::parse(text(&port["protocol"]))?;
-            Some((name.to_owned(), protocol, number(&port["containerPort"])?))
-        };
-        Some(PolicyPod {
-            namespace: meta::namespace(pod).to_owned(),
-            labels: labels(pod),
-            addresses,
-            ports: ports.filter_map(named).collect(),
-        })
-    }
-
-    /// Converts a pod, using the IPs in its status. Returns `None` for a terminated pod, whose IP may have been reused.
-    pub fn read(pod: &Value) -> Option<PolicyPod> {
-        let status = &pod["status"];
-        let is_terminated = matches!(text(&status["phase"]), "Succeeded" | "Failed");
-        let all = items(&status["podIPs"]).iter().map(|one| text(&one["ip"]));
-        let addresses = Addresses::read([text(&status["podIP"])].into_iter().chain(all))?;
-        (!is_terminated)
-            .then(|| PolicyPod::at(addresses, pod))
-            .flatten()
+        let profile = Arc::new(PodProfile::read(pod)?);
+        Some(PolicyPod { profile, addresses })
     }
 
     pub fn has_ipv6(&self) -> bool {
@@ -129,128 +30,25 @@ impl PolicyPod {
     }
 }
 
-impl ParsedPolicy {
-    pub fn read(policy: &Value) -> Result<ParsedPolicy, SelectorError> {
-        let spec = &policy["spec"];
-        let rules = |name: &str, direction: &str, peers: &str| {
-            if !items(&spec["policyTypes"])
-                .iter()
-                .any(|policy_type| policy_type == name)
-            {
-                return Ok(None);
-            }
-            let rules = items(&spec[direction]).iter();
-            let rules = rules.map(|rule| Rule::read(rule, peers));
-            rules
-                .collect::<Result<Vec<Rule>, SelectorError>>()
-                .map(Some)
-        };
-        Ok(ParsedPolicy {
-            pods: LabelSelector::from_json(&spec["podSelector"])?,
-            ingress: rules("Ingress", "ingress", "from")?,
-            egress: rules("Egress", "egress", "to")?,
-            references_pods: kinds::policy_references_pods(policy),
-        })
-    }
-
-    fn rules(&self, direction: Direction) -> Option<&Vec<Rule>> {
-        match direction {
-            Direction::Ingress => self.ingress.as_ref(),
-            Direction::Egress => self.egress.as_ref(),
-        }
-    }
-}
-
-impl Rule {
-    fn read(rule: &Value, peers: &str) -> Result<Rule, SelectorError> {
-        let peers = items(&rule[peers]).iter().map(Peer::read);
-        let ports = items(&rule["ports"]);
-        Ok(Rule {
-            peers: peers.collect::<Result<_, _>>()?,
-            ports: (!ports.is_empty()).then(|| ports.iter().filter_map(Port::read).collect()),
-        })
-    }
-}
-
-impl Peer {
-    fn read(peer: &Value) -> Result<Peer, SelectorError> {
-        let block = &peer["ipBlock"];
-        if !block.is_null() {
-            let except = items(&block["except"]).iter();
-            return Ok(Peer::Block {
-                range: text(&block["cidr"]).to_owned(),
-                except: except.map(|part| text(part).to_owned()).collect(),
-            });
-        }
-        let of = &peer["namespaceSelector"];
-        Ok(Peer::Pods {
-            namespaces: match of.is_null() {
-                true => None,
-                false => Some(LabelSelector::from_json(of)?),
-            },
-            pods: match &peer["podSelector"] {
-                Value::Null => LabelSelector::everything(),
-                selector => LabelSelector::from_json(selector)?,
-            },
-        })
-    }
-}
-
-impl Port {
-    fn read(port: &Value) -> Option<Port> {
-        let protocol = Protocol::parse(text(&port["protocol"]))?;
-        Some(match &port["port"] {
-            Value::Null => Port::Numbers(protocol, 0, u16::MAX),
-            Value::String(name) => Port::Named(protocol, name.clone()),
-            first => {
-                let first = number(first)?;
-                Port::Numbers(protocol, first, number(&port["endPort"]).unwrap_or(first))
-            }
-        })
-    }
-}
-
 /// Computes the rules of one IP family for this node's pods. The rules cover all policies in the namespaces of those
 /// pods, including policies that currently select no local pod. Adding or removing a pod in such a namespace therefore
 /// requires no new rules.
-pub fn rules<A: Address>(cluster: &ClusterState) -> Policies<A> {
-    let remote_pods = cluster
-        .all
-        .iter()
-        .filter(|(uid, _)| !cluster.local.contains_key(*uid));
-    let pods = cluster
-        .local
-        .values()
-        .chain(remote_pods.map(|(_, pod)| pod));
-    let mut interner = SetInterner {
-        cluster,
-        pods: pods.collect(),
-        groups: Vec::new(),
-        ports: Vec::new(),
-    };
+pub fn rules<A: Address>(policies: &feed::Policies, local_pods: &[PolicyPod]) -> Policies<A> {
+    let mut by_namespace: BTreeMap<&str, Vec<&PolicyPod>> = BTreeMap::new();
+    for pod in local_pods {
+        by_namespace
+            .entry(&pod.profile.namespace)
+            .or_default()
+            .push(pod);
+    }
 
-    let local_namespaces: BTreeSet<&str> =
-        cluster.local.values().map(|pod| &*pod.namespace).collect();
+    let mut compiler = RuleCompiler::default();
     let mut chains = Vec::new();
     for direction in [Direction::Ingress, Direction::Egress] {
-        for namespace in local_namespaces.iter().copied() {
-            let policies = cluster
-                .policies
-                .iter()
-                .filter(|((of, _), _)| of == namespace);
-            let policies = policies.filter_map(|(_, parsed)| {
-                let rules = parsed.rules(direction)?.iter();
-                let own = cluster.local.values();
-                let pods = own
-                    .filter(|pod| pod.namespace == namespace && parsed.pods.matches(&pod.labels));
-                Some(Policy {
-                    pods: pods.filter_map(|pod| A::select(&pod.addresses)).collect(),
-                    allowed: rules
-                        .map(|rule| interner.allow_rule(namespace, rule))
-                        .collect(),
-                })
-            });
-            let policies: Vec<Policy<A>> = policies.collect();
+        for (namespace, pods) in &by_namespace {
+            let policies: Vec<Policy<A>> = policies_in(policies, namespace)
+                .filter_map(|policy| compiler.policy(policy, direction, pods))
+                .collect();
             if !policies.is_empty() {
                 chains.push(PolicyChain {
                     direction,
@@ -260,49 +58,86 @@ pub fn rules<A: Address>(cluster: &ClusterState) -> Policies<A> {
         }
     }
 
+    let membership = Membership {
+        policies,
+        local_pods,
+        local_addresses: local_pods
+            .iter()
+            .flat_map(|pod| pod.addresses.iter())
+            .collect(),
+    };
+    let addresses = |set| {
+        membership
+            .members(set)
+            .map(|(address, _)| address)
+            .collect()
+    };
+    let ports = |set| membership.members(set).collect();
     Policies {
         chains,
-        groups: interner
-            .groups
-            .iter()
-            .map(|group| interner.members(group))
-            .collect(),
-        ports: interner
-            .ports
-            .iter()
-            .map(|port| interner.named_port_targets(*port))
-            .collect(),
+        groups: compiler.groups.sets.iter().map(addresses).collect(),
+        ports: compiler.ports.sets.iter().map(ports).collect(),
     }
 }
 
-/// Assigns an index to each distinct pod selection (namespaces plus pod selector) and to each named port.
-/// NetworkPolicies that use the same selection or port then share one address set in the kernel.
-struct SetInterner<'a> {
-    cluster: &'a ClusterState,
-    pods: Vec<&'a PolicyPod>,
-    groups: Vec<Group<'a>>,
-    ports: Vec<(Protocol, &'a str)>,
+fn policies_in<'a>(
+    policies: &'a feed::Policies,
+    namespace: &'a str,
+) -> impl Iterator<Item = &'a feed::policy::Policy> {
+    policies
+        .policies
+        .range((namespace.to_owned(), String::new())..)
+        .take_while(move |(key, _)| key.0 == namespace)
+        .map(|(_, policy)| policy.as_ref())
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Group<'a> {
-    /// The namespaces in which a NetworkPolicy peer selects pods. The `Result` serves as an either type: `Ok` holds the
-    /// name of a single namespace, and `Err` holds a namespace selector.
-    namespaces: Result<&'a str, &'a LabelSelector>,
-    pods: &'a LabelSelector,
+/// Assigns an index to each distinct peer set. NetworkPolicies that use the same set then share it in the kernel.
+#[derive(Default)]
+struct SetInterner {
+    sets: Vec<PeerSet>,
+    indexes: BTreeMap<Bytes, usize>,
 }
 
-/// Returns the index of an item in a list, appending the item if it is new.
-fn intern<T: PartialEq>(list: &mut Vec<T>, item: T) -> usize {
-    let found = list.iter().position(|one| *one == item);
-    found.unwrap_or_else(|| {
-        list.push(item);
-        list.len() - 1
-    })
+impl SetInterner {
+    fn intern(&mut self, set: &PeerSet) -> usize {
+        *self.indexes.entry(set.id()).or_insert_with(|| {
+            self.sets.push(set.clone());
+            self.sets.len() - 1
+        })
+    }
 }
 
-impl<'a> SetInterner<'a> {
-    fn allow_rule<A: Address>(&mut self, namespace: &'a str, rule: &'a Rule) -> AllowRule<A> {
+/// Compiles policies, and collects the sets of selected pods and of named ports that they use.
+#[derive(Default)]
+struct RuleCompiler {
+    groups: SetInterner,
+    ports: SetInterner,
+}
+
+impl RuleCompiler {
+    /// Returns `None` if the policy does not apply to `direction`. `pods` are the local pods in its namespace.
+    fn policy<A: Address>(
+        &mut self,
+        policy: &feed::policy::Policy,
+        direction: Direction,
+        pods: &[&PolicyPod],
+    ) -> Option<Policy<A>> {
+        let rules = match direction {
+            Direction::Ingress => policy.ingress.as_ref()?,
+            Direction::Egress => policy.egress.as_ref()?,
+        };
+        let selected = pods
+            .iter()
+            .filter(|pod| policy.pods.matches(&pod.profile.labels));
+        Some(Policy {
+            pods: selected
+                .filter_map(|pod| A::select(&pod.addresses))
+                .collect(),
+            allowed: rules.iter().map(|rule| self.allow_rule(rule)).collect(),
+        })
+    }
+
+    fn allow_rule<A: Address>(&mut self, rule: &Rule) -> AllowRule<A> {
         let mut peers = Peers::default();
         for peer in &rule.peers {
             match peer {
@@ -315,54 +150,57 @@ impl<'a> SetInterner<'a> {
                         except: except.iter().filter_map(|text| text.parse().ok()).collect(),
                     }));
                 }
-                Peer::Pods { namespaces, pods } => {
-                    let namespaces = namespaces.as_ref().map_or(Ok(namespace), Err);
-                    let group = Group { namespaces, pods };
-                    peers.groups.push(intern(&mut self.groups, group));
-                }
+                Peer::Pods(set) => peers.groups.push(self.groups.intern(set)),
             }
         }
 
-        let mut port = |port: &'a Port| match port {
-            Port::Numbers(protocol, first, last) => Ports::Numbers(*protocol, *first, *last),
-            Port::Named(protocol, name) => {
-                let named = intern(&mut self.ports, (*protocol, name.as_str()));
-                Ports::Named(*protocol, named)
-            }
-        };
         let ports = rule.ports.as_ref();
         AllowRule {
             peers: (!rule.peers.is_empty()).then_some(peers),
-            ports: ports.map(|ports| ports.iter().map(&mut port).collect()),
+            ports: ports.map(|ports| ports.iter().filter_map(|port| self.port(port)).collect()),
         }
     }
 
-    fn members<A: Address>(&self, group: &Group<'_>) -> BTreeSet<A> {
-        let namespaces: BTreeSet<&str> = match group.namespaces {
-            Ok(one) => [one].into(),
-            Err(selector) => {
-                let all = self.cluster.namespaces.iter();
-                let selected = all.filter(|(_, labels)| selector.matches(labels));
-                selected.map(|(name, _)| &**name).collect()
+    fn port(&mut self, port: &Port) -> Option<Ports> {
+        Some(match port {
+            Port::Numbers {
+                protocol,
+                first,
+                last,
+            } => Ports::Numbers(Protocol::parse(protocol)?, *first, *last),
+            Port::Named(name) => {
+                let protocol = Protocol::parse(&name.protocol)?;
+                Ports::Named(
+                    protocol,
+                    self.ports.intern(&PeerSet::WithPort(name.clone())),
+                )
             }
-        };
-        let pods = self
-            .pods
-            .iter()
-            .filter(|pod| namespaces.contains(&*pod.namespace) && group.pods.matches(&pod.labels));
-        pods.filter_map(|pod| A::select(&pod.addresses)).collect()
+        })
     }
+}
 
-    fn named_port_targets<A: Address>(
-        &self,
-        (protocol, name): (Protocol, &str),
-    ) -> BTreeSet<(A, u16)> {
-        let pods = self.pods.iter().flat_map(|pod| {
-            let ports = pod.ports.iter();
-            let named = ports.filter(|(own, of, _)| own == name && *of == protocol);
-            named.filter_map(|(.., port)| Some((A::select(&pod.addresses)?, *port)))
+/// Resolves peer sets. The node knows its own pods earlier than the feed does, so they replace the feed's members that have
+/// the same addresses. The feed has no set for a named port that only ingress rules use, and local pods suffice for those.
+struct Membership<'a> {
+    policies: &'a feed::Policies,
+    local_pods: &'a [PolicyPod],
+    local_addresses: BTreeSet<IpAddr>,
+}
+
+impl Membership<'_> {
+    /// Returns the address of each member in one IP family, and its number of a named port.
+    fn members<A: Address>(&self, set: &PeerSet) -> impl Iterator<Item = (A, u16)> {
+        let remote = self
+            .policies
+            .members(set)
+            .filter(|member| !self.local_addresses.contains(&member.address))
+            .filter_map(|member| Some((A::from_ip(member.address)?, member.port)));
+        let local = self.local_pods.iter().flat_map(move |pod| {
+            let namespace_labels = self.policies.namespace_labels.get(&pod.profile.namespace);
+            let ports = set.ports_of(&pod.profile, namespace_labels).into_iter();
+            ports.filter_map(|port| Some((A::select(&pod.addresses)?, port)))
         });
-        pods.collect()
+        remote.chain(local)
     }
 }
 

@@ -1,6 +1,6 @@
 //! kube-proxy's health checks for external load balancers: the node's own, and each Service's `healthCheckNodePort`.
 
-use super::derive::{has_other_proxy, port_number};
+use super::derive::port_number;
 use super::{Key, Services, topology};
 use crate::http_response::{Body, json_response, text};
 use crate::network::NodeNetwork;
@@ -33,8 +33,8 @@ const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
 fn ports(view: &Services) -> BTreeSet<(u16, Key)> {
     let all = view.services.iter().filter_map(|(key, service)| {
-        let port = port_number(service.spec.as_ref()?.health_check_node_port)?;
-        (!has_other_proxy(service)).then(|| (port, key.clone()))
+        let port = port_number(service.health_check_node_port)?;
+        (!service.has_other_proxy).then(|| (port, key.clone()))
     });
     all.collect()
 }
@@ -85,7 +85,7 @@ async fn serve_port(network: Arc<NodeNetwork>, port: u16, key: Key) {
             network
                 .context
                 .events
-                .service(&service, EventType::Warning, reason, message);
+                .service(&key, &service.uid, EventType::Warning, reason, message);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }

@@ -2,17 +2,16 @@
 //! rules.
 
 use super::derive::rules_of;
-use super::{Key, NodeTopology, Services};
-use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use super::{Key, NodeTopology, ServiceRecords};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trireme_network::{Address, ServiceRule};
+use trireme_network_feed::Slices;
+use trireme_network_feed::service::Service;
 
-pub(super) type Slices = BTreeMap<String, Arc<EndpointSlice>>;
-
+/// The rules of all Services in one IP family.
 #[derive(Debug)]
-pub(super) struct RuleCache<A> {
+pub struct RuleCache<A> {
     /// The node's zone, which affects topology-aware endpoint selection.
     zone: Option<String>,
     services: BTreeMap<Key, CacheEntry<A>>,
@@ -49,7 +48,7 @@ impl<A> CacheEntry<A> {
 impl<A: Address> RuleCache<A> {
     pub fn rules(
         &mut self,
-        current: &Services,
+        current: &ServiceRecords,
         topology: NodeTopology<'_>,
     ) -> Vec<Arc<ServiceRule<A>>> {
         if self.zone.as_deref() != topology.zone {

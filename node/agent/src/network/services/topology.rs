@@ -3,11 +3,12 @@
 //! used.
 
 use super::derive::port_number;
-use super::{Key, Services};
-use k8s_openapi::api::core::v1::ServicePort;
-use k8s_openapi::api::discovery::v1::{self as discovery, EndpointHints, EndpointPort};
+use super::{Key, ServiceRecords, slices_of};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use trireme_network::{Address, Endpoint};
+use trireme_network_feed::endpoints::{EndpointDetails, EndpointSlice, Health};
+use trireme_network_feed::service::Port;
 
 /// This node's name and zone.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,31 +26,20 @@ pub struct SelectedEndpoints<A> {
     pub local_only: Vec<Endpoint<A>>,
 }
 
-/// The state of an endpoint that can receive traffic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Health {
-    /// The endpoint is terminating, but its `serving` condition is still true.
-    Terminating,
-    Ready,
-}
+type EndpointMap<'a, A> = BTreeMap<Endpoint<A>, (Health, Option<&'a EndpointDetails>)>;
 
-fn health(endpoint: &discovery::Endpoint) -> Option<Health> {
-    let conditions = endpoint.conditions.as_ref();
-    let is = |read: fn(&discovery::EndpointConditions) -> Option<bool>| conditions.and_then(read);
-    if is(|conditions| conditions.ready).unwrap_or(true) {
-        return Some(Health::Ready);
-    }
-    let is_terminating = is(|conditions| conditions.serving) == Some(true)
-        && is(|conditions| conditions.terminating) == Some(true);
-    is_terminating.then_some(Health::Terminating)
+/// Returns the EndpointSlices that receive a Service's traffic.
+fn proxied_slices_of<'a>(
+    services: &'a ServiceRecords,
+    key: &Key,
+) -> impl Iterator<Item = &'a EndpointSlice> + use<'a> {
+    slices_of(services, key).filter(|slice| !slice.header.is_for_dns_only)
 }
-
-type EndpointMap<'a, A> = BTreeMap<Endpoint<A>, (Health, Option<&'a EndpointHints>)>;
 
 pub fn select_endpoints<A: Address>(
-    services: &Services,
+    services: &ServiceRecords,
     key: &Key,
-    port: &ServicePort,
+    port: &Port,
     topology: NodeTopology<'_>,
 ) -> SelectedEndpoints<A> {
     let usable = usable_endpoints(services, key, port, topology.node);
@@ -76,45 +66,33 @@ pub fn select_endpoints<A: Address>(
 
 /// Returns all usable endpoints of a Service port in one IP family.
 fn usable_endpoints<'a, A: Address>(
-    services: &'a Services,
+    services: &'a ServiceRecords,
     key: &Key,
-    port: &ServicePort,
+    port: &Port,
     node: &str,
 ) -> EndpointMap<'a, A> {
-    let required = port.name.as_deref().unwrap_or_default();
-    let protocol = port.protocol.as_deref().unwrap_or("TCP");
-    let matches = |p: &&EndpointPort| {
-        p.name.as_deref().unwrap_or_default() == required
-            && p.protocol.as_deref().unwrap_or("TCP") == protocol
-    };
+    let matches = |other: &&Port| other.name == port.name && other.protocol == port.protocol;
     let mut usable = EndpointMap::new();
-    let slices = services.proxied_slices_of(key);
-    for slice in slices.filter(|slice| slice.address_type == A::FAMILY) {
-        let target = slice.ports.iter().flatten().find(matches);
+    for slice in proxied_slices_of(services, key) {
+        let target = slice.header.ports.iter().find(matches);
         let Some(target) = target.and_then(|port| port_number(port.port)) else {
             continue;
         };
-        for endpoint in slice.endpoints.iter().flatten() {
-            let Some(health) = health(endpoint) else {
+        for endpoint in &slice.endpoints {
+            let address = A::from_ip(endpoint.address);
+            let Some(address) = address.filter(|_| endpoint.health != Health::NotReady) else {
                 continue;
             };
-            let local = endpoint.node_name.as_deref() == Some(node);
-            for address in &endpoint.addresses {
-                let Ok(address) = address.parse::<A>() else {
-                    continue;
-                };
-                let found = Endpoint {
-                    address,
-                    port: target,
-                    local,
-                };
-                let new = (health, endpoint.hints.as_ref());
-                // An endpoint can appear in two EndpointSlices while it moves from one to the other. Keep the healthier
-                // entry.
-                let old = usable.entry(found).or_insert(new);
-                if old.0 < health {
-                    *old = new;
-                }
+            let found = Endpoint {
+                address,
+                port: target,
+                local: endpoint.node.as_deref() == Some(node),
+            };
+            let new = (endpoint.health, endpoint.details.as_deref());
+            // An endpoint can appear in two EndpointSlices while it moves from one to the other. Keep the healthier entry.
+            let old = usable.entry(found).or_insert(new);
+            if old.0 < endpoint.health {
+                *old = new;
             }
         }
     }
@@ -132,10 +110,10 @@ fn filter_by_hints<A: Address>(
             .iter()
             .filter(|(_, (health, _))| *health == Health::Ready)
     };
-    let hinted_for = |names: &dyn Fn(&EndpointHints) -> Vec<String>, here: &str| {
+    let hinted_for = |names: fn(&EndpointDetails) -> &[String], here: &str| {
         let mut chosen = Vec::new();
         for (endpoint, (_, hints)) in ready() {
-            let names = hints.map_or_else(Vec::new, names);
+            let names = hints.map(names).unwrap_or_default();
             if names.is_empty() {
                 return None;
             }
@@ -146,46 +124,32 @@ fn filter_by_hints<A: Address>(
         (!chosen.is_empty()).then_some(chosen)
     };
 
-    let nodes = |hints: &EndpointHints| -> Vec<String> {
-        let nodes = hints.for_nodes.iter().flatten();
-        nodes.map(|node| node.name.clone()).collect()
-    };
-    let zones = |hints: &EndpointHints| -> Vec<String> {
-        let zones = hints.for_zones.iter().flatten();
-        zones.map(|zone| zone.name.clone()).collect()
-    };
-    hinted_for(&nodes, topology.node).or_else(|| hinted_for(&zones, topology.zone?))
+    hinted_for(|hints| &hints.for_nodes, topology.node)
+        .or_else(|| hinted_for(|hints| &hints.for_zones, topology.zone?))
 }
 
 /// Returns the number of a Service's ready endpoints on a node. A dual-stack pod counts once.
-pub(super) fn ready_on(services: &Services, key: &Key, node: &str) -> usize {
-    let select = |family: &str| {
-        let slices = services
-            .proxied_slices_of(key)
-            .filter(|slice| slice.address_type == family);
-        let all = slices.flat_map(|slice| slice.endpoints.iter().flatten());
-        let here = all.filter(|endpoint| {
-            endpoint.node_name.as_deref() == Some(node) && health(endpoint) == Some(Health::Ready)
-        });
-        here.map(|endpoint| &endpoint.addresses)
-            .collect::<BTreeSet<_>>()
-            .len()
-    };
-    select("IPv4").max(select("IPv6"))
+pub(super) fn ready_on(services: &ServiceRecords, key: &Key, node: &str) -> usize {
+    let (ipv4, ipv6): (BTreeSet<IpAddr>, BTreeSet<IpAddr>) = proxied_slices_of(services, key)
+        .flat_map(|slice| &slice.endpoints)
+        .filter(|endpoint| {
+            endpoint.node.as_deref() == Some(node) && endpoint.health == Health::Ready
+        })
+        .map(|endpoint| endpoint.address)
+        .partition(IpAddr::is_ipv4);
+    ipv4.len().max(ipv6.len())
 }
 
 /// Returns the nodes that can receive a Service's traffic under the `Local` traffic policy. These are the nodes with a
 /// ready endpoint. If no node has a ready endpoint, they are the nodes with a terminating endpoint that is still
 /// serving.
-pub(crate) fn endpoint_nodes<'a>(services: &'a Services, key: &Key) -> BTreeSet<&'a str> {
-    let slices = services.proxied_slices_of(key);
-    let endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
-    let usable =
-        endpoints.filter_map(|endpoint| Some((endpoint.node_name.as_deref()?, health(endpoint)?)));
-    let usable: Vec<(&str, Health)> = usable.collect();
+pub(crate) fn endpoint_nodes<'a>(services: &'a ServiceRecords, key: &Key) -> BTreeSet<&'a str> {
     let select = |required: Health| -> BTreeSet<&'a str> {
-        let all = usable.iter().filter(|(_, health)| *health == required);
-        all.map(|(node, _)| *node).collect()
+        proxied_slices_of(services, key)
+            .flat_map(|slice| &slice.endpoints)
+            .filter(|endpoint| endpoint.health == required)
+            .filter_map(|endpoint| endpoint.node.as_deref())
+            .collect()
     };
     let ready = select(Health::Ready);
     match ready.is_empty() {
@@ -197,8 +161,9 @@ pub(crate) fn endpoint_nodes<'a>(services: &'a Services, key: &Key) -> BTreeSet<
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::network::feed::local::LocalFeed;
     use serde_json::{Value, json};
-    use trireme_client::Change;
+    use trireme_model::kinds;
 
     fn key() -> Key {
         ("default".to_owned(), "web".to_owned())
@@ -206,7 +171,7 @@ mod tests {
 
     /// Builds a Service whose endpoints are given by the last octet of their addresses. Endpoints 1 and 2 are on node
     /// n1 and endpoint 3 is on n2, all in zone z1. Endpoint 4 is on n3, in zone z2.
-    fn services(endpoints: &[(u8, Value)]) -> Services {
+    fn feed(endpoints: &[(u8, Value)]) -> LocalFeed {
         let nodes = ["", "n1", "n1", "n2", "n3"];
         let endpoints = endpoints.iter().map(|(last, more)| {
             let mut endpoint = more.clone();
@@ -214,23 +179,29 @@ mod tests {
             endpoint["nodeName"] = nodes[usize::from(*last)].into();
             endpoint
         });
-        let mut services = Services::default();
-        services.apply_slice_change(Change::Upsert(json!({
-            "metadata": {"namespace": "default", "name": "web-1",
-                         "labels": {"kubernetes.io/service-name": "web"}},
-            "addressType": "IPv4", "ports": [{"name": "", "port": 8080}],
-            "endpoints": endpoints.collect::<Vec<_>>()
-        })));
-        services
+        let mut feed = LocalFeed::default();
+        feed.upsert(
+            kinds::ENDPOINT_SLICE,
+            json!({
+                "metadata": {"namespace": "default", "name": "web-1",
+                             "labels": {"kubernetes.io/service-name": "web"}},
+                "addressType": "IPv4", "ports": [{"name": "", "port": 8080}],
+                "endpoints": endpoints.collect::<Vec<_>>()
+            }),
+        );
+        feed
     }
 
     /// Runs endpoint selection for a test Service and returns two lists of last address octets. The first holds the
     /// endpoints for the `Cluster` traffic policy. The second holds the endpoints that only the `Local` traffic policy
     /// uses.
     fn selected(endpoints: &[(u8, Value)], node: &str, zone: Option<&str>) -> (Vec<u8>, Vec<u8>) {
-        let port = ServicePort::default();
+        let port = Port {
+            protocol: "TCP".to_owned(),
+            ..Port::default()
+        };
         let topology = NodeTopology { node, zone };
-        let found = select_endpoints(&services(endpoints), &key(), &port, topology);
+        let found = select_endpoints(feed(endpoints).services(), &key(), &port, topology);
         let last = |all: Vec<Endpoint>| {
             all.iter()
                 .map(|endpoint| endpoint.address.octets()[3])
@@ -261,14 +232,14 @@ mod tests {
 
     #[test]
     fn ignores_a_slice_with_the_headless_label() {
-        let mut services = services(&[(1, json!({}))]);
-        services.apply_slice_change(Change::Upsert(json!({
+        let mut feed = feed(&[(1, json!({}))]);
+        feed.upsert(kinds::ENDPOINT_SLICE, json!({
             "metadata": {"namespace": "default", "name": "web-2",
                          "labels": {"kubernetes.io/service-name": "web", "service.kubernetes.io/headless": ""}},
             "addressType": "IPv4", "ports": [{"name": "", "port": 8080}],
             "endpoints": [{"addresses": ["10.42.0.2"], "nodeName": "n1"}]
-        })));
-        assert_eq!(ready_on(&services, &key(), "n1"), 1);
+        }));
+        assert_eq!(ready_on(feed.services(), &key(), "n1"), 1);
     }
 
     #[test]
@@ -297,8 +268,8 @@ mod tests {
         assert_eq!(selected(&one, "n1", None), (vec![4], vec![1]));
         assert_eq!(selected(&one, "n3", None), (vec![4], vec![]));
         let hosts = |endpoints: &[(u8, Value)]| {
-            let services = services(endpoints);
-            let hosts = super::endpoint_nodes(&services, &key()).into_iter();
+            let feed = feed(endpoints);
+            let hosts = super::endpoint_nodes(feed.services(), &key()).into_iter();
             hosts.map(str::to_owned).collect::<Vec<_>>()
         };
         assert_eq!(hosts(&one), ["n3"]);

@@ -229,7 +229,7 @@ impl PodBackend for LinuxPod {
                 tracing::warn!(uid, %error, "failed to remove a lost pod sandbox");
             }
             manager.ambient.release(uid);
-            manager.network.policies.set_pod(uid, None);
+            manager.network.policies.remove_pod(uid);
             let directory = self.directory.clone();
             let remove = move || volumes::remove(&directory).and_then(|()| directory.remove());
             if let Ok(Err(error)) = tokio::task::spawn_blocking(remove).await {
@@ -342,9 +342,11 @@ impl LinuxPod {
     }
 
     fn update_network_policies(&self, state: &PodState) {
-        let sandbox = self.sandbox.as_ref();
-        let at = sandbox.map(|sandboxed| (state.pod.as_ref(), sandboxed.addresses));
-        self.manager.network.policies.set_pod(&state.uid, at);
+        let addresses = self.sandbox.as_ref().map(|sandboxed| sandboxed.addresses);
+        self.manager
+            .network
+            .policies
+            .update_pod(&state.pod, addresses);
     }
 
     /// Adds the pod to the ambient mesh or removes it from the mesh, depending on the pod's labels and sandbox.

@@ -176,6 +176,8 @@ impl NodeBackend for LinuxNode {
             http_fault: HttpFaultWindow::default(),
         };
         backend.watch_references(pod);
+        // The request for the pod's NetworkPolicies is answered while its volumes and its sandbox are set up.
+        self.manager.network.policies.add_pod(pod);
         Box::new(backend)
     }
 }

@@ -7,7 +7,7 @@ use crate::host::{huge_pages, machine};
 use crate::mesh::intercept;
 use crate::network::cni::error::CniError;
 use crate::network::ipam::IpamError;
-use crate::network::network_policy::PolicyTimeout;
+use crate::network::network_policy::enforcer::PolicyTimeout;
 use crate::pod::{PodManager, container, hosts};
 use crate::security::runtime_class::{self, RuntimeClassError};
 use crate::security::userns::UserNamespaceError;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use tokio::task::spawn_blocking;
 use trireme_container::{ContainerError, Limits, SandboxSpec};
 use trireme_network::{Addresses, AnnotationError, NetworkError, namespace};
-use trireme_node_lifecycle::{EventRecord, manifest};
+use trireme_node_lifecycle::EventRecord;
 
 /// A failure to create or remove a pod's sandbox and network.
 #[derive(Debug, thiserror::Error)]
@@ -165,9 +165,7 @@ async fn create_network(
         false => None,
     };
     // This lets the NetworkPolicy rules be written while the namespace is created.
-    network
-        .policies
-        .set_pod(uid, built_in.map(|addresses| (pod, addresses)));
+    network.policies.update_pod(pod, built_in);
     let pod_network = network.pod_network.clone();
     let owner = uid.to_owned();
     let netns = spawn_blocking(move || match built_in {
@@ -189,11 +187,9 @@ async fn create_network(
         spawn_blocking(move || interception.apply(&netns)).await??;
     }
 
-    // NetworkPolicies must also apply before any container starts. Static pods must start without an API server.
-    let generation = network.policies.set_pod(uid, Some((pod, addresses)));
-    if !manifest::is_static(pod) {
-        network.policies.wait_until_applied(generation).await?;
-    }
+    // NetworkPolicies must also apply before any container starts.
+    network.policies.update_pod(pod, Some(addresses));
+    network.policies.wait_until_enforced(pod).await?;
     Ok((netns, addresses))
 }
 

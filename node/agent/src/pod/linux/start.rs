@@ -194,7 +194,7 @@ async fn try_start(
     let image = stored(context, name).await.map_err(StartFailure::create)?;
     let namespace = context.pod.metadata.namespace.clone().unwrap_or_default();
     let mut view = manager.network.services.clone();
-    let listed = async { view.wait_for(|view| view.listed()).await.is_ok() };
+    let listed = async { view.wait_for(|view| view.is_synced()).await.is_ok() };
 
     // Static pods do not wait for the list of Services, because they must be able to start without an API server.
     if !manifest::is_static(&context.pod)

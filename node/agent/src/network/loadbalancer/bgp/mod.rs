@@ -5,7 +5,7 @@ mod notification;
 mod session;
 mod speaker;
 
-use super::derive::owners;
+use super::derive::{Candidate, owners};
 use super::wait_until_served;
 use crate::network::NodeNetwork;
 use crate::network::services::endpoint_nodes;
@@ -119,7 +119,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, mut failures: mpsc::Receiver<
             _ = syncs.tick() => {
                 // With a partial list, the node would withdraw routes that it has taken over at its start.
                 let is_synced = [&peers, &pools, &advertisements].iter().all(|objects| objects.is_listed)
-                    && network.candidates.borrow().is_some()
+                    && network.nodes.borrow().is_some()
                     && network.has_synced_rules();
                 if is_synced {
                     publish(desired_routes(&network, &peers, &pools, &advertisements).await);
@@ -151,11 +151,8 @@ async fn desired_routes(
         .map(|peer| (peer, Routes::new()))
         .collect();
     let name = network.context.config.name.as_str();
-    let is_candidate = network
-        .candidates
-        .borrow()
-        .iter()
-        .any(|candidates| candidates.contains_key(name));
+    let nodes = network.nodes.borrow().clone().unwrap_or_default();
+    let is_candidate = nodes.get(name).and_then(Candidate::of).is_some();
     if desired.is_empty() || !is_candidate {
         return desired;
     }

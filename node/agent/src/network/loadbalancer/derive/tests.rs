@@ -1,15 +1,16 @@
 //! Tests of load balancer IP assignment in small clusters.
 
 use super::*;
-use serde_json::json;
-use trireme_client::Change;
+use crate::network::feed::local::LocalFeed;
+use serde_json::{Value, json};
+use trireme_model::kinds;
 
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 200);
 
 /// A test cluster with the nodes n1 to n9 at 192.0.2.1 to 192.0.2.9. Each node has its own `rack` label. n9 is treated
 /// as being on a different network from the others.
 struct Cluster {
-    services: Services,
+    feed: LocalFeed,
     candidates: Candidates,
     config: L2Config,
     links: Links,
@@ -41,20 +42,16 @@ fn service(name: &str, address: &str, policy: &str) -> Value {
 impl Cluster {
     fn new() -> Cluster {
         let pool = json!({"metadata": {"name": "lan"}, "spec": {"addresses": ["192.0.2.192/26"]}});
-        let mut services = Services::default();
+        let mut feed = LocalFeed::default();
         let web = service("web", "192.0.2.200", "Cluster");
-        services.apply_service_change(Change::Upsert(web));
+        feed.upsert(kinds::SERVICE, web);
+        for number in 1..=9 {
+            feed.upsert(kinds::NODE, node(number));
+        }
         let on_link = (1..9).map(|number| (Ipv4Addr::new(192, 0, 2, number), 2));
         Cluster {
-            services,
-            candidates: (1..=9)
-                .map(|number| {
-                    (
-                        format!("n{number}"),
-                        Candidate::read(&node(number)).unwrap(),
-                    )
-                })
-                .collect(),
+            candidates: candidates(&feed.view().nodes),
+            feed,
             config: L2Config {
                 pools: BTreeMap::from([("lan".into(), serde_json::from_value(pool).unwrap())]),
                 ..L2Config::default()
@@ -75,14 +72,14 @@ impl Cluster {
     }
 
     fn assignment_of(&self, node_name: &str, address: Ipv4Addr) -> Option<Assignment> {
-        let owners = owners(&self.services);
+        let owners = owners(self.feed.services());
         let mut links = self.links.clone();
         if node_name == "n9" {
             links.on_link.clear();
         }
         let mut assigned = assignments(
             &owners,
-            &self.services,
+            self.feed.services(),
             &self.candidates,
             &self.config,
             &links,
@@ -132,7 +129,7 @@ fn addresses_spread_over_the_nodes() {
         let address: Ipv4Addr = text.parse().unwrap();
         cluster.links.on_link.insert(address, 2);
         let web = service("web", &text, "Cluster");
-        cluster.services.apply_service_change(Change::Upsert(web));
+        cluster.feed.upsert(kinds::SERVICE, web);
         for name in cluster.candidates.keys() {
             let assignment = cluster.assignment_of(name, address);
             if assignment.is_some_and(|assignment| assignment.rank == 0) {
@@ -154,15 +151,18 @@ fn addresses_spread_over_the_nodes() {
 fn local_policy_selects_nodes_with_endpoints() {
     let mut cluster = Cluster::new();
     let web = service("web", "192.0.2.200", "Local");
-    cluster.services.apply_service_change(Change::Upsert(web));
+    cluster.feed.upsert(kinds::SERVICE, web);
     assert!(cluster.ranking().is_empty());
-    cluster.services.apply_slice_change(Change::Upsert(json!({
-        "metadata": {"namespace": "default", "name": "web-1",
-                     "labels": {"kubernetes.io/service-name": "web"}},
-        "addressType": "IPv4", "ports": [{"port": 8080}],
-        "endpoints": [{"addresses": ["10.42.0.5"], "nodeName": "n5"},
-            {"addresses": ["10.42.0.6"], "nodeName": "n6", "conditions": {"ready": false}}],
-    })));
+    cluster.feed.upsert(
+        kinds::ENDPOINT_SLICE,
+        json!({
+            "metadata": {"namespace": "default", "name": "web-1",
+                         "labels": {"kubernetes.io/service-name": "web"}},
+            "addressType": "IPv4", "ports": [{"port": 8080}],
+            "endpoints": [{"addresses": ["10.42.0.5"], "nodeName": "n5"},
+                {"addresses": ["10.42.0.6"], "nodeName": "n6", "conditions": {"ready": false}}],
+        }),
+    );
     assert_eq!(cluster.ranking(), ["n5"]);
 }
 
@@ -190,7 +190,7 @@ fn unready_or_excluded_node_is_not_a_candidate() {
     let read = |change: fn(&mut Value)| {
         let mut node = node(1);
         change(&mut node);
-        Candidate::read(&node)
+        Candidate::of(&LocalFeed::node(node))
     };
     let candidate = read(|_| {}).unwrap();
     assert_eq!(candidate.address, "192.0.2.1:10250".parse().unwrap());

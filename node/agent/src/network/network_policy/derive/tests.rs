@@ -6,9 +6,16 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
 use trireme_model::cidr::IpRange;
+use trireme_model::json::items;
+use trireme_model::kinds;
 use trireme_rules::kinds::KindRules;
 
 use super::*;
+use crate::network::feed::local::LocalFeed;
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
 
 /// A cluster's API objects. Pods on node `n1` are local.
 #[derive(Debug, Default)]
@@ -19,21 +26,40 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn state(&self) -> ClusterState {
-        let subject = |pod: &Value| Some((meta::uid(pod).to_owned(), PolicyPod::read(pod)?));
-        let name = |object: &Value| meta::name(object).to_owned();
-        let key = |policy: &Value| (meta::namespace(policy).to_owned(), name(policy));
-        let own = |pod: &&Value| pod["spec"]["nodeName"] == "n1";
-        let policies = self.policies.iter();
-        let namespaces = self.namespaces.iter();
-        ClusterState {
-            policies: policies
-                .map(|policy| (key(policy), ParsedPolicy::read(policy).unwrap()))
-                .collect(),
-            namespaces: namespaces.map(|one| (name(one), labels(one))).collect(),
-            local: self.pods.iter().filter(own).filter_map(subject).collect(),
-            all: self.pods.iter().filter_map(subject).collect(),
+    fn local_pods(&self) -> Vec<PolicyPod> {
+        let own = self
+            .pods
+            .iter()
+            .filter(|pod| pod["spec"]["nodeName"] == "n1");
+        let subject = |pod: &Value| {
+            let addresses = items(&pod["status"]["podIPs"]).iter();
+            PolicyPod::at(
+                Addresses::read(addresses.map(|entry| text(&entry["ip"])))?,
+                pod,
+            )
+        };
+        own.filter_map(subject).collect()
+    }
+
+    /// Returns the feed of a node that has `local_pods`.
+    fn feed(&self, local_pods: &[PolicyPod]) -> LocalFeed {
+        let namespaces = local_pods.iter().map(|pod| pod.profile.namespace.clone());
+        let mut feed = LocalFeed::subscribed_to(namespaces.collect());
+        for (kind, objects) in [
+            (kinds::NAMESPACE, &self.namespaces),
+            (kinds::NETWORK_POLICY, &self.policies),
+            (kinds::POD, &self.pods),
+        ] {
+            for object in objects {
+                feed.upsert(kind, object.clone());
+            }
         }
+        feed
+    }
+
+    fn rules<A: Address>(&self) -> Policies<A> {
+        let local_pods = self.local_pods();
+        rules(&self.feed(&local_pods).view().policies, &local_pods)
     }
 
     fn pod_at(&self, address: IpAddr) -> Option<&Value> {
@@ -290,7 +316,7 @@ fn assert_matches_reference<A: Address>(pods: impl Iterator<Item = A>, outside: 
     let mut denied = 0;
     for seed in 0..1000 {
         let cluster = cluster(&mut StdRng::seed_from_u64(seed));
-        let rules = rules::<A>(&cluster.state());
+        let rules = cluster.rules::<A>();
         for (from, to) in addresses
             .iter()
             .flat_map(|from| addresses.iter().map(move |to| (*from, *to)))
@@ -316,7 +342,7 @@ fn assert_matches_reference<A: Address>(pods: impl Iterator<Item = A>, outside: 
 fn pods_are_set_elements_except_terminated_and_host_network() {
     let pod = |number: u8, node: &str| {
         json!({
-            "metadata": {"uid": number.to_string(), "namespace": "x", "labels": {"app": "a"}},
+            "metadata": {"name": number.to_string(), "namespace": "x", "labels": {"app": "a"}},
             "spec": {"nodeName": node},
             "status": pod_status(number.into(), "Running"),
         })
@@ -332,7 +358,7 @@ fn pods_are_set_elements_except_terminated_and_host_network() {
         policies: vec![policy],
         ..Cluster::default()
     };
-    let rules = |cluster: &Cluster| rules::<Ipv4Addr>(&cluster.state());
+    let rules = Cluster::rules::<Ipv4Addr>;
     let few = rules(&cluster);
     let mut ended = pod(4, "n2");
     ended["status"]["phase"] = "Succeeded".into();
@@ -354,4 +380,32 @@ fn pods_are_set_elements_except_terminated_and_host_network() {
     // A policy produces no rules on a node that runs no pod from the policy's namespace.
     cluster.pods.retain(|pod| pod["spec"]["nodeName"] == "n2");
     assert_eq!(rules(&cluster), Policies::default());
+}
+
+#[test]
+fn a_local_pod_replaces_the_member_that_had_its_address() {
+    let pod = |app: &str| {
+        json!({
+            "metadata": {"name": app, "namespace": "x", "labels": {"app": app}},
+            "status": pod_status(2, "Running"),
+        })
+    };
+    let mut policy = json!({
+        "metadata": {"name": "p", "namespace": "x"},
+        "spec": {"podSelector": {}, "ingress": [{"from": [
+            {"podSelector": {"matchLabels": {"app": "old"}}},
+            {"podSelector": {"matchLabels": {"app": "new"}}},
+        ]}]},
+    });
+    kinds::NETWORK_POLICY.rules().default(&mut policy);
+    let cluster = Cluster {
+        pods: vec![pod("old")],
+        policies: vec![policy],
+        ..Cluster::default()
+    };
+
+    let address = Ipv4Addr::new(10, 42, 0, 2);
+    let local_pods = [PolicyPod::at(address.into(), &pod("new")).unwrap()];
+    let rules = rules::<Ipv4Addr>(&cluster.feed(&local_pods).view().policies, &local_pods);
+    assert_eq!(rules.groups, [BTreeSet::new(), BTreeSet::from([address])]);
 }
