@@ -17,6 +17,7 @@ logic|96|logic --twice
 every-crash|6|logic --every-crash
 proxy|200|proxy --twice
 resilience|200|resilience
+network-feed|100|network-feed --twice
 cluster|100|cluster
 controllers|184|cluster --suite controllers'
 

@@ -32,7 +32,7 @@ mod services;
 mod sidecar;
 mod stats;
 mod storage;
-mod topology;
+pub mod topology;
 mod unused;
 mod upstream;
 mod workload;
@@ -70,6 +70,7 @@ use crate::scenarios::recorder::{self, Recorder, TrackedPod};
 use crate::sim::Sim;
 use crate::{bugs, determinism, verdict};
 use outages::{Cause, Effect, Outages};
+pub use server::Credentials;
 use topology::{DRIVER_HOST, LOAD_NODE, SERVERS, WORKLOAD_NODES, node_host};
 
 const DISK: DiskProfile = DiskProfile {
@@ -87,7 +88,7 @@ struct World {
     record: Record,
     recorder: Rc<RefCell<Recorder>>,
     machines: Machines,
-    credentials: server::Credentials,
+    credentials: Credentials,
     network: network::PodNetwork,
     running: invariants::RunningPods,
     cpu_usage: stats::CpuUsage,
@@ -147,7 +148,7 @@ pub fn run(job: Job, plans: Vec<SeedPlan>) -> Result<Recording> {
         has_started: CancellationToken::new(),
         record: Record::default(),
         machines: Machines::default(),
-        credentials: server::Credentials::generate(&job.manifests)?,
+        credentials: Credentials::generate(&job.manifests)?,
         network: Default::default(),
         running: Default::default(),
         cpu_usage: Default::default(),

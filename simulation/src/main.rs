@@ -29,8 +29,11 @@
 //! [`proxies`] simulates proxies between clients and upstreams, together with their control plane. It must find each of
 //! the planted bugs of `trireme-proxy-core`.
 //!
-//! [`cluster`] joins all of these with the control loop and the node agents' logic. [`scenarios`] runs a user's manifests
-//! in it. The package ships this binary as `trireme-simulate`.
+//! [`network_feed`] simulates servers and the nodes that follow their network feed. Each node's state must converge to
+//! what a full list gives, and no pod may start before its NetworkPolicies are enforced.
+//!
+//! [`cluster`] joins servers, controllers and proxies with the control loop and the node agents' logic. [`scenarios`] runs
+//! a user's manifests in it. The package ships this binary as `trireme-simulate`.
 //!
 //! During a run, an operator changes the membership: servers are removed, their disks are wiped, and new servers with
 //! new IDs join at the same addresses.
@@ -54,6 +57,7 @@ mod keys;
 mod lister;
 mod logic;
 mod machine;
+mod network_feed;
 mod operator;
 mod outcome;
 mod plan;
@@ -73,7 +77,7 @@ mod verdict;
 mod watcher;
 mod world;
 
-use clap::{Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
 use plan::Reduction;
 use replicas::Suite;
 use runner::Kind;
@@ -103,15 +107,10 @@ enum Action {
     ScenarioChild,
     /// Simulate a cluster of servers with clients and faults, for one or more seeds.
     #[command(mut_arg("planted", one_bug(Kind::Servers(Reduction::default()))))]
-    World {
-        #[command(flatten)]
-        seeds: Seeds,
-        /// Minimize a failing seed, and print the smallest configuration that still fails.
-        #[arg(long, requires = "seed")]
-        shrink: bool,
-        #[command(flatten)]
-        reduction: Reduction,
-    },
+    World(ShrinkableSeeds),
+    /// Simulate nodes that follow the network feed and enforce NetworkPolicies under faults, for one or more seeds.
+    #[command(mut_arg("planted", one_bug(Kind::NetworkFeed(Reduction::default()))))]
+    NetworkFeed(ShrinkableSeeds),
     /// Simulate Raft replicas with damaged stores, hostile networks and lasting faults, for one or more seeds.
     #[command(mut_arg("planted", one_bug_or_all(Kind::Replicas(Suite::Replicas))))]
     Replicas(Seeds),
@@ -152,6 +151,28 @@ enum Action {
     },
 }
 
+/// The flags of a simulation whose failing runs can be minimized.
+#[derive(Args)]
+struct ShrinkableSeeds {
+    #[command(flatten)]
+    seeds: Seeds,
+    /// Minimize a failing seed, and print the smallest configuration that still fails.
+    #[arg(long, requires = "seed")]
+    shrink: bool,
+    #[command(flatten)]
+    reduction: Reduction,
+}
+
+impl ShrinkableSeeds {
+    fn run(self, kind: fn(Reduction) -> Kind) -> anyhow::Result<()> {
+        let seeds = self.seeds;
+        match self.shrink {
+            true => shrink::shrink(kind, seeds.range().start, seeds.planted, self.reduction),
+            false => seeds.run(kind(self.reduction)),
+        }
+    }
+}
+
 #[derive(Subcommand)]
 enum ChaosCommand {
     Run(trireme_simulation_flags::Run),
@@ -171,14 +192,8 @@ fn main() -> anyhow::Result<()> {
         Action::Cluster(flags) => exit(cluster::self_test::run(flags)),
         Action::ScenarioChild => scenarios::child::main(),
         Action::Child { seed, simulation } => runner::child(seed, &simulation),
-        Action::World {
-            seeds,
-            shrink,
-            reduction,
-        } => match shrink {
-            true => shrink::shrink(seeds.range().start, seeds.planted, reduction),
-            false => seeds.run(Kind::Servers(reduction)),
-        },
+        Action::World(seeds) => seeds.run(Kind::Servers),
+        Action::NetworkFeed(seeds) => seeds.run(Kind::NetworkFeed),
         Action::Replicas(seeds) => seeds.run(Kind::Replicas(Suite::Replicas)),
         Action::Etcd(seeds) => seeds.run(Kind::Replicas(Suite::Etcd)),
         Action::Witness(seeds) => seeds.run(Kind::Replicas(Suite::Witness)),

@@ -13,7 +13,7 @@ use crate::outcome::Outcome;
 use crate::plan::{Planted, Reduction};
 use crate::proxies::resilience;
 use crate::replicas::Suite;
-use crate::{bugs, determinism, logic, proxies, replicas, world};
+use crate::{bugs, determinism, logic, network_feed, proxies, replicas, world};
 
 /// Unoptimized builds, such as the one for coverage, need more than the default.
 const STACK_BYTES: usize = 64 << 20;
@@ -35,6 +35,8 @@ pub enum Kind {
     Proxies,
     /// Outlier detection and circuit breaking in proxies.
     Resilience,
+    /// Servers and the nodes that follow their network feed.
+    NetworkFeed(Reduction),
 }
 
 impl Kind {
@@ -49,6 +51,7 @@ impl Kind {
             Kind::Logic { .. } => "logic",
             Kind::Proxies => "proxy",
             Kind::Resilience => "resilience",
+            Kind::NetworkFeed(_) => "network-feed",
         }
     }
 
@@ -63,6 +66,7 @@ impl Kind {
             Kind::Logic { .. } => bugs::values(trireme_controllers::planted::ALL),
             Kind::Proxies => bugs::values(trireme_proxy_core::planted::ALL),
             Kind::Resilience => bugs::values(&resilience::BUGS),
+            Kind::NetworkFeed(_) => Vec::new(),
         }
     }
 
@@ -152,6 +156,7 @@ pub fn child(seed: u64, simulation: &str) -> anyhow::Result<()> {
             Kind::Logic { every_crash } => logic::run(seed, bug, every_crash),
             Kind::Proxies => proxies::run(seed, bug),
             Kind::Resilience => resilience::run(seed, bug),
+            Kind::NetworkFeed(reduction) => network_feed::run(seed, &reduction),
         }
     })?;
     println!("{}", serde_json::to_string(&outcome)?);

@@ -23,8 +23,9 @@ fn property(violation: &str) -> String {
         .collect()
 }
 
-#[derive(Default)]
 struct Shrinker {
+    /// Returns the simulation to run with a reduction.
+    kind: fn(Reduction) -> Kind,
     seed: u64,
     bug: Option<String>,
     /// The properties that the original simulation run violated. A reduced run counts as the same failure only if it
@@ -49,7 +50,7 @@ impl Shrinker {
         }
         self.runs += 1;
         let simulation = Simulation {
-            kind: Kind::Servers(reduction.clone()),
+            kind: (self.kind)(reduction.clone()),
             bug: self.bug.clone(),
         };
 
@@ -103,13 +104,23 @@ impl Shrinker {
 }
 
 /// Shrinks a failing seed, and prints the command that reproduces the minimal failure.
-pub fn shrink(seed: u64, bug: Option<String>, reduction: Reduction) -> Result<()> {
+pub fn shrink(
+    kind: fn(Reduction) -> Kind,
+    seed: u64,
+    bug: Option<String>,
+    reduction: Reduction,
+) -> Result<()> {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let plan = Plan::choose(&mut random, bug.as_deref(), &reduction);
     let mut shrinker = Shrinker {
+        kind,
         seed,
         bug,
-        ..Shrinker::default()
+        properties: BTreeSet::new(),
+        best: Reduction::default(),
+        faults: Vec::new(),
+        fault_lines: Vec::new(),
+        runs: 0,
     };
     if !shrinker.attempt(&format!("seed {seed}"), |next| *next = reduction)? {
         bail!("seed {seed} passes, so there is nothing to shrink");
@@ -149,6 +160,7 @@ pub fn shrink(seed: u64, bug: Option<String>, reduction: Reduction) -> Result<()
     let planted = shrinker.bug.map(|bug| format!(" --planted {bug}"));
     let planted = planted.unwrap_or_default();
     let arguments = shrinker.best.arguments().join(" ");
-    println!("simulation world --seed {seed}{planted} {arguments}");
+    let command = kind(shrinker.best).command();
+    println!("simulation {command} --seed {seed}{planted} {arguments}");
     Ok(())
 }

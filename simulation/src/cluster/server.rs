@@ -45,7 +45,7 @@ const LOOPBACK: &str = "127.0.0.1";
 
 pub struct Credentials {
     ca: Arc<CertificateAuthority>,
-    token_key_pem: String,
+    pub token_key_pem: String,
     client_tls: rustls::ClientConfig,
     pub certificate_pem: String,
     pub acceptor: TlsAcceptor,

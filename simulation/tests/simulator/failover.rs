@@ -22,3 +22,10 @@ fn a_hung_leader_that_is_not_replaced_is_found() {
         "{output}"
     );
 }
+
+#[test]
+fn nodes_converge_and_isolate_their_pods_under_faults() {
+    let mut command = simulator("network-feed --seeds 0..2 --fault-ms 6000");
+    let output = run(&mut command, 0).stdout;
+    assert!(!output.contains(" 0 isolation checks"), "{output}");
+}
