@@ -28,7 +28,8 @@ printf '#!/bin/bash\nLLVM_PROFILE_FILE=%q exec %q "$@"\n' "$work/%p%c.profraw" "
 chmod +x trireme
 export LLVM_PROFILE_FILE=/dev/null
 
-./bench scale --only-trireme --kubelet-leases --idle-seconds 1
+./bench scale --only-trireme --idle-seconds 1
+./bench scale --only-trireme --nodes-watch rest --kubelet-leases --idle-seconds 1 --skip-update
 ./bench scale --only-trireme --servers 3 --nodes 50 --pods 500 --idle-seconds 15
 ./bench api --rounds 1 --seconds 2 --watchers 100 --events 100 --objects 10000
 ./bench store --alone --spread --rounds 1 --seconds 2 --clients 1,64

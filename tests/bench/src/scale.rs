@@ -1,33 +1,61 @@
 //! The whole control plane under a large cluster's load, compared with stock Kubernetes on etcd.
 //!
-//! Both systems run the same [`workload`] through the Kubernetes API, one after the other, with the same
-//! [hollow nodes](hollow_node).
+//! Both systems run the same [`workload`] through the Kubernetes API, one after the other. By default, the
+//! [hollow nodes](hollow_node) of each system watch what its real nodes do; see [`NodesWatch`].
 
+mod agent_node;
 mod bystander;
 mod client;
 mod hollow_node;
 mod kubernetes;
+mod nodes;
+mod objects;
+mod pod_status;
+mod pods;
+mod progress;
+mod propagation;
+mod rest_node;
 mod system;
 mod table;
+mod thread;
+mod wire;
 mod workload;
 
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 use crate::mesh::sibling_binary;
+use nodes::NodeCounts;
+use objects::{Profile, REPLICAS};
 use system::System;
-use workload::{REPLICAS, Report};
+use workload::Report;
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum NodesWatch {
+    /// What real nodes watch: Trireme's agent, or the kubelet and kube-proxy.
+    Agent,
+    /// Their own pods and all Services and EndpointSlices, over REST as JSON.
+    Rest,
+    /// Only their own pods, over REST as JSON. Also uses minimal pods, and no NetworkPolicies, mesh or node churn.
+    OwnPods,
+}
 
 #[derive(Args)]
 pub struct Options {
-    /// Number of hollow nodes.
+    /// Number of hollow nodes. 1 % of them join during the rollout, and as many additional nodes fail.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=16_000))]
     nodes: u32,
     /// Number of pods, in Deployments of 10 replicas.
     #[arg(long, default_value_t = 2000)]
     pods: u32,
+    /// What the hollow nodes watch.
+    #[arg(long, value_enum, default_value_t = NodesWatch::Agent)]
+    nodes_watch: NodesWatch,
+    /// Number of nodes that derive rules from Trireme's network feed, with `--nodes-watch agent`. The others discard it.
+    #[arg(long, default_value_t = 20)]
+    deriving_nodes: u32,
     /// Number of Trireme servers. Kubernetes always has one of each component.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=3))]
     servers: u8,
@@ -66,6 +94,25 @@ pub struct Options {
     directory: PathBuf,
 }
 
+impl Options {
+    fn profile(&self) -> Profile {
+        match self.nodes_watch {
+            NodesWatch::Agent | NodesWatch::Rest => Profile::Realistic,
+            NodesWatch::OwnPods => Profile::Minimal,
+        }
+    }
+
+    /// Returns the largest number of sockets that one hollow node has open.
+    fn sockets_per_node(&self) -> usize {
+        let has_kube_proxy = match self.nodes_watch {
+            NodesWatch::Agent => !self.only_trireme,
+            NodesWatch::Rest => true,
+            NodesWatch::OwnPods => false,
+        };
+        (1 + usize::from(has_kube_proxy)) * (1 + usize::from(self.kill_leader))
+    }
+}
+
 pub async fn run(options: Options) -> anyhow::Result<()> {
     ensure!(
         options.pods > 0 && options.pods.is_multiple_of(REPLICAS),
@@ -80,9 +127,8 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
         !options.kill_leader || options.servers == 3,
         "--kill-leader needs --servers 3"
     );
-    crate::process::allow_connections(
-        options.nodes as usize * (1 + usize::from(options.kill_leader)),
-    )?;
+    let nodes = NodeCounts::new(&options).total() as usize;
+    crate::process::allow_connections(nodes * options.sockets_per_node())?;
     let (trireme, kubernetes) = crate::until_interrupted(measure(&options)).await?;
     table::print(&options, &trireme, kubernetes.as_ref());
     Ok(())

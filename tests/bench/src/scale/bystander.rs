@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::client::Client;
+use super::thread::RuntimeThread;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The bystander takes turns with this many ConfigMaps, so that a slow write does not conflict with the next one.
@@ -22,25 +22,19 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 pub struct Bystander {
     client: Arc<Client>,
-    runtime: Handle,
-    /// The thread ends when this is dropped.
-    _stop: oneshot::Sender<()>,
+    thread: RuntimeThread,
 }
 
 impl Bystander {
     /// Starts the thread, and creates the ConfigMaps.
     pub async fn start(client: Client) -> anyhow::Result<Bystander> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let (stop, stopped) = oneshot::channel();
         let bystander = Bystander {
             client: Arc::new(client),
-            runtime: runtime.handle().clone(),
-            _stop: stop,
+            thread: RuntimeThread::start()?,
         };
-        std::thread::spawn(move || runtime.block_on(stopped));
         // The connection runs on the thread of its first request.
         let creating = create_config_maps(bystander.client.clone());
-        bystander.runtime.spawn(creating).await??;
+        bystander.thread.runtime.spawn(creating).await??;
         Ok(bystander)
     }
 
@@ -52,6 +46,7 @@ impl Bystander {
     ) -> anyhow::Result<(T, Duration)> {
         let (stop, stopped) = oneshot::channel();
         let writing = self
+            .thread
             .runtime
             .spawn(write(self.client.clone(), phase, stopped));
         let result = work.await?;

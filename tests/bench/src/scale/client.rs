@@ -3,19 +3,21 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::SendRequest;
 use hyper::{Method, Request, Response, StatusCode, header};
-use serde::Deserialize;
+use prost::Message;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio_rustls::TlsConnector;
 use trireme_rest::{BufferedResponse, NO_LIMIT, connect_tcp, handshake_http2, http2_tls};
 
+use super::wire::{Encoding, Event, Object};
 use crate::release::client::JSON;
 
 /// Delay before a retry. It equals the `Retry-After` of an overloaded API server.
@@ -28,6 +30,7 @@ pub struct Client {
     tls: TlsConnector,
     addresses: Vec<String>,
     first_server: usize,
+    encoding: Encoding,
     /// The number of the next server to dial, and the current connection.
     connection: Mutex<(usize, Option<Connection>)>,
 }
@@ -38,34 +41,18 @@ struct Connection {
     socket: Option<socket2::Socket>,
 }
 
-/// A watch event, with the few fields that the benchmark reads.
-#[derive(Deserialize)]
-pub struct Event {
-    pub r#type: String,
-    pub object: Object,
-}
-
-#[derive(Deserialize)]
-pub struct Object {
-    pub metadata: Metadata,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct Metadata {
-    pub namespace: String,
-    pub name: String,
-    pub uid: String,
-    pub resource_version: String,
-    pub deletion_timestamp: Option<String>,
-}
-
 impl Client {
-    pub fn new(tls: rustls::ClientConfig, addresses: Vec<String>, first_server: usize) -> Client {
+    pub fn new(
+        tls: rustls::ClientConfig,
+        addresses: Vec<String>,
+        first_server: usize,
+        encoding: Encoding,
+    ) -> Client {
         Client {
             tls: http2_tls(&tls),
             addresses,
             first_server,
+            encoding,
             connection: Mutex::new((first_server, None)),
         }
     }
@@ -110,6 +97,7 @@ impl Client {
             .method(method)
             .uri(format!("https://127.0.0.1{path}"))
             .header(header::CONTENT_TYPE, content_type)
+            .header(header::ACCEPT, self.encoding.accept_header())
             .header(header::USER_AGENT, "bench")
             .body(body)?;
         Ok(self.sender().await?.send_request(request).await?)
@@ -137,7 +125,7 @@ impl Client {
                 )
                 .await
                 && let status = response.status()
-                && !(status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS)
+                && !is_temporary(status)
                 && let Ok(response) = BufferedResponse::read(response, NO_LIMIT).await
             {
                 if status.is_success() || status == tolerated {
@@ -181,40 +169,87 @@ impl Client {
             .map(drop)
     }
 
-    /// Calls `handle` with each event and its JSON, starting with the existing objects. `path` must end with `?` or `&`.
-    /// Returns only if the watch cannot be resumed.
-    pub async fn watch(
+    /// Calls `handle` with each event and its encoding, starting with the existing objects. `path` must end with `?` or
+    /// `&`. Returns only if the watch cannot be resumed.
+    pub async fn watch<T: DeserializeOwned + Message + Default>(
         &self,
         path: &str,
-        mut handle: impl FnMut(Event, &str),
+        mut handle: impl FnMut(Event<T>, &[u8]),
+    ) -> anyhow::Result<()> {
+        let decode = |encoded: &[u8]| {
+            let event: Event<T> = self.encoding.decode(encoded)?;
+            match event.r#type.as_str() {
+                "ERROR" => bail!("GET {path}: {}", String::from_utf8_lossy(encoded)),
+                "BOOKMARK" => {}
+                _ => handle(event, encoded),
+            }
+            Ok(())
+        };
+        self.watch_until_expired(path, decode).await?;
+        bail!("GET {path}: the resource version has expired")
+    }
+
+    /// Like [`watch`](Self::watch), but decodes no events, and starts again if the watch cannot be resumed.
+    pub async fn discard_watch(&self, path: &str) -> anyhow::Result<()> {
+        loop {
+            self.watch_until_expired(path, |_| Ok(())).await?;
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Calls `handle` with each encoded event. Resumes a watch that ends from its last event, as client-go does.
+    async fn watch_until_expired(
+        &self,
+        path: &str,
+        mut handle: impl FnMut(&[u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let mut version = "0".to_owned();
         loop {
             let path =
                 format!("{path}watch=true&allowWatchBookmarks=true&resourceVersion={version}");
-            if let Ok(mut response) = self.send(&Method::GET, &path, JSON, Body::default()).await
-                && response.status().is_success()
+            if let Ok(response) = self.send(&Method::GET, &path, JSON, Body::default()).await
+                && let status = response.status()
+                && !is_temporary(status)
             {
-                let mut buffer = Vec::new();
-                while let Some(Ok(frame)) = response.frame().await {
-                    buffer.extend_from_slice(&frame.into_data().unwrap_or_default());
-                    let complete = buffer
-                        .iter()
-                        .rposition(|byte| *byte == b'\n')
-                        .map_or(0, |at| at + 1);
-                    for line in std::str::from_utf8(&buffer[..complete])?.lines() {
-                        let event: Event = serde_json::from_str(line)?;
-                        version.clone_from(&event.object.metadata.resource_version);
-                        match event.r#type.as_str() {
-                            "ERROR" => bail!("GET {path}: {line}"),
-                            "BOOKMARK" => {}
-                            _ => handle(event, line),
-                        }
+                if status == StatusCode::GONE {
+                    return Ok(());
+                }
+                ensure!(status.is_success(), "GET {path}: {status}");
+                let last = self.read_events(response.into_body(), &mut handle).await?;
+                if !last.is_empty() {
+                    let last: Event<Object> = self.encoding.decode(&last)?;
+                    if last.r#type == "ERROR" {
+                        return Ok(());
                     }
-                    buffer.drain(..complete);
+                    version = last.object.metadata.resource_version;
                 }
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
+
+    /// Reads a watch until it ends. Returns its last complete event, which is empty if there was none.
+    async fn read_events(
+        &self,
+        mut body: Incoming,
+        handle: &mut impl FnMut(&[u8]) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Vec<u8>> {
+        let mut buffer = Vec::new();
+        let mut last = Vec::new();
+        while let Some(Ok(frame)) = body.frame().await {
+            buffer.extend_from_slice(&frame.into_data().unwrap_or_default());
+            let mut consumed = 0;
+            while let Some(event) = self.encoding.first_event(&buffer[consumed..]) {
+                handle(event)?;
+                event.clone_into(&mut last);
+                consumed += event.len();
+            }
+            buffer.drain(..consumed);
+        }
+        Ok(last)
+    }
+}
+
+fn is_temporary(status: StatusCode) -> bool {
+    status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS
 }

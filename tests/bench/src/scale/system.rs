@@ -4,9 +4,11 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use anyhow::Context as _;
+use trireme_client::ClientConfig;
 use trireme_identity::{CertificateAuthority, Credential, Subject};
 
 use super::client::Client;
+use super::wire::Encoding;
 use crate::control_plane::ControlPlane;
 use crate::process::Process;
 use crate::release::free_ports;
@@ -49,6 +51,10 @@ impl System {
         })
     }
 
+    pub fn is_trireme(&self) -> bool {
+        self.raft.is_some()
+    }
+
     pub fn credential(&self, user: &str, group: Option<&str>) -> anyhow::Result<Credential> {
         Ok(self.ca.issue(&Subject {
             common_name: user.to_owned(),
@@ -57,16 +63,43 @@ impl System {
         })?)
     }
 
-    /// Returns a client with its own connection. Clients with consecutive numbers use different servers.
-    pub fn client(&self, user: &str, group: &str, number: usize) -> anyhow::Result<Client> {
-        let credential = self.credential(user, Some(group))?;
+    fn tls(&self, credential: &Credential) -> anyhow::Result<rustls::ClientConfig> {
         let identity = (&*credential.certificate_pem, &*credential.key_pem);
-        let tls = trireme_client::client_config(self.ca.certificate_pem(), Some(identity))?;
-        Ok(Client::new(tls, self.addresses.clone(), number))
+        Ok(trireme_client::client_config(
+            self.ca.certificate_pem(),
+            Some(identity),
+        )?)
+    }
+
+    /// Returns a REST client with its own connection. Clients with consecutive numbers use different servers.
+    pub fn client(
+        &self,
+        user: &str,
+        group: Option<&str>,
+        number: usize,
+        encoding: Encoding,
+    ) -> anyhow::Result<Client> {
+        Ok(Client::new(
+            self.tls(&self.credential(user, group)?)?,
+            self.addresses.clone(),
+            number,
+            encoding,
+        ))
+    }
+
+    /// Like [`client`](Self::client), but returns the settings of the agent's gRPC client.
+    pub fn agent_config(
+        &self,
+        credential: &Credential,
+        number: usize,
+    ) -> anyhow::Result<ClientConfig> {
+        let mut servers = self.addresses.clone();
+        servers.rotate_left(number % self.addresses.len());
+        Ok(ClientConfig::new(servers, self.tls(credential)?, "kubelet"))
     }
 
     pub fn admin(&self, number: usize) -> anyhow::Result<Client> {
-        self.client("admin", "system:masters", number)
+        self.client("admin", Some("system:masters"), number, Encoding::Json)
     }
 
     /// Returns the leader's position in `processes` and its term, or `None` for Kubernetes.

@@ -36,6 +36,10 @@ fn figures(phase: &Phase, pods: u32) -> Vec<(&'static str, f64)> {
             phase.bystander_p99.as_secs_f64() * 1e3,
         ),
     ]);
+    // This figure is the last, because Kubernetes does not have it.
+    if let Some(p99) = phase.propagation_p99 {
+        figures.push(("endpoint propagation p99 (ms)", p99.as_secs_f64() * 1e3));
+    }
     figures
 }
 
@@ -68,8 +72,8 @@ pub fn print(options: &Options, trireme: &Report, kubernetes: Option<&Report>) {
         let baseline = kubernetes.map(|report| figures(&report.phases[index], *pods));
         for (row, (label, value)) in figures(phase, *pods).into_iter().enumerate() {
             print!("{:<16}{label:<30}{value:>10.2}", phase.name);
-            match baseline.as_ref().map(|figures| figures[row].1) {
-                Some(baseline) => println!("{baseline:>12.2}{:>8.3}", value / baseline),
+            match baseline.as_ref().and_then(|figures| figures.get(row)) {
+                Some((_, baseline)) => println!("{baseline:>12.2}{:>8.3}", value / baseline),
                 None => println!(),
             }
         }

@@ -1,34 +1,32 @@
 //! The phases of the scale benchmark: rollout, idle, rolling update and namespace deletion.
 //!
-//! Each Deployment has 10 replicas and a Service, and each namespace has 50 Deployments. Throughout, a [`Bystander`]
-//! measures the write latency.
+//! Throughout, a [`Bystander`] measures the write latency.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::{Value, json};
-use tokio::task::JoinSet;
+use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::Options;
 use super::bystander::Bystander;
 use super::client::Client;
-use super::hollow_node::{self, HollowNode, NAMESPACE_PREFIX, PodCounts};
+use super::nodes::{NodeCounts, Nodes};
+use super::objects::{self, Objects, REPLICAS, app_name, namespace_name, namespace_of};
+use super::progress::{POLL_INTERVAL, Progress};
+use super::propagation::Propagation;
 use super::system::System;
+use super::wire::{Event, Object};
 use crate::process::Process;
 
-pub const REPLICAS: u32 = 10;
-const DEPLOYMENTS_PER_NAMESPACE: u32 = 50;
 /// Number of concurrent requests that create, update or delete the workload.
 const CONCURRENCY: usize = 8;
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a killed leader stays down. Scheduling must resume without it.
 const RESTART_DELAY: Duration = Duration::from_secs(15);
@@ -45,12 +43,14 @@ pub struct Phase {
     /// The largest RSS of each process from its start to the end of the phase.
     pub peak_resident_bytes: Vec<u64>,
     pub bystander_p99: Duration,
+    /// See [`Propagation`]. Only the rollout has it, and only with deriving nodes.
+    pub propagation_p99: Option<Duration>,
 }
 
 pub struct Report {
     pub phases: Vec<Phase>,
     pub elections: Option<u64>,
-    /// Number of nodes that were ever tainted as unreachable.
+    /// Number of nodes that were ever tainted as unreachable, other than those that were meant to fail.
     pub lost_nodes: usize,
     /// Number of pods that reached a node beyond those that the rollout and the update need.
     pub extra_pods: u32,
@@ -61,11 +61,13 @@ pub struct Report {
 struct Workload<'a> {
     system: System,
     processes: RefCell<Vec<Process>>,
-    node_clients: Vec<Arc<Client>>,
+    rest_clients: Vec<Arc<Client>>,
+    node_counts: NodeCounts,
+    objects: Objects,
     options: &'a Options,
     admin: Client,
     bystander: Bystander,
-    counts: Arc<PodCounts>,
+    progress: Arc<Progress>,
 }
 
 pub async fn run(mut system: System, options: &Options) -> anyhow::Result<Report> {
@@ -77,63 +79,47 @@ pub async fn run(mut system: System, options: &Options) -> anyhow::Result<Report
         }
     }
 
-    let node_clients = (0..options.nodes).map(|number| {
-        let user = format!("system:node:{}", hollow_node::name(number));
-        system
-            .client(&user, "system:nodes", number as usize)
-            .map(Arc::new)
+    let bystander = Bystander::start(system.admin(1)?).await?;
+    let node_counts = NodeCounts::new(options);
+    let progress = Arc::new(Progress {
+        propagation: Propagation::new(node_counts.deriving(&system, options)),
+        ..Progress::default()
     });
+    let mut nodes = Nodes::start(&system, options, &progress)?;
     let workload = Workload {
-        node_clients: node_clients.collect::<anyhow::Result<_>>()?,
+        rest_clients: std::mem::take(&mut nodes.rest_clients),
+        node_counts,
+        objects: Objects {
+            profile: options.profile(),
+            apps: options.pods / REPLICAS,
+        },
         processes: std::mem::take(&mut system.processes).into(),
         admin,
-        bystander: Bystander::start(system.admin(1)?).await?,
-        counts: Arc::default(),
+        bystander,
+        progress,
         system,
         options,
     };
-
-    let mut nodes = workload
-        .within_timeout("registration", workload.start_nodes())
-        .await?;
-    let mut lost = BTreeSet::new();
-    let watching = workload.admin.watch("/api/v1/nodes?", |event, json| {
-        if json.contains("node.kubernetes.io/unreachable") {
-            lost.insert(event.object.metadata.name);
-        }
-    });
-    let report = tokio::select! {
-        report = workload.run_phases() => report?,
-        Err(error) = watching => return Err(error),
-        Some(ended) = nodes.join_next() => return Err(anyhow!("a hollow node stopped: {ended:?}")),
-    };
-    Ok(Report {
-        lost_nodes: lost.len(),
-        ..report
-    })
+    tokio::select! {
+        report = workload.run() => report,
+        error = nodes.first_error() => Err(error),
+    }
 }
 
-fn namespace_of(deployment: u32) -> String {
-    format!(
-        "{NAMESPACE_PREFIX}{}",
-        deployment / DEPLOYMENTS_PER_NAMESPACE
-    )
+/// Returns the path of a collection in one of the workload's namespaces.
+fn collection_path(api: &str, namespace: u32, resource: &str) -> String {
+    format!("{api}/namespaces/{}/{resource}", namespace_name(namespace))
 }
 
-fn deployments_path(deployment: u32) -> String {
-    format!(
-        "/apis/apps/v1/namespaces/{}/deployments",
-        namespace_of(deployment)
-    )
+fn deployments_path(namespace: u32) -> String {
+    collection_path("/apis/apps/v1", namespace, "deployments")
 }
 
-fn container(version: u32) -> Value {
-    json!({
-        "name": "app",
-        "image": format!("example.com/app:{version}"),
-        "ports": [{"containerPort": 8080}],
-        "resources": {"requests": {"cpu": "100m", "memory": "128Mi"}},
-    })
+/// Returns true if a node has its pod CIDR, and no taint other than that of an unschedulable node.
+fn is_node_ready(node: &Value) -> bool {
+    let mut taints = node["spec"]["taints"].as_array().into_iter().flatten();
+    node["spec"]["podCIDR"].is_string()
+        && taints.all(|taint| taint["key"] == "node.kubernetes.io/unschedulable")
 }
 
 async fn for_each(
@@ -144,51 +130,46 @@ async fn for_each(
     actions.buffer_unordered(CONCURRENCY).try_collect().await
 }
 
-async fn wait_for_count(counter: &AtomicU32, count: u32) {
-    while counter.load(Ordering::Relaxed) < count {
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
 impl Workload<'_> {
-    fn deployments(&self) -> std::ops::Range<u32> {
-        0..self.options.pods / REPLICAS
-    }
-
-    /// Returns the first Deployment of each namespace.
-    fn namespaces(&self) -> impl Iterator<Item = u32> {
-        self.deployments()
-            .step_by(DEPLOYMENTS_PER_NAMESPACE as usize)
-    }
-
-    async fn start_nodes(&self) -> anyhow::Result<JoinSet<anyhow::Result<()>>> {
-        let register = async |number| {
-            let node = HollowNode {
-                number,
-                client: self.node_clients[number as usize].clone(),
-                counts: self.counts.clone(),
-                is_kubelet: self.options.kubelet_leases || self.system.raft.is_none(),
-            };
-            node.register().await.map(|()| node)
-        };
-        let mut registered = stream::iter(0..self.options.nodes)
-            .map(register)
-            .buffer_unordered(CONCURRENCY);
-        let mut running = JoinSet::new();
-        while let Some(node) = registered.try_next().await? {
-            running.spawn(node.run());
-        }
-        let is_ready =
-            |node: &Value| node["spec"]["taints"].is_null() && node["spec"]["podCIDR"].is_string();
-        self.wait_for_list("/api/v1/nodes", |all| all.iter().all(is_ready))
+    async fn run(&self) -> anyhow::Result<Report> {
+        self.within_timeout("registration", self.wait_for_nodes())
             .await?;
-        Ok(running)
+
+        let mut lost = BTreeSet::new();
+        let watching = self
+            .admin
+            .watch("/api/v1/nodes?", |event: Event<Object>, json| {
+                if String::from_utf8_lossy(json).contains("node.kubernetes.io/unreachable") {
+                    lost.insert(event.object.metadata.name);
+                }
+            });
+        let report = tokio::select! {
+            report = self.run_phases() => report?,
+            Err(error) = watching => return Err(error),
+        };
+
+        for name in self.node_counts.failing_names() {
+            lost.remove(&name);
+        }
+        Ok(Report {
+            lost_nodes: lost.len(),
+            ..report
+        })
+    }
+
+    /// Waits until all nodes are ready, except those that join during the rollout.
+    async fn wait_for_nodes(&self) -> anyhow::Result<()> {
+        let initial_nodes = self.node_counts.stable + self.node_counts.failing;
+        self.progress.started_nodes.wait_for(initial_nodes).await;
+        self.wait_for_list("/api/v1/nodes", |all| all.iter().all(is_node_ready))
+            .await
     }
 
     async fn run_phases(&self) -> anyhow::Result<Report> {
         let first_leader = self.system.leader().await?;
-        let (rollout, scheduling_gap) =
+        let (mut rollout, scheduling_gap) =
             tokio::try_join!(self.measure("rollout", self.roll_out()), self.kill_leader())?;
+        rollout.propagation_p99 = self.progress.propagation.finish();
         if self.options.kill_leader {
             self.rebalance_nodes().await;
         }
@@ -208,7 +189,7 @@ impl Workload<'_> {
         if !self.options.rollout_only {
             phases.push(self.measure("deletion", self.delete(needed_pods)).await?);
         }
-        let extra_pods = self.counts.bound.load(Ordering::Relaxed) - needed_pods;
+        let extra_pods = self.progress.bound_pods.get() - needed_pods;
         let leaders = first_leader.zip(self.system.leader().await?);
         Ok(Report {
             phases,
@@ -220,55 +201,62 @@ impl Workload<'_> {
     }
 
     async fn roll_out(&self) -> anyhow::Result<()> {
-        for_each(self.namespaces(), async |first| {
-            let metadata = json!({"name": namespace_of(first), "labels": {"bench": "scale"}});
-            let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
-            self.admin.create("/api/v1/namespaces", &namespace).await
-        })
-        .await?;
-        for_each(self.deployments(), async |number| {
-            let name = format!("app-{number}");
-            let labels = json!({"app": name});
-            let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": {
-                "replicas": REPLICAS,
-                "selector": {"matchLabels": labels},
-                "template": {"metadata": {"labels": labels}, "spec": {"containers": [container(1)]}},
-            }});
-            self.admin.create(&deployments_path(number), &deployment).await?;
-            let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": {
-                "selector": labels,
-                "ports": [{"name": "http", "port": 80, "targetPort": 8080}],
-            }});
-            let path = format!("/api/v1/namespaces/{}/services", namespace_of(number));
-            self.admin.create(&path, &service).await
-        })
-        .await?;
-        self.wait_for_generation(1).await
-    }
-
-    async fn update(&self) -> anyhow::Result<()> {
-        let patch = json!({"spec": {"template": {"spec": {"containers": [container(2)]}}}});
-        for_each(self.deployments(), async |number| {
+        let objects = self.objects;
+        for_each(objects.namespaces(), async |namespace| {
             self.admin
-                .patch(
-                    &format!("{}/app-{number}", deployments_path(number)),
-                    &patch,
-                )
+                .create("/api/v1/namespaces", &objects.namespace(namespace))
+                .await?;
+            self.create_policy(namespace, objects.namespace_policy(namespace))
                 .await
         })
         .await?;
-        wait_for_count(&self.counts.deleted, self.options.pods).await;
+        for_each(0..objects.apps, async |app| {
+            let namespace = namespace_of(app);
+            self.create_policy(namespace, objects.app_policy(app))
+                .await?;
+            self.admin
+                .create(&deployments_path(namespace), &objects.deployment(app))
+                .await?;
+            let services = collection_path("/api/v1", namespace, "services");
+            self.admin.create(&services, &objects.service(app)).await
+        })
+        .await?;
+
+        self.wait_for_generation(1).await?;
+        self.progress
+            .started_nodes
+            .wait_for(self.node_counts.total())
+            .await;
+        self.progress.propagation.wait_until_complete().await;
+        Ok(())
+    }
+
+    async fn create_policy(&self, namespace: u32, policy: Option<Value>) -> anyhow::Result<()> {
+        let Some(policy) = policy else {
+            return Ok(());
+        };
+        let path = collection_path("/apis/networking.k8s.io/v1", namespace, "networkpolicies");
+        self.admin.create(&path, &policy).await
+    }
+
+    async fn update(&self) -> anyhow::Result<()> {
+        let patch = objects::image_update();
+        for_each(0..self.objects.apps, async |app| {
+            let path = format!("{}/{}", deployments_path(namespace_of(app)), app_name(app));
+            self.admin.patch(&path, &patch).await
+        })
+        .await?;
+        self.progress.deleted_pods.wait_for(self.options.pods).await;
         self.wait_for_generation(2).await
     }
 
     async fn delete(&self, created_pods: u32) -> anyhow::Result<()> {
-        for_each(self.namespaces(), async |first| {
-            self.admin
-                .delete(&format!("/api/v1/namespaces/{}", namespace_of(first)))
-                .await
+        for_each(self.objects.namespaces(), async |namespace| {
+            let path = format!("/api/v1/namespaces/{}", namespace_name(namespace));
+            self.admin.delete(&path).await
         })
         .await?;
-        wait_for_count(&self.counts.deleted, created_pods).await;
+        self.progress.deleted_pods.wait_for(created_pods).await;
         self.wait_for_list(
             "/api/v1/namespaces?labelSelector=bench",
             <[Value]>::is_empty,
@@ -278,21 +266,23 @@ impl Workload<'_> {
 
     /// Waits until every Deployment has rolled out this generation, and every Service has its ready endpoints.
     async fn wait_for_generation(&self, generation: u32) -> anyhow::Result<()> {
-        wait_for_count(&self.counts.started, generation * self.options.pods).await;
+        self.progress
+            .started_pods
+            .wait_for(generation * self.options.pods)
+            .await;
         let is_complete = |deployment: &Value| {
             let status = &deployment["status"];
             let counts = ["replicas", "updatedReplicas", "availableReplicas"];
             status["observedGeneration"] == deployment["metadata"]["generation"]
                 && counts.iter().all(|count| status[count] == REPLICAS)
         };
-        for first in self.namespaces() {
-            self.wait_for_list(&deployments_path(first), |all| all.iter().all(is_complete))
-                .await?;
-            let pods = (self.deployments().end - first).min(DEPLOYMENTS_PER_NAMESPACE) * REPLICAS;
-            let path = format!(
-                "/apis/discovery.k8s.io/v1/namespaces/{}/endpointslices",
-                namespace_of(first)
-            );
+        for namespace in self.objects.namespaces() {
+            self.wait_for_list(&deployments_path(namespace), |all| {
+                all.iter().all(is_complete)
+            })
+            .await?;
+            let pods = self.objects.apps_in(namespace).len() * REPLICAS as usize;
+            let path = collection_path("/apis/discovery.k8s.io/v1", namespace, "endpointslices");
             self.wait_for_list(&path, |slices| {
                 let endpoints = slices
                     .iter()
@@ -301,7 +291,7 @@ impl Workload<'_> {
                 endpoints
                     .filter(|it| it["conditions"]["ready"] == true)
                     .count()
-                    == pods as usize
+                    == pods
             })
             .await?;
         }
@@ -324,7 +314,10 @@ impl Workload<'_> {
         if !self.options.kill_leader {
             return Ok(None);
         }
-        wait_for_count(&self.counts.started, self.options.pods / 2).await;
+        self.progress
+            .started_pods
+            .wait_for(self.options.pods / 2)
+            .await;
         let Some((leader, _)) = self.system.leader().await? else {
             return Ok(None);
         };
@@ -340,9 +333,10 @@ impl Workload<'_> {
         restarted.map(|()| Some(gap))
     }
 
-    /// Moves the nodes of the restarted server back to it, so that the later phases load all servers alike.
+    /// Moves the REST nodes of the restarted server back to it, so that the later phases load all servers alike. Agent
+    /// nodes stay where they are, as real agents do.
     async fn rebalance_nodes(&self) {
-        for client in &self.node_clients {
+        for client in &self.rest_clients {
             client.return_to_first_server().await;
             sleep(REBALANCE_INTERVAL).await;
         }
@@ -350,11 +344,11 @@ impl Workload<'_> {
 
     async fn longest_scheduling_gap(&self) -> Duration {
         let mut gap = Duration::ZERO;
-        while let bound = self.counts.bound.load(Ordering::Relaxed)
+        while let bound = self.progress.bound_pods.get()
             && bound < self.options.pods
         {
             let start = Instant::now();
-            wait_for_count(&self.counts.bound, bound + 1).await;
+            self.progress.bound_pods.wait_for(bound + 1).await;
             gap = gap.max(start.elapsed());
         }
         eprintln!(
@@ -373,8 +367,8 @@ impl Workload<'_> {
         let timeout = Duration::from_secs(self.options.timeout_seconds);
         let mut work = std::pin::pin!(tokio::time::timeout(timeout, work));
         loop {
-            let [started, deleted] =
-                [&self.counts.started, &self.counts.deleted].map(|it| it.load(Ordering::Relaxed));
+            let started = self.progress.started_pods.get();
+            let deleted = self.progress.deleted_pods.get();
             eprintln!(
                 "{}: {name}: {started} pods started, {deleted} deleted",
                 self.system.name
@@ -424,6 +418,7 @@ impl Workload<'_> {
                 .map(|it| it.peak_resident_bytes().unwrap_or(0))
                 .collect(),
             bystander_p99,
+            propagation_p99: None,
         };
         eprintln!(
             "{}: {}",
