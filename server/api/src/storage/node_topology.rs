@@ -1,7 +1,7 @@
 //! Decides whether a write to a Node concerns the other nodes.
 //!
-//! Every agent watches all Nodes, for its routes and load balancer announcements, and every node writes its status
-//! periodically. Delivering those writes would cost the square of the cluster's size.
+//! An agent without the network feed watches all Nodes, and every node writes its status periodically.
+//! Delivering those writes would cost the square of the cluster's size.
 
 use trireme_model::{Value, meta};
 use trireme_state::{Event, EventKind};
