@@ -1,8 +1,5 @@
 //! Runs the simulation of each seed in a separate process.
 
-use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
-
 use anyhow::{Context, anyhow};
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
@@ -11,12 +8,11 @@ use sha2::{Digest, Sha256};
 
 use crate::outcome::Outcome;
 use crate::plan::{Planted, Reduction};
+use crate::process::{child_command, on_simulation_thread};
 use crate::proxies::resilience;
 use crate::replicas::Suite;
-use crate::{bugs, determinism, logic, network_feed, proxies, replicas, world};
+use crate::{bugs, logic, network_feed, proxies, replicas, world};
 
-/// Unoptimized builds, such as the one for coverage, need more than the default.
-const STACK_BYTES: usize = 64 << 20;
 /// CPU time limit of a simulation process. A normal run takes a few seconds.
 const MAX_CPU_S: u64 = 120;
 /// CPU time limit of a simulation process with `--every-crash`. That flag injects a crash after every write, which
@@ -129,22 +125,6 @@ impl Simulation {
     }
 }
 
-pub fn on_simulation_thread<T: Send + 'static>(
-    run: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
-) -> anyhow::Result<T> {
-    std::panic::set_hook(Box::new(|panic| {
-        // A panic in any task must end the whole simulation.
-        eprintln!("{panic}");
-        std::process::exit(101);
-    }));
-    // Use a new thread, so that the standard library's per-thread random state is derived from the seed.
-    std::thread::Builder::new()
-        .stack_size(STACK_BYTES)
-        .spawn(run)?
-        .join()
-        .map_err(|_| anyhow!("the simulation thread panicked"))?
-}
-
 /// Entry point of a simulation's child process. Prints the [`Outcome`] as JSON.
 pub fn child(seed: u64, simulation: &str) -> anyhow::Result<()> {
     let Simulation { kind, bug } = serde_json::from_str(simulation)?;
@@ -183,43 +163,6 @@ impl Report {
                 None => self.counts.push((name, count)),
             }
         }
-    }
-}
-
-/// Returns a command that runs this program in a reproducible environment. Its allocator keeps freed memory, because
-/// simulations allocate constantly.
-pub fn child_command(cpu_s: u64) -> Command {
-    let mut command = Command::new("/proc/self/exe");
-    command
-        .env_clear()
-        .env("MIMALLOC_PURGE_DELAY", "-1")
-        .envs(std::env::vars_os().filter(|(name, _)| name == "LLVM_PROFILE_FILE"))
-        .current_dir("/")
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let prepare = move || {
-        // A container's seccomp profile can forbid the first call, and its limits the second. The run is still valid.
-        let _ = (determinism::disable_aslr(), limit_cpu(cpu_s));
-        // SAFETY: the call only makes this process end with the thread that waits for it.
-        unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) };
-        Ok(())
-    };
-    // SAFETY: the closure makes only system calls between `fork` and `exec`.
-    unsafe { command.pre_exec(prepare) };
-    command
-}
-
-/// Limits the CPU time of the process, because a task that never yields would stop simulated time and hang the run.
-fn limit_cpu(seconds: u64) -> std::io::Result<()> {
-    let limit = libc::rlimit {
-        rlim_cur: seconds,
-        rlim_max: seconds,
-    };
-    // SAFETY: `limit` is a valid `rlimit`, and the call affects only this process.
-    match unsafe { libc::setrlimit(libc::RLIMIT_CPU, &limit) } {
-        0 => Ok(()),
-        _ => Err(std::io::Error::last_os_error()),
     }
 }
 

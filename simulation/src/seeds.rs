@@ -10,7 +10,7 @@ use anyhow::{anyhow, bail};
 use clap::{Arg, Args};
 
 use crate::runner::{Kind, Report, Simulation};
-use crate::trace_report;
+use crate::{seed_range, trace_report};
 
 /// The `--planted` value that selects every bug of a simulation.
 const ALL_BUGS: &str = "all";
@@ -20,7 +20,7 @@ pub struct Seeds {
     #[arg(long, conflicts_with = "seeds")]
     seed: Option<u64>,
     /// Range of seeds to run, as A..B (B is excluded).
-    #[arg(long, value_parser = parse_range)]
+    #[arg(long, value_parser = seed_range::parse)]
     seeds: Option<Range<u64>>,
     /// Run consecutive seeds until this many minutes have passed, and print the range that was covered.
     #[arg(long, conflicts_with = "seed")]
@@ -42,20 +42,11 @@ pub struct Seeds {
     pub planted: Option<String>,
 }
 
-/// An invalid value of a flag.
+/// An invalid value of `--planted`.
 #[derive(Debug, thiserror::Error)]
-pub enum FlagError {
-    #[error("invalid seed range {text:?}: expected A..B")]
-    SeedRange { text: String },
-    #[error("expected one of {}, {ALL_BUGS}", .known.join(", "))]
-    UnknownBug { known: Vec<String> },
-}
-
-pub fn parse_range(text: &str) -> Result<Range<u64>, FlagError> {
-    let malformed = || FlagError::SeedRange { text: text.into() };
-    let (start, end) = text.split_once("..").ok_or_else(malformed)?;
-    let number = |text: &str| text.parse::<u64>().map_err(|_| malformed());
-    Ok(number(start)?..number(end)?)
+#[error("expected one of {}, {ALL_BUGS}", .known.join(", "))]
+struct UnknownBug {
+    known: Vec<String>,
 }
 
 /// Restricts `--planted` to the bugs of `kind`.
@@ -70,7 +61,7 @@ pub fn one_bug_or_all(kind: Kind) -> impl FnOnce(Arg) -> Arg {
         if text == ALL_BUGS || known.iter().any(|name| name == text) {
             return Ok(text.to_owned());
         }
-        Err(FlagError::UnknownBug { known })
+        Err(UnknownBug { known })
     };
     let help = "Plant a known bug. With --within, `all` tests each bug in turn";
     move |flag| flag.value_parser(parse).help(help)

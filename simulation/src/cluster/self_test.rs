@@ -9,10 +9,9 @@ use trireme_controllers::planted;
 use trireme_scenario::{LoadOptions, Manifests, Scenario, Source};
 use trireme_simulation_flags::Common;
 
-use crate::bugs;
 use crate::scenarios::job::{Job, Suite};
 use crate::scenarios::{child, output, seeds};
-use crate::seeds::parse_range;
+use crate::{bugs, seed_range};
 
 #[derive(clap::Args)]
 pub struct Flags {
@@ -21,7 +20,7 @@ pub struct Flags {
     #[arg(long, conflicts_with = "seeds")]
     seed: Option<u64>,
     /// Range of seeds to run, as A..B (B is excluded).
-    #[arg(long, value_parser = parse_range, default_value = "0..1")]
+    #[arg(long, value_parser = seed_range::parse, default_value = "0..1")]
     seeds: Range<u64>,
     /// Inject only the faults with these numbers.
     #[arg(long, requires = "seed", value_delimiter = ',', num_args = 0..=1)]

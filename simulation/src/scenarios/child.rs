@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use trireme_scenario::{Mode, PlannedFault, Run};
 
 use super::job::{Job, SeedPlan};
-use crate::{cluster, runner};
+use crate::{cluster, process};
 
 /// The CPU time limit of a child is this plus a share for each simulated second. It only stops a run that hangs.
 const BASE_CPU_S: u64 = 600;
@@ -38,7 +38,7 @@ pub fn main() -> Result<()> {
     job.scenario.mode = mode;
 
     // A forked copy has no other thread to return to.
-    runner::on_simulation_thread(move || {
+    process::on_simulation_thread(move || {
         let response: Response = cluster::run(job, plans).map_err(|error| format!("{error:#}"));
         println!("{}", serde_json::to_string(&response)?);
         std::process::exit(0)
@@ -55,7 +55,7 @@ pub fn simulate(job: &Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Vec<R
 /// Like [`simulate`], for seeds that have the same [start](Job::start_seed). Returns the runs of each seed.
 pub fn simulate_batch(job: &Job, plans: Vec<SeedPlan>) -> Result<BTreeMap<u64, Vec<Run>>> {
     let cpu_limit_s = BASE_CPU_S + CPU_S_PER_SIMULATED_S * job.scenario.duration.0 / 1000;
-    let mut child = runner::child_command(cpu_limit_s)
+    let mut child = process::child_command(cpu_limit_s)
         .arg("scenario-child")
         .stdin(Stdio::piped())
         .spawn()
