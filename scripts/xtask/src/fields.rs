@@ -13,7 +13,14 @@ const SCHEMA_FILE: &str = "lib/model/src/schema/types.txt";
 const EXEMPTIONS_FILE: &str = "scripts/xtask/unread.txt";
 /// The directories of the code that acts on API objects. `lib/model` and `lib/rules` are excluded because they mention
 /// every field.
-const SOURCE_DIRECTORIES: &[&str] = &["server", "node", "lib/client", "cli", "proxy"];
+const SOURCE_DIRECTORIES: &[&str] = &[
+    "server",
+    "node",
+    "lib/client",
+    "lib/network-feed",
+    "cli",
+    "proxy",
+];
 
 type Fields = BTreeMap<String, BTreeSet<String>>;
 
