@@ -8,14 +8,15 @@ use serde_json::{Value, json};
 pub const REPLICAS: u32 = 10;
 const APPS_PER_NAMESPACE: u32 = 50;
 pub const NAMESPACE_PREFIX: &str = "scale-";
-/// The namespace whose pods get a sidecar. Kubernetes ignores its label.
-const MESH_NAMESPACE: u32 = 0;
+/// The pods of one in this many namespaces get a sidecar, so that the mesh has the same share at each size. Kubernetes
+/// ignores the label of those namespaces.
+const NAMESPACES_PER_MESH_NAMESPACE: u32 = 4;
 /// The UID and GID of the containers.
 pub const USER_ID: u32 = 10_001;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
-    /// Pod templates of more than 3 KB, NetworkPolicies, a namespace in the mesh, and nodes that join and fail.
+    /// Pod templates of more than 3 KB, NetworkPolicies, namespaces in the mesh, and nodes that join and fail.
     Realistic,
     /// Pods with one bare container and a single status write, and nothing else.
     Minimal,
@@ -60,7 +61,8 @@ impl Objects {
 
     pub fn namespace(self, namespace: u32) -> Value {
         let mut labels = json!({"bench": "scale"});
-        if self.profile == Profile::Realistic && namespace == MESH_NAMESPACE {
+        let is_in_mesh = namespace.is_multiple_of(NAMESPACES_PER_MESH_NAMESPACE);
+        if self.profile == Profile::Realistic && is_in_mesh {
             labels["istio-injection"] = "enabled".into();
         }
         let metadata = json!({"name": namespace_name(namespace), "labels": labels});
