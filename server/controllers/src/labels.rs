@@ -2,25 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 pub(crate) type Labels = BTreeMap<String, String>;
 
-fn label<'a>(metadata: &'a ObjectMeta, name: &str) -> Option<&'a str> {
-    metadata.labels.as_ref()?.get(name).map(String::as_str)
+fn label<'a>(labels: Option<&'a Labels>, name: &str) -> Option<&'a str> {
+    labels?.get(name).map(String::as_str)
 }
 
-/// Returns true if the label selector matches the object. An empty selector matches everything, and an unknown operator
+/// Returns true if the label selector matches the labels. An empty selector matches everything, and an unknown operator
 /// matches nothing.
-pub(crate) fn selects(selector: &LabelSelector, metadata: &ObjectMeta) -> bool {
+pub(crate) fn selects(selector: &LabelSelector, labels: Option<&Labels>) -> bool {
     let by_labels = selector
         .match_labels
         .iter()
         .flatten()
-        .all(|(name, value)| label(metadata, name) == Some(value));
+        .all(|(name, value)| label(labels, name) == Some(value));
     by_labels
         && selector.match_expressions.iter().flatten().all(|term| {
-            let actual = label(metadata, &term.key);
+            let actual = label(labels, &term.key);
             let listed = |actual: &str| term.values.iter().flatten().any(|value| value == actual);
             match term.operator.as_str() {
                 "In" => actual.is_some_and(listed),
@@ -32,12 +32,12 @@ pub(crate) fn selects(selector: &LabelSelector, metadata: &ObjectMeta) -> bool {
         })
 }
 
-/// Returns true if a plain label map, such as a Service's selector, matches the object. An empty map matches nothing.
-pub(crate) fn map_selects(selector: &Labels, metadata: &ObjectMeta) -> bool {
+/// Returns true if a plain label map, such as a Service's selector, matches the labels. An empty map matches nothing.
+pub(crate) fn map_selects(selector: &Labels, labels: Option<&Labels>) -> bool {
     !selector.is_empty()
         && selector
             .iter()
-            .all(|(name, value)| label(metadata, name) == Some(value))
+            .all(|(name, value)| label(labels, name) == Some(value))
 }
 
 /// Returns a selector that matches no object, by using an unknown operator.
@@ -60,10 +60,10 @@ mod tests {
 
     #[test]
     fn every_operator_is_applied() {
-        let metadata: ObjectMeta =
-            serde_json::from_value(json!({"labels": {"app": "web", "tier": "front"}})).unwrap();
+        let labels: Labels =
+            serde_json::from_value(json!({"app": "web", "tier": "front"})).unwrap();
         let check = |selector: serde_json::Value| {
-            selects(&serde_json::from_value(selector).unwrap(), &metadata)
+            selects(&serde_json::from_value(selector).unwrap(), Some(&labels))
         };
         assert!(check(json!({})));
         assert!(check(json!({"matchLabels": {"app": "web"}})));
@@ -80,6 +80,6 @@ mod tests {
         assert!(expression("Exists", "tier", &[]));
         assert!(!expression("DoesNotExist", "tier", &[]));
         assert!(!expression("Gt", "tier", &["1"]));
-        assert!(!map_selects(&Labels::new(), &metadata));
+        assert!(!map_selects(&Labels::new(), Some(&labels)));
     }
 }

@@ -1,19 +1,16 @@
 //! Pods, and helpers for their conditions, readiness and availability.
 
 mod compact;
+mod status;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::PodCondition;
+use trireme_model::import_hold;
 
 pub use compact::Pod;
+use status::Condition;
 
-pub(crate) fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
-    pod.status
-        .as_ref()?
-        .conditions
-        .as_ref()?
-        .iter()
-        .find(|condition| condition.type_ == type_)
+pub(crate) fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<Condition<'a>> {
+    pod.status.as_ref()?.condition(type_)
 }
 
 pub(crate) fn is_ready(pod: &Pod) -> bool {
@@ -31,9 +28,19 @@ pub(crate) fn is_active(pod: &Pod) -> bool {
     !is_finished(pod) && !is_terminating(pod)
 }
 
+/// Returns true if the pod is held by an import. See [`import_hold::is_held`].
+pub(crate) fn is_held(pod: &Pod) -> bool {
+    pod.annotation(import_hold::ANNOTATION).is_some() && !is_terminating(pod)
+}
+
+/// Returns true for a held pod that a held workload has created.
+pub(crate) fn is_placeholder(pod: &Pod) -> bool {
+    is_held(pod) && pod.annotation(import_hold::ANNOTATION) == Some(import_hold::PLACEHOLDER)
+}
+
 /// Returns the best available estimate of when a pod finished.
 pub(crate) fn finished_at(pod: &Pod) -> Option<Timestamp> {
-    let status = pod.status.as_ref();
+    let status = pod.shared_status();
     let containers = status
         .iter()
         .flat_map(|status| status.container_statuses.iter().flatten());
@@ -46,7 +53,7 @@ pub(crate) fn finished_at(pod: &Pod) -> Option<Timestamp> {
     let last = ends.and_then(|ends| ends.into_iter().max());
     let unready = || {
         let ready = condition(pod, "Ready").filter(|ready| ready.status == "False")?;
-        ready.last_transition_time.as_ref().map(|at| at.0)
+        ready.last_transition_time
     };
     let metadata = &pod.metadata;
     last.or_else(unready)
@@ -57,7 +64,7 @@ pub(crate) fn finished_at(pod: &Pod) -> Option<Timestamp> {
 /// Returns when the pod became ready, or `None` if it is not ready.
 pub(crate) fn ready_since(pod: &Pod) -> Option<Timestamp> {
     let ready = condition(pod, "Ready").filter(|ready| ready.status == "True")?;
-    ready.last_transition_time.as_ref().map(|at| at.0)
+    ready.last_transition_time
 }
 
 /// Returns `Ok` if the pod has been ready for `min_ready_seconds`. Otherwise returns the remaining time, or `Err(None)`
@@ -89,8 +96,7 @@ pub(crate) fn node_of(pod: &Pod) -> Option<&str> {
 }
 
 pub(crate) fn phase_of(pod: &Pod) -> &str {
-    pod.status
-        .as_ref()
+    pod.shared_status()
         .and_then(|status| status.phase.as_deref())
         .unwrap_or("")
 }

@@ -45,8 +45,7 @@ pub(crate) fn key_in_pod_namespace(pod: &Pod, name: &str) -> ObjectKey {
 /// Returns the ResourceClaims that a pod references in its spec or status.
 pub(crate) fn used_by(pod: &Pod) -> impl Iterator<Item = ObjectKey> {
     let extended = pod
-        .status
-        .as_ref()
+        .shared_status()
         .and_then(|status| status.extended_resource_claim_status.as_ref());
     let names = dra::claims_of(pod).filter_map(|(_, name)| name);
     names

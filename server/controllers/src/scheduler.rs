@@ -42,13 +42,12 @@ use std::sync::Arc;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::PodCondition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use trireme_model::import_hold;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::scheduler;
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 
 use crate::encoding::{object_value, truncate_to_seconds};
-use crate::pod::{Pod, condition};
+use crate::pod::{Pod, condition, is_held};
 use crate::view::View;
 
 pub use explain::{Explanation, NodeExplanation, PluginScore, Reason, explain};
@@ -137,11 +136,11 @@ fn is_gated(pod: &Pod) -> bool {
         .spec
         .as_deref()
         .and_then(|spec| spec.scheduling_gates.as_ref());
-    gates.is_some_and(|gates| !gates.is_empty()) || import_hold::is_held(&pod.metadata)
+    gates.is_some_and(|gates| !gates.is_empty()) || is_held(pod)
 }
 
 fn gated_message(pod: &Pod) -> &'static str {
-    if import_hold::is_held(&pod.metadata) {
+    if is_held(pod) {
         HELD_MESSAGE
     } else {
         GATED_MESSAGE
@@ -279,13 +278,13 @@ fn plan_pre_bind(pod: &Pod, node: &str, claim_writes: Vec<Intent>, plan: &mut Pl
 /// Returns the node for which a pod was nominated while it waits to be bound. In contrast, a nomination after
 /// preemption comes with a `PodScheduled` condition.
 fn expected_node(pod: &Pod) -> Option<&str> {
-    let nominated = pod.status.as_ref()?.nominated_node_name.as_deref();
+    let nominated = pod.shared_status()?.nominated_node_name.as_deref();
     nominated.filter(|_| condition(pod, "PodScheduled").is_none())
 }
 
 /// Sets or clears the nominated node of a pod that fits on a node, and removes its outdated `PodScheduled` condition.
 fn set_expected_node(pod: &Pod, node: Option<&str>) -> Intent {
-    let mut updated = pod.clone();
+    let mut updated = pod.to_api();
     let status = updated.status.get_or_insert_default();
     status.nominated_node_name = node.map(str::to_owned);
     if let Some(conditions) = &mut status.conditions {
@@ -340,10 +339,10 @@ fn mark_not_scheduled(
     let existing = condition(pod, "PodScheduled");
     let same = existing.is_some_and(|existing| {
         existing.status == "False"
-            && existing.reason.as_deref() == Some(reason)
-            && existing.message.as_deref() == Some(message.as_str())
+            && existing.reason == Some(reason)
+            && existing.message == Some(message.as_str())
     });
-    let status = pod.status.as_ref();
+    let status = pod.shared_status();
     let before = status.and_then(|status| status.nominated_node_name.as_deref());
     if same && before == nominated {
         return;
@@ -351,9 +350,9 @@ fn mark_not_scheduled(
 
     let transition = existing
         .filter(|existing| existing.status == "False")
-        .and_then(|existing| existing.last_transition_time.clone())
-        .unwrap_or(Time(truncate_to_seconds(view.now())));
-    let mut updated = Pod::clone(pod);
+        .and_then(|existing| existing.last_transition_time)
+        .unwrap_or(truncate_to_seconds(view.now()));
+    let mut updated = pod.to_api();
     let status = updated.status.get_or_insert_default();
     status.nominated_node_name = nominated.map(str::to_owned);
 
@@ -364,7 +363,7 @@ fn mark_not_scheduled(
         status: "False".to_owned(),
         reason: Some(reason.to_owned()),
         message: Some(message.clone()),
-        last_transition_time: Some(transition),
+        last_transition_time: Some(Time(transition)),
         // As in Kubernetes, a gated pod has not been evaluated yet.
         observed_generation: pod.metadata.generation.filter(|_| !is_gated(pod)),
         ..PodCondition::default()

@@ -243,7 +243,9 @@ pub(crate) fn candidates<'a>(
         .values()
         .filter(is_free)
         .filter(|volume| satisfies(volume, claim).is_ok())
-        .filter(|volume| selector.is_none_or(|selector| selects(selector, &volume.metadata)))
+        .filter(|volume| {
+            selector.is_none_or(|selector| selects(selector, volume.metadata.labels.as_ref()))
+        })
         .collect();
     found.sort_by_key(|volume| {
         let modes = volume

@@ -78,6 +78,10 @@ pub enum ViewError {
 const INITIAL_BINDING_BACKOFF: SignedDuration = SignedDuration::from_secs(1);
 const MAX_BINDING_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 
+/// How many pods on each side of a pod's key are searched for parts to share. Replicas change their status in any order,
+/// so the adjacent pod often has another one. A greater distance would cost more time for pods that share nothing.
+const MAX_SHARING_DISTANCE: usize = 10;
+
 /// An indexed, in-memory snapshot of the cluster, with its own current time.
 #[derive(Clone, Debug)]
 pub struct View {
@@ -209,7 +213,7 @@ impl View {
                 if let Some((existing, _)) = self.objects.pods.get_key_value(&key) {
                     key = existing.clone();
                 }
-                self.share_spec(&key, &mut pod);
+                self.share_with_replicas(&key, &mut pod);
                 Object::Pod(self.with_assumption(&key, pod))
             }
             object => object,
@@ -231,19 +235,16 @@ impl View {
         }
     }
 
-    /// Replaces the spec of a newly decoded pod with an equal one of its previous version or of an adjacent pod. A
-    /// workload's pods have adjacent keys.
-    fn share_spec(&self, key: &ObjectKey, pod: &mut Arc<Pod>) {
+    /// Replaces the parts of a newly decoded pod with equal ones of its previous version or of nearby pods. A workload's
+    /// pods have adjacent keys.
+    fn share_with_replicas(&self, key: &ObjectKey, pod: &mut Arc<Pod>) {
         let Some(pod) = Arc::get_mut(pod) else {
             return;
         };
         let pods = &self.objects.pods;
-        let has_equal_spec = |(_, other): &(_, &Arc<Pod>)| other.spec == pod.spec;
-        let following = pods.range(key..).next().filter(has_equal_spec);
-        let preceding = || pods.range(..key).next_back().filter(has_equal_spec);
-        if let Some((_, other)) = following.or_else(preceding) {
-            pod.spec = other.spec.clone();
-        }
+        let following = pods.range(key..).take(MAX_SHARING_DISTANCE);
+        let preceding = pods.range(..key).rev().take(MAX_SHARING_DISTANCE);
+        pod.share_with(following.chain(preceding).map(|(_, other)| &**other));
     }
 
     /// Updates `absent_nodes` after a change to a node or to a pod bound to it.
@@ -399,6 +400,41 @@ mod tests {
         assert!(Arc::ptr_eq(&shared, &upsert("web-c", "web:1")));
         assert!(!Arc::ptr_eq(&shared, &upsert("web-b", "web:2")));
         assert!(Arc::ptr_eq(&shared, &upsert("web-a", "web:1")));
+    }
+
+    #[test]
+    fn replicas_share_metadata_and_status_and_lose_no_field() {
+        use trireme_model::typed::Written;
+
+        let mut view = View::new(Timestamp::UNIX_EPOCH);
+        let mut upsert = |replica: u8, track: &str, phase: &str| {
+            let name = format!("web-{replica}");
+            let pod = json!({
+                "apiVersion": "v1",
+                "kind": "Pod",
+                "metadata": {
+                    "namespace": "default", "name": name, "uid": name,
+                    "labels": {"track": track}, "annotations": {"track": track},
+                },
+                "status": {"phase": phase, "podIP": format!("10.0.0.{replica}")},
+            });
+            let transition = view.update(kinds::POD, Change::Upsert(pod.clone()));
+            let cached = transition.unwrap().after.unwrap().pod().unwrap().clone();
+            assert_eq!(cached.write().unwrap(), pod);
+            cached
+        };
+
+        let first = upsert(1, "stable", "Running");
+        upsert(2, "canary", "Pending");
+        let third = upsert(3, "stable", "Running");
+        for (one, other) in [
+            (&first.labels, &third.labels),
+            (&first.annotations, &third.annotations),
+        ] {
+            assert!(Arc::ptr_eq(one.as_ref().unwrap(), other.as_ref().unwrap()));
+        }
+        let status = first.shared_status().unwrap();
+        assert!(std::ptr::eq(status, third.shared_status().unwrap()));
     }
 
     #[test]

@@ -120,12 +120,8 @@ pub(super) fn zone(view: &View, pod: &Pod) -> Option<String> {
 }
 
 fn addresses(pod: &Pod) -> Vec<IpAddr> {
-    let Some(status) = pod.status.as_ref() else {
-        return Vec::new();
-    };
     let mut addresses: Vec<IpAddr> = Vec::new();
-    let all = status.pod_ips.iter().flatten().map(|pod_ip| &pod_ip.ip);
-    for text in status.pod_ip.iter().chain(all) {
+    for text in pod.ips() {
         if let Ok(address) = text.parse()
             && !addresses.contains(&address)
         {
@@ -208,7 +204,7 @@ pub(super) fn backends<'a>(view: &'a View, service: &'a Service) -> Vec<Backend<
 
 /// Returns true if two versions of a pod produce the same endpoints for every Service.
 fn same_endpoint_state(one: &Pod, other: &Pod) -> bool {
-    one.metadata.labels == other.metadata.labels
+    one.labels == other.labels
         && one.metadata.uid == other.metadata.uid
         && is_ready(one) == is_ready(other)
         && is_terminating(one) == is_terminating(other)
@@ -252,14 +248,9 @@ pub(super) fn affected_services(
     for pod in pods {
         let selects = |key: &&ObjectKey| {
             let selector = view.service(key).and_then(|service| selector(service));
-            selector.is_some_and(|selector| map_selects(selector, &pod.metadata))
+            selector.is_some_and(|selector| map_selects(selector, pod.labels()))
         };
-        keys.extend(
-            view.index
-                .services_selecting(&pod.metadata)
-                .filter(selects)
-                .cloned(),
-        );
+        keys.extend(view.index.services_selecting(pod).filter(selects).cloned());
     }
 
     keys.sort();

@@ -82,7 +82,7 @@ fn aggregated_rules(view: &View, role: &Arc<ClusterRole>) -> Vec<PolicyRule> {
             .cluster_roles
             .values()
             .filter(|other| other.metadata.name != role.metadata.name)
-            .filter(|other| selects(selector, &other.metadata));
+            .filter(|other| selects(selector, other.metadata.labels.as_ref()));
         for rule in selected.flat_map(|other| other.rules.iter().flatten()) {
             if !rules.contains(rule) {
                 rules.push(rule.clone());

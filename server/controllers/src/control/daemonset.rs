@@ -143,7 +143,7 @@ impl Controller for DaemonSetController {
         let mut names = NameGenerator::new(view, &parent, seed);
         for (number, node) in steps.created.iter().take(BURST_REPLICAS).enumerate() {
             let mut pod = parent.pod(Some(&spec.template));
-            let labels = pod.metadata.labels.get_or_insert_default();
+            let labels = pod.labels_mut();
             labels.insert(HASH_LABEL.to_owned(), hash.clone());
             placement::pin_to_node(&mut pod, node);
             names.assign(&mut pod, parent.name());
@@ -156,8 +156,7 @@ impl Controller for DaemonSetController {
 }
 
 fn hash_of(pod: &Pod) -> Option<&str> {
-    let labels = pod.metadata.labels.as_ref()?;
-    labels.get(HASH_LABEL).map(String::as_str)
+    pod.label(HASH_LABEL)
 }
 
 /// Returns, for every node, the DaemonSet's pods on that node and whether the node should run one. Pods on deleted

@@ -62,13 +62,11 @@ impl Controller for DeploymentController {
                 Object::ReplicaSet(set) if controller_of(&set.metadata).is_some() => {
                     keys.extend(owner_key(&set.metadata));
                 }
-                Object::ReplicaSet(set) => {
+                Object::ReplicaSet(_) => {
                     let deployments = &view.objects.deployments;
-                    keys.extend(matching_workloads(
-                        deployments,
-                        &set.metadata,
-                        |deployment| Some(Cow::Borrowed(&deployment.spec.as_ref()?.selector)),
-                    ));
+                    keys.extend(matching_workloads(deployments, object, |deployment| {
+                        Some(Cow::Borrowed(&deployment.spec.as_ref()?.selector))
+                    }));
                 }
                 // A pod change enqueues the pod's Deployment, because the controller counts available pods, and because
                 // the `Recreate` strategy waits for the old pods to terminate.
@@ -227,7 +225,14 @@ impl Reconciliation<'_> {
         let mut members = Vec::new();
         for set in self.view.replica_sets_of(uid).chain(orphans) {
             let kind = kinds::REPLICA_SET;
-            match claim(owner, terminating, &self.spec.selector, &set.metadata) {
+            let labels = set.metadata.labels.as_ref();
+            match claim(
+                owner,
+                terminating,
+                &self.spec.selector,
+                &set.metadata,
+                labels,
+            ) {
                 Claim::Owned => members.push(self.member(set)),
                 Claim::Adopt => self.plan.push(ownership::adopt(
                     NAME,

@@ -61,7 +61,7 @@ impl Controller for DeviceTaintEvictionController {
 }
 
 fn evict(view: &View, pod: &Pod, reason: &str, plan: &mut Plan) {
-    let mut updated = pod.clone();
+    let mut updated = pod.to_api();
     if disruption_condition::mark(
         updated.status.get_or_insert_default(),
         pod.metadata.generation,

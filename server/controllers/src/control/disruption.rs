@@ -53,7 +53,7 @@ impl Controller for DisruptionController {
             let states = [before, after];
             let selects_pod = |budget: &PodDisruptionBudget| {
                 let mut states = states.iter().flatten();
-                states.any(|pod| covers(budget, pod.metadata()))
+                states.any(|pod| covers(budget, pod.labels()))
             };
             return budgets
                 .filter(|(_, budget)| selects_pod(budget))
@@ -130,10 +130,11 @@ impl Controller for DisruptionController {
     }
 }
 
-/// Returns true if the PDB selects the pod. A missing selector matches no pods, and an empty selector matches all.
-pub(crate) fn covers(budget: &PodDisruptionBudget, pod: &ObjectMeta) -> bool {
+/// Returns true if the PDB selects a pod with these labels. A missing selector matches no pods, and an empty selector
+/// matches all.
+pub(crate) fn covers(budget: &PodDisruptionBudget, labels: Option<&Labels>) -> bool {
     let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-    selector.is_some_and(|selector| selects(selector, pod))
+    selector.is_some_and(|selector| selects(selector, labels))
 }
 
 fn selected_pods(view: &View, budget: &PodDisruptionBudget, namespace: &str) -> Vec<Arc<Pod>> {
@@ -141,7 +142,7 @@ fn selected_pods(view: &View, budget: &PodDisruptionBudget, namespace: &str) -> 
     let none = Labels::new();
     let labels = selector.and_then(|selector| selector.match_labels.as_ref());
     let pods = view.pods_labelled(namespace, labels.unwrap_or(&none));
-    let covered = pods.into_iter().filter(|pod| covers(budget, &pod.metadata));
+    let covered = pods.into_iter().filter(|pod| covers(budget, pod.labels()));
     covered.cloned().collect()
 }
 

@@ -86,7 +86,14 @@ fn claim_revisions(
     let uid = parent.metadata.uid.as_deref().unwrap_or_default();
     for revision in view.claimable_revisions(parent.namespace(), uid) {
         let metadata = &revision.metadata;
-        match claim(parent.metadata, parent.is_terminating(), selector, metadata) {
+        let labels = metadata.labels.as_ref();
+        match claim(
+            parent.metadata,
+            parent.is_terminating(),
+            selector,
+            metadata,
+            labels,
+        ) {
             Claim::Ignore => continue,
             // A revision that no longer matches is kept, because pods may still use it.
             Claim::Owned | Claim::Release => {}

@@ -294,7 +294,7 @@ fn ambiguous_selector_error(
             let other = Target::find(view, &key.namespace, reference).ok()?;
             let other_selector = other.selector.ok()?;
             let mut pods = pods.iter();
-            pods.find(|pod| selects(&other_selector, &pod.metadata))
+            pods.find(|pod| selects(&other_selector, pod.labels()))
         };
         (other == key || shared_pod().is_some()).then(|| other.to_string())
     };

@@ -24,6 +24,7 @@ use super::pod_control::{Parent, without_finalizer};
 use super::replicas::workloads_for_pod;
 use super::{Controller, is_namespace_terminating};
 use crate::encoding::{object_value, truncate_to_seconds};
+use crate::labels::Labels;
 use crate::planted::{self, Bug};
 use crate::view::{Object, View, controller_of, in_namespace};
 
@@ -66,9 +67,9 @@ impl Controller for JobController {
         }
         workloads_for_pod(kinds::JOB, before, after, |pod| {
             let mut keys = matching_jobs(view, pod);
-            if keys.is_empty() && is_tracked(pod) {
-                let namespace = pod.namespace.clone().unwrap_or_default();
-                keys.push(ObjectKey::new(namespace, job_name_label(pod)));
+            if keys.is_empty() && is_tracked(pod.metadata()) {
+                let namespace = pod.metadata().namespace.clone().unwrap_or_default();
+                keys.push(ObjectKey::new(namespace, job_name_label(pod.labels())));
             }
             keys
         })
@@ -148,7 +149,7 @@ impl Controller for JobController {
 }
 
 /// Returns the Jobs whose selector matches an orphaned pod.
-fn matching_jobs(view: &View, pod: &ObjectMeta) -> Vec<ObjectKey> {
+fn matching_jobs(view: &View, pod: &Object) -> Vec<ObjectKey> {
     matching_workloads(&view.objects.jobs, pod, |job| {
         job.spec.as_ref()?.selector.as_ref().map(Cow::Borrowed)
     })
@@ -162,8 +163,7 @@ fn is_tracked(pod: &ObjectMeta) -> bool {
 }
 
 /// Returns the Job name from the pod's label, or an empty string if it has none.
-fn job_name_label(pod: &ObjectMeta) -> &str {
-    let labels = pod.labels.as_ref();
+fn job_name_label(labels: Option<&Labels>) -> &str {
     labels
         .and_then(|labels| labels.get(JOB_NAME_LABEL))
         .map_or("", String::as_str)
@@ -212,8 +212,8 @@ fn release_orphaned_pods(view: &View, key: &ObjectKey, plan: &mut Plan) {
                 name: owner.name.clone(),
                 uid: owner.uid.clone(),
             }],
-            None if job_name_label(metadata) != key.name => continue,
-            None if !matching_jobs(view, metadata).is_empty() => continue,
+            None if job_name_label(pod.labels()) != key.name => continue,
+            None if !matching_jobs(view, &Object::Pod(pod.clone())).is_empty() => continue,
             None => Vec::new(),
         };
         let intent_reason = "the pod is no longer tracked by any Job".to_owned();

@@ -19,7 +19,7 @@ use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Subresourc
 
 use super::Controller;
 use crate::encoding::{object_value, truncate_to_seconds};
-use crate::pod::{Pod, is_finished, is_ready};
+use crate::pod::{is_finished, is_ready};
 use crate::view::{NODE_LEASE_NAMESPACE, Object, View};
 
 use disruption::Disruption;
@@ -222,7 +222,7 @@ fn mark_pods_not_ready(view: &View, node: &str, plan: &mut Plan) {
         .pods_on(node)
         .filter(|pod| is_ready(pod) && !is_finished(pod))
     {
-        let mut updated = Pod::clone(pod);
+        let mut updated = pod.to_api();
         let conditions = updated
             .status
             .iter_mut()

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use trireme_model::kinds::Kind;
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Subresource};
 
-use crate::labels::selects;
-use crate::view::{Store, controller_of};
+use crate::labels::{Labels, selects};
+use crate::view::{Object, Store, controller_of};
 
 /// Returns the owner reference that a controller sets on the objects that it creates.
 pub(crate) fn controller_reference(kind: &Kind, owner: &ObjectMeta) -> OwnerReference {
@@ -27,14 +27,14 @@ pub(crate) fn controller_reference(kind: &Kind, owner: &ObjectMeta) -> OwnerRefe
 /// the object.
 pub(crate) fn matching_workloads<T: Send + Sync + 'static>(
     workloads: &Store<T>,
-    object: &ObjectMeta,
+    object: &Object,
     selector: impl Fn(&T) -> Option<Cow<'_, LabelSelector>>,
 ) -> Vec<ObjectKey> {
-    let namespace = object.namespace.as_deref().unwrap_or_default();
+    let namespace = object.metadata().namespace.as_deref().unwrap_or_default();
     workloads
         .in_namespace(namespace)
         .filter(|(_, workload)| {
-            selector(workload).is_some_and(|selector| selects(&selector, object))
+            selector(workload).is_some_and(|selector| selects(&selector, object.labels()))
         })
         .map(|(key, _)| key.clone())
         .collect()
@@ -56,18 +56,19 @@ pub(crate) fn claim(
     owner_terminating: bool,
     selector: &LabelSelector,
     object: &ObjectMeta,
+    labels: Option<&Labels>,
 ) -> Claim {
     let terminating = object.deletion_timestamp.is_some();
     match controller_of(object) {
         Some(controller) if Some(&controller.uid) == owner.uid.as_ref() => {
-            if selects(selector, object) || owner_terminating || terminating {
+            if selects(selector, labels) || owner_terminating || terminating {
                 Claim::Owned
             } else {
                 Claim::Release
             }
         }
         Some(_) => Claim::Ignore,
-        None if owner_terminating || terminating || !selects(selector, object) => Claim::Ignore,
+        None if owner_terminating || terminating || !selects(selector, labels) => Claim::Ignore,
         None => Claim::Adopt,
     }
 }

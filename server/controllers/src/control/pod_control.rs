@@ -12,7 +12,7 @@ use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagatio
 use super::ownership::{self, Claim, claim};
 use crate::digest::{fnv1a, mix, name_suffix};
 use crate::encoding::object_value;
-use crate::pod::Pod;
+use crate::pod::{Pod, is_placeholder};
 use crate::view::View;
 
 /// Maximum length of the prefix of a generated name: 63 (the limit for label values and hostnames) minus the 5
@@ -60,10 +60,8 @@ impl<'a> Parent<'a> {
         let mut pods = Vec::new();
         for pod in view.pods_of(uid).chain(view.orphan_pods(self.namespace())) {
             let object = &pod.metadata;
-            match claim(owner, self.is_terminating(), selector, object) {
-                Claim::Owned
-                    if import_hold::is_placeholder(object) && !import_hold::is_held(owner) =>
-                {
+            match claim(owner, self.is_terminating(), selector, object, pod.labels()) {
+                Claim::Owned if is_placeholder(pod) && !import_hold::is_held(owner) => {
                     plan.push(self.delete("the workload's import hold has ended".to_owned(), pod));
                     pods.push(pod);
                 }

@@ -9,13 +9,12 @@ use std::sync::Arc;
 
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Node;
-use trireme_model::import_hold;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Absent, Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::{Controller, disruption_condition};
 use crate::encoding::object_value;
-use crate::pod::{Pod, is_finished, is_terminating, node_of, phase_of};
+use crate::pod::{Pod, is_finished, is_held, is_terminating, node_of, phase_of};
 use crate::view::{Object, View};
 
 const NAME: &str = "pod-garbage-collector";
@@ -153,7 +152,7 @@ impl Controller for PodGcController {
 }
 
 fn is_awaiting_start(pod: &Pod) -> bool {
-    import_hold::is_held(&pod.metadata) && phase_of(pod) != "Running"
+    is_held(pod) && phase_of(pod) != "Running"
 }
 
 fn is_out_of_service(node: &Arc<Node>) -> bool {
@@ -169,7 +168,7 @@ fn is_out_of_service(node: &Arc<Node>) -> bool {
 fn remove(view: &View, pod: &Arc<Pod>, reason: &str, node: Option<Absent>, plan: &mut Plan) {
     let fails = !is_finished(pod);
     if fails {
-        let mut updated = Pod::clone(pod);
+        let mut updated = pod.to_api();
         let status = updated.status.get_or_insert_default();
         status.phase = Some("Failed".to_owned());
         status.observed_generation = pod.metadata.generation;

@@ -124,8 +124,8 @@ fn unschedulable_message(view: &View, key: &ObjectKey) -> Option<String> {
     let mut waiting = pods.filter(|pod| node_of(pod).is_none());
     waiting.find_map(|pod| {
         let scheduled = condition(pod, "PodScheduled")?;
-        let waits = scheduled.reason.as_deref() == Some("Unschedulable");
-        waits.then(|| scheduled.message.clone().unwrap_or_default())
+        let waits = scheduled.reason == Some("Unschedulable");
+        waits.then(|| scheduled.message.unwrap_or_default().to_owned())
     })
 }
 

@@ -6,7 +6,7 @@ mod ranking;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PodTemplateSpec;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use trireme_model::kinds::Kind;
 use trireme_reconcile::{Intent, ObjectKey, Plan};
 
@@ -48,7 +48,7 @@ pub(super) fn workloads_for_pod(
     kind: &Kind,
     before: Option<&Object>,
     after: Option<&Object>,
-    matching: impl Fn(&ObjectMeta) -> Vec<ObjectKey>,
+    matching: impl Fn(&Object) -> Vec<ObjectKey>,
 ) -> Vec<ObjectKey> {
     let mut keys = Vec::new();
     for object in [before, after].into_iter().flatten() {
@@ -59,7 +59,7 @@ pub(super) fn workloads_for_pod(
                 keys.push(ObjectKey::new(namespace, owner.name.clone()));
             }
             Some(_) => {}
-            None => keys.extend(matching(metadata)),
+            None => keys.extend(matching(object)),
         }
     }
     keys.sort();
@@ -111,7 +111,7 @@ fn count<'v>(
     let mut ready = 0;
     let mut available = 0;
     for pod in active {
-        let pod_labels = pod.metadata.labels.as_ref();
+        let pod_labels = pod.labels();
         let has =
             |(name, value)| pod_labels.and_then(|pod_labels| pod_labels.get(name)) == Some(value);
         labelled += i32::from(template_labels.into_iter().flatten().all(has));

@@ -88,7 +88,7 @@ impl Controller for ResourceClaimController {
         }
 
         if !created.is_empty() {
-            let mut updated = Pod::clone(pod);
+            let mut updated = pod.to_api();
             let existing = updated
                 .status
                 .get_or_insert_default()

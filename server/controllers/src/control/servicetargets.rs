@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{PodTemplateSpec, Service};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::service_targets::{self, Problem, Source};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
@@ -89,15 +90,16 @@ fn target_errors(view: &View, namespace: &str, service: &Service) -> Vec<Problem
     let Some(selector) = backend::selector(service) else {
         return Vec::new();
     };
+    // The labels of a source only decide whether the Service selects it, and it selects all these pods.
+    let selected = ObjectMeta {
+        labels: Some(selector.clone()),
+        ..ObjectMeta::default()
+    };
     let pods = view.pods_labelled(namespace, selector).into_iter();
     let pods = pods.filter(|pod| !is_finished(pod)).filter_map(|pod| {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         let spec = pod.spec.as_deref()?;
-        Some(Source::new(
-            format!("pod {name}"),
-            Some(&pod.metadata),
-            spec,
-        ))
+        Some(Source::new(format!("pod {name}"), Some(&selected), spec))
     });
     let mut pod_sources: Vec<Source> = pods.collect();
     let errors = service_targets::problems(service, &pod_sources);
@@ -152,8 +154,11 @@ impl Controller for ServiceTargetController {
         in_namespace(&view.objects.services, &namespace)
             .filter(|(_, service)| {
                 let selector = backend::selector(service);
-                selector
-                    .is_some_and(|selector| labelled.iter().any(|pod| map_selects(selector, pod)))
+                selector.is_some_and(|selector| {
+                    labelled
+                        .iter()
+                        .any(|pod| map_selects(selector, pod.labels.as_ref()))
+                })
             })
             .map(|(key, _)| key.clone())
             .collect()

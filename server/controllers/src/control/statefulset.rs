@@ -139,8 +139,7 @@ impl Controller for StatefulSetController {
 }
 
 fn revision_of(pod: &Pod) -> Option<&str> {
-    let labels = pod.metadata.labels.as_ref()?;
-    labels.get(HASH_LABEL).map(String::as_str)
+    pod.label(HASH_LABEL)
 }
 
 fn update_status(set: &StatefulSet, status: StatefulSetStatus) -> Intent {

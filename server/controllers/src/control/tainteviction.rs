@@ -105,11 +105,13 @@ fn eviction_time(
 
     // Count `tolerationSeconds` from the later of two times: when the taint was added, and when the pod was scheduled.
     // A pod that was scheduled onto an already tainted node then gets its full toleration time.
-    let scheduled = condition(pod, "PodScheduled")
-        .and_then(|condition| condition.last_transition_time.as_ref());
-    let scheduled_at = scheduled.or(pod.metadata.creation_timestamp.as_ref());
-    let scheduled_at = scheduled_at.filter(|at| !is_from_wrong_clock(at.0, now));
-    let scheduled_at = scheduled_at.map_or(Timestamp::MIN, |at| at.0);
+    let scheduled =
+        condition(pod, "PodScheduled").and_then(|condition| condition.last_transition_time);
+    let created = pod.metadata.creation_timestamp.as_ref().map(|at| at.0);
+    let scheduled_at = scheduled
+        .or(created)
+        .filter(|at| !is_from_wrong_clock(*at, now));
+    let scheduled_at = scheduled_at.unwrap_or(Timestamp::MIN);
     let mut earliest: Option<Timestamp> = None;
     for taint in taints {
         let mut matching = tolerations
@@ -142,7 +144,7 @@ fn eviction_time(
 fn evict(view: &View, pod: &Arc<Pod>, node: &str, plan: &mut Plan) {
     let key = ObjectKey::of(&pod.metadata);
     let reason = format!("the pod no longer tolerates the taints of node {node}");
-    let mut updated = Pod::clone(pod);
+    let mut updated = pod.to_api();
     let status = updated.status.get_or_insert_default();
     let message = "Taint manager: deleting due to NoExecute taint";
     let condition_added = disruption_condition::mark(

@@ -11,7 +11,6 @@ use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use serde_json::{Value, json};
-use trireme_model::import_hold;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::volumes::{ISCSI_ATTACHER, attachment_name, is_attachment_name, status_name};
 use trireme_reconcile::{
@@ -19,7 +18,7 @@ use trireme_reconcile::{
 };
 
 use super::Controller;
-use crate::pod::{Pod, is_finished, node_of, phase_of};
+use crate::pod::{Pod, is_finished, is_held, node_of, phase_of};
 use crate::references::{attached_volume, claim_of_volume, claims_of};
 use crate::storage::{bound_volume, csi_source};
 use crate::view::{Object, View};
@@ -191,7 +190,7 @@ fn users<'a>(view: &'a View, disk: &Disk<'_>) -> PodsByNode<'a> {
     };
     let is_bound = view.claim(&claim).and_then(|claim| bound_volume(claim)) == Some(disk.name);
     for pod in view.pods_mounting(&claim).filter(|_| is_bound) {
-        let is_awaiting_start = import_hold::is_held(&pod.metadata) && phase_of(pod) == "Pending";
+        let is_awaiting_start = is_held(pod) && phase_of(pod) == "Pending";
         if let Some(node) = node_of(pod).filter(|_| !is_finished(pod) && !is_awaiting_start) {
             users.entry(node).or_default().push(pod);
         }

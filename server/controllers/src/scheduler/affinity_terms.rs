@@ -17,20 +17,14 @@ pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
             .objects
             .namespaces
             .values()
-            .filter(|namespace| selects(selector, &namespace.metadata));
+            .filter(|namespace| selects(selector, namespace.metadata.labels.as_ref()));
         namespaces.extend(picked.filter_map(|namespace| namespace.metadata.name.clone()));
     } else if namespaces.is_empty() {
         namespaces.extend(pod.metadata.namespace.clone());
     }
 
     let mut selector = term.label_selector.clone().unwrap_or_else(match_nothing);
-    let label_value = |key: &str| {
-        pod.metadata
-            .labels
-            .as_ref()
-            .and_then(|labels| labels.get(key))
-            .cloned()
-    };
+    let label_value = |key: &str| pod.label(key).map(str::to_owned);
     let mut expressions = selector.match_expressions.take().unwrap_or_default();
     let keys = [
         (&term.match_label_keys, "In"),

@@ -60,8 +60,7 @@ impl<'a> EquivalentPods<'a> {
             .last
             .is_some_and(|last| images(last) == images(pod) && are_equivalent(cluster, last, pod));
         let nominated = pod
-            .status
-            .as_ref()
+            .shared_status()
             .map(|status| &status.nominated_node_name);
         if !continues || nominated.is_some_and(Option::is_some) {
             self.reset();

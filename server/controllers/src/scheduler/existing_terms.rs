@@ -58,7 +58,7 @@ impl ExistingTerms {
 /// An entry is computed once for each combination of pod namespace and labels, and is updated as the pass places pods.
 #[derive(Default)]
 pub(super) struct ExistingTermsCache<'a> {
-    by_incoming_pod: BTreeMap<(Option<String>, Option<Labels>), (Pod, Arc<ExistingTerms>)>,
+    by_incoming_pod: BTreeMap<(Option<String>, Option<Arc<Labels>>), (Pod, Arc<ExistingTerms>)>,
     placed: Vec<(&'a Arc<Pod>, usize)>,
 }
 
@@ -74,7 +74,7 @@ impl<'a> ExistingTermsCache<'a> {
         if with_affinity.is_empty() && self.placed.is_empty() {
             return Arc::default();
         }
-        let identity = (pod.metadata.namespace.clone(), pod.metadata.labels.clone());
+        let identity = (pod.metadata.namespace.clone(), pod.labels.clone());
         if let Some((_, existing)) = self.by_incoming_pod.get(&identity) {
             return existing.clone();
         }
@@ -87,13 +87,9 @@ impl<'a> ExistingTermsCache<'a> {
         for (placed, node) in &self.placed {
             existing.record(view, placed, *node, pod, 1);
         }
-        let incoming = Pod {
-            metadata: pod.metadata.clone(),
-            ..Pod::default()
-        };
         let existing = Arc::new(existing);
         self.by_incoming_pod
-            .insert(identity, (incoming, existing.clone()));
+            .insert(identity, (pod.clone(), existing.clone()));
         existing
     }
 

@@ -58,11 +58,6 @@ fn uid(pod: &Pod) -> &str {
     pod.metadata.uid.as_deref().unwrap_or_default()
 }
 
-fn started(pod: &Pod) -> Option<Timestamp> {
-    let status = pod.status.as_ref()?;
-    status.start_time.as_ref().map(|at| at.0)
-}
-
 /// Returns whether the pod is allowed to preempt others.
 pub(super) fn policy(cluster: &Cluster<'_>, pod: &Pod) -> Preemption {
     let spec = pod.spec.as_deref();
@@ -84,7 +79,7 @@ pub(super) fn find<'a>(
     if no_victims || policy(cluster, pod) != Preemption::Possible {
         return None;
     }
-    let status = pod.status.as_ref();
+    let status = pod.shared_status();
     let nominated = status.and_then(|status| status.nominated_node_name.as_deref());
     let mut profile = CycleState::of(cluster, pod)?;
     let nodes = cluster.nodes.len();
@@ -146,7 +141,7 @@ fn select_victims<'a>(
 
     // The pod fits once all lower-priority pods are removed, so now add back as many of them as possible. Try the pods
     // whose eviction would violate a PodDisruptionBudget first. Within each group, try the highest-priority pod first.
-    lower.sort_by_key(|pod| (Reverse(priority(pod)), started(pod), uid(pod)));
+    lower.sort_by_key(|pod| (Reverse(priority(pod)), pod.start_time(), uid(pod)));
     let violating = pdb_violations(cluster, &lower);
     let is_leaving = |pod: &Pod| is_terminating(pod) || preempted.contains(uid(pod));
     lower.sort_by_key(|pod| (is_leaving(pod), !violating.contains(uid(pod))));
@@ -184,7 +179,7 @@ fn select_victims<'a>(
             .map(|pod| i64::from(priority(pod)) - i64::from(i32::MIN))
             .sum(),
         victims.len(),
-        Reverse(of_highest.filter_map(|pod| started(pod)).min()),
+        Reverse(of_highest.filter_map(|pod| pod.start_time()).min()),
         false,
     );
     Some((cost, victims))
@@ -201,7 +196,7 @@ fn pdb_violations<'a>(cluster: &Cluster<'a>, pods: &[&'a Arc<Pod>]) -> BTreeSet<
             .objects
             .pod_disruption_budgets
             .in_namespace(namespace);
-        for (key, budget) in budgets.filter(|(_, budget)| budget_covers(budget, &pod.metadata)) {
+        for (key, budget) in budgets.filter(|(_, budget)| budget_covers(budget, pod.labels())) {
             let status = budget.status.as_ref();
             let allowed = status.and_then(|status| status.disruptions_allowed);
             let remaining = remaining.entry(key).or_insert(allowed.unwrap_or(0));
@@ -226,7 +221,7 @@ pub(super) fn evict(victim: &Pod, preemptor: &Pod, node: &str, now: Timestamp) -
     );
     let reason = format!("preempted by pod {}", ObjectKey::of(&preemptor.metadata));
     let mut intents = Vec::new();
-    let mut status = victim.status.clone().unwrap_or_default();
+    let mut status = victim.to_api().status.unwrap_or_default();
     let message = format!("{SCHEDULER_NAME}: preempting to accommodate a higher priority pod");
     let condition_added = disruption_condition::mark(
         &mut status,

@@ -144,7 +144,7 @@ pub(super) fn are_equivalent(cluster: &Cluster<'_>, one: &Pod, other: &Pod) -> b
             && declared_features::required_by(one) == declared_features::required_by(other)
     };
     one.metadata.namespace == other.metadata.namespace
-        && one.metadata.labels == other.metadata.labels
+        && one.labels == other.labels
         && demand(one) == demand(other)
         && one
             .spec

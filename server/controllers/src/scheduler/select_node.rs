@@ -39,8 +39,7 @@ pub(super) fn select_node<'a>(
     // Try the nominated node first, because preemption freed resources there for this pod, or because its volumes
     // or devices are being prepared there.
     let nominated = pod
-        .status
-        .as_ref()
+        .shared_status()
         .and_then(|status| status.nominated_node_name.as_deref());
     if let Some(node) = nominated.and_then(|name| position(&cluster.nodes, name))
         && filter::check(&profile, &cluster.nodes[node], node).is_ok()

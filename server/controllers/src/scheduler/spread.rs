@@ -120,11 +120,7 @@ fn scope(pod: &Pod, constraint: &TopologySpreadConstraint) -> Scope {
         .clone()
         .unwrap_or_else(match_nothing);
     for key in constraint.match_label_keys.iter().flatten() {
-        let own = pod
-            .metadata
-            .labels
-            .as_ref()
-            .and_then(|labels| labels.get(key));
+        let own = pod.labels().and_then(|labels| labels.get(key));
         // The API server has merged the key into the selector, unless the pod is from release 0.2.0 or earlier.
         let mut expressions = selector.match_expressions.iter().flatten();
         let is_merged =
@@ -335,13 +331,13 @@ pub(super) fn soft(
 fn default_selector(cluster: &Cluster<'_>, pod: &Pod) -> Option<LabelSelector> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut labels: BTreeMap<String, String> = BTreeMap::new();
-    let candidates = cluster.view.index.services_selecting(&pod.metadata);
+    let candidates = cluster.view.index.services_selecting(pod);
     for service in candidates.filter_map(|key| cluster.view.service(key)) {
         let selector = service
             .spec
             .as_ref()
             .and_then(|spec| spec.selector.as_ref());
-        if let Some(selector) = selector.filter(|selector| map_selects(selector, &pod.metadata)) {
+        if let Some(selector) = selector.filter(|selector| map_selects(selector, pod.labels())) {
             labels.extend(selector.clone());
         }
     }
@@ -352,7 +348,7 @@ fn default_selector(cluster: &Cluster<'_>, pod: &Pod) -> Option<LabelSelector> {
             let key = ObjectKey::new(namespace, owner.name.clone());
             cluster.view.replica_set(&key)?.spec.as_ref()
         })
-        .filter(|spec| selects(&spec.selector, &pod.metadata));
+        .filter(|spec| selects(&spec.selector, pod.labels()));
     let mut expressions = None;
     if let Some(spec) = owner {
         labels.extend(spec.selector.match_labels.clone().unwrap_or_default());

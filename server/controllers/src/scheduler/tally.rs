@@ -22,7 +22,7 @@ impl Scope {
     pub fn matches(&self, pod: &Pod) -> bool {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         self.namespaces.iter().any(|other| other == namespace)
-            && selects(&self.selector, &pod.metadata)
+            && selects(&self.selector, pod.labels())
     }
 }
 
@@ -170,7 +170,7 @@ impl<'a> Tallies<'a> {
     }
 
     pub fn add(&mut self, pod: &'a Arc<Pod>, node: usize) {
-        for (name, value) in pod.metadata.labels.iter().flatten() {
+        for (name, value) in pod.labels().into_iter().flatten() {
             let placed = self.placed_by_label.entry((name, value)).or_default();
             placed.push(self.placed.len());
         }
@@ -188,7 +188,7 @@ impl<'a> Tallies<'a> {
         let Some((pod, node)) = self.placed.pop() else {
             return;
         };
-        for (name, value) in pod.metadata.labels.iter().flatten() {
+        for (name, value) in pod.labels().into_iter().flatten() {
             if let Some(placed) = self
                 .placed_by_label
                 .get_mut(&(name.as_str(), value.as_str()))
@@ -205,7 +205,7 @@ impl<'a> Tallies<'a> {
     }
 
     fn candidate_tallies(&self, pod: &Pod) -> Vec<TallyId> {
-        let labels = pod.metadata.labels.iter().flatten();
+        let labels = pod.labels().into_iter().flatten();
         let labelled =
             labels.filter_map(|(name, value)| self.by_label.get(&(name.clone(), value.clone())));
         let ids = labelled.flatten().chain(&self.without_label);

@@ -48,7 +48,7 @@ impl UnboundClaim {
         let mut topologies = capacity
             .iter()
             .filter_map(|capacity| capacity.node_topology.as_ref());
-        topologies.any(|topology| selects(topology, &node.metadata))
+        topologies.any(|topology| selects(topology, node.metadata.labels.as_ref()))
     }
 }
 

@@ -403,8 +403,8 @@ impl Simulation<'_> {
         let Some(pod) = self.view.pod(key) else {
             return;
         };
-        let mut pod = Pod::clone(pod);
-        pod.node_name = Some(node);
+        let mut pod = pod.to_api();
+        pod.spec.get_or_insert_default().node_name = Some(node);
         let status = pod.status.get_or_insert_default();
         status.phase = Some("Running".to_owned());
         status.conditions = Some(vec![PodCondition {
@@ -414,7 +414,7 @@ impl Simulation<'_> {
             last_transition_time: Some(Time(Timestamp::UNIX_EPOCH)),
             ..PodCondition::default()
         }]);
-        let transition = self.view.upsert(Object::Pod(Arc::new(pod)));
+        let transition = self.view.upsert(Object::Pod(Arc::new(pod.into())));
         self.enqueue(kinds::POD, &transition);
     }
 

@@ -223,7 +223,7 @@ impl View {
                 .iter()
                 .filter_map(|key| self.objects.pods.get(key))
                 .filter(|pod| {
-                    let pod_labels = pod.metadata.labels.as_ref();
+                    let pod_labels = pod.labels();
                     labels.iter().all(|(name, value)| {
                         pod_labels.and_then(|pod_labels| pod_labels.get(name)) == Some(value)
                     })

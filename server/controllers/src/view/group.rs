@@ -54,7 +54,7 @@ pub(crate) fn group_of(pod: &Pod) -> Option<(&'static Kind, ObjectKey)> {
     let spec = pod.spec.as_deref();
     let group = spec.and_then(|spec| spec.scheduling_group.as_ref());
     let by_field = group.and_then(|group| group.pod_group_name.as_ref());
-    let by_label = || pod.metadata.labels.as_ref()?.get(POD_GROUP_LABEL);
+    let by_label = || pod.labels()?.get(POD_GROUP_LABEL);
     let (kind, name) = match by_field {
         Some(name) => (kinds::POD_GROUP, name),
         None => (kinds::COSCHEDULING_POD_GROUP, by_label()?),

@@ -135,16 +135,14 @@ impl Indexes {
         self.pods_by_label.get(namespace)?.get(name)?.get(value)
     }
 
-    /// Returns the Services whose selector may match these pod labels.
-    pub fn services_selecting<'a>(
-        &'a self,
-        pod: &'a ObjectMeta,
-    ) -> impl Iterator<Item = &'a ObjectKey> {
+    /// Returns the Services whose selector may match the pod's labels.
+    pub fn services_selecting<'a>(&'a self, pod: &'a Pod) -> impl Iterator<Item = &'a ObjectKey> {
         let names = pod
+            .metadata
             .namespace
             .as_ref()
             .and_then(|namespace| self.services_by_selector.get(namespace));
-        let labels = pod.labels.iter().flatten();
+        let labels = pod.labels().into_iter().flatten();
         labels
             .filter_map(move |(name, value)| names?.get(name)?.get(value))
             .flatten()
@@ -153,9 +151,10 @@ impl Indexes {
     /// Updates the indexes for the creation, update or deletion of an object.
     pub fn update(&mut self, key: &ObjectKey, before: Option<&Object>, after: Option<&Object>) {
         let [old, new] = [before, after].map(|object| {
-            object
-                .map(Object::metadata)
-                .map(|metadata| (&metadata.uid, &metadata.owner_references, &metadata.labels))
+            object.map(|object| {
+                let metadata = object.metadata();
+                (&metadata.uid, &metadata.owner_references, object.labels())
+            })
         });
         // Most updates change only the status.
         let has_new_metadata = old != new;
@@ -196,7 +195,7 @@ impl Indexes {
             insert_labels(
                 &mut self.pods_by_label,
                 key,
-                metadata.labels.iter().flatten(),
+                object.labels().into_iter().flatten(),
             );
         }
     }
@@ -275,7 +274,7 @@ impl Indexes {
             remove_labels(
                 &mut self.pods_by_label,
                 key,
-                metadata.labels.iter().flatten(),
+                object.labels().into_iter().flatten(),
             );
         }
     }

@@ -44,6 +44,7 @@ use super::endpoints::CompactEndpoints;
 use super::group::PodGroup;
 use super::resource_slice::Slice;
 use super::store::{DirectStore, ListKeys, Store};
+use crate::labels::Labels;
 use crate::pod::Pod;
 
 /// Name of the ConfigMap that contains the cluster's CA in every namespace.
@@ -102,6 +103,7 @@ macro_rules! typed {
                 }
             }
 
+            /// Returns the metadata. That of a pod has no labels or annotations; see [`Pod`] and [`Object::labels`].
             pub fn metadata(&self) -> &ObjectMeta {
                 match self {
                     $(Object::$variant(object) => &object.metadata,)*
@@ -391,6 +393,13 @@ impl Object {
 
     pub fn key(&self) -> ObjectKey {
         ObjectKey::of(self.metadata())
+    }
+
+    pub fn labels(&self) -> Option<&Labels> {
+        match self {
+            Object::Pod(pod) => pod.labels(),
+            _ => self.metadata().labels.as_ref(),
+        }
     }
 
     pub fn pod(&self) -> Option<&Arc<Pod>> {

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use trireme_reconcile::ObjectKey;
 
+use crate::pod::condition;
 use crate::view::View;
 
 const ANNOTATION: &str = "endpoints.kubernetes.io/last-change-trigger-time";
@@ -32,14 +33,7 @@ pub(super) fn of(
             .objects
             .pods
             .get(&ObjectKey::new(target.namespace?, target.name?))?;
-        let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
-        Some(
-            conditions
-                .find(|condition| condition.type_ == "Ready")?
-                .last_transition_time
-                .as_ref()?
-                .0,
-        )
+        condition(pod, "Ready")?.last_transition_time
     });
     Some(
         times

@@ -311,24 +311,23 @@ fn group_pods(
 /// Returns true if a pod's CPU sample is usable. Samples taken during startup are not usable, because a starting pod
 /// uses more CPU than it does in normal operation.
 fn is_cpu_sample_usable(pod: &Pod, usage: &PodUsage, now: Timestamp) -> bool {
-    let status = pod.status.as_ref();
-    let Some(started) = status.and_then(|status| status.start_time.as_ref()) else {
+    let Some(started) = pod.start_time() else {
         return false;
     };
     let Some(ready) = condition(pod, "Ready") else {
         return false;
     };
-    let Some(changed) = &ready.last_transition_time else {
+    let Some(changed) = ready.last_transition_time else {
         return false;
     };
 
-    if started.0 + CPU_INITIALIZATION_PERIOD > now {
+    if started + CPU_INITIALIZATION_PERIOD > now {
         // Truncate the length of the CPU sample window to whole seconds, because the pod's condition timestamps have
         // only that precision.
         let window = SignedDuration::from_secs(usage.window.as_secs());
-        return ready.status != "False" && usage.until >= changed.0 + window;
+        return ready.status != "False" && usage.until >= changed + window;
     }
-    ready.status != "False" || started.0 + INITIAL_READINESS_DELAY <= changed.0
+    ready.status != "False" || started + INITIAL_READINESS_DELAY <= changed
 }
 
 pub(super) fn milli(quantity: &RawQuantity) -> Option<i64> {

@@ -90,7 +90,7 @@ pub(super) fn selected_pods(
     let none = Labels::new();
     let labels = selector.match_labels.as_ref().unwrap_or(&none);
     let pods = view.pods_labelled(namespace, labels).into_iter();
-    let selected = pods.filter(|pod| selects(selector, &pod.metadata));
+    let selected = pods.filter(|pod| selects(selector, pod.labels()));
     selected.cloned().collect()
 }
 
@@ -171,12 +171,8 @@ mod tests {
             let parsed = parse_selector(text).unwrap();
             for (name, value) in [("a", "1"), ("a", "2"), ("b", "1")] {
                 let labels = Labels::from([(name.to_owned(), value.to_owned())]);
-                let metadata = ObjectMeta {
-                    labels: Some(labels.clone()),
-                    ..ObjectMeta::default()
-                };
                 assert_eq!(
-                    selects(&parsed, &metadata),
+                    selects(&parsed, Some(&labels)),
                     expected.matches(&labels),
                     "{text}"
                 );

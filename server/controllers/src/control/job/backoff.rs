@@ -19,9 +19,8 @@ pub(super) const IGNORED_FAILURE_COUNT_ANNOTATION: &str =
     "batch.kubernetes.io/job-index-ignored-failure-count";
 
 fn number(pod: &Pod, annotation: &str) -> i32 {
-    let annotations = pod.metadata.annotations.as_ref();
-    annotations
-        .and_then(|annotations| annotations.get(annotation)?.parse().ok())
+    pod.annotation(annotation)
+        .and_then(|count| count.parse().ok())
         .map_or(0, |count: i32| count.max(0))
 }
 

@@ -137,7 +137,7 @@ fn past_backoff_limit(spec: &JobSpec, tally: &Tally<'_>) -> bool {
     if pod.and_then(|pod| pod.restart_policy.as_deref()) != Some("OnFailure") {
         return false;
     }
-    let statuses = tally.active.iter().filter_map(|pod| pod.status.as_ref());
+    let statuses = tally.active.iter().filter_map(|pod| pod.shared_status());
     let containers = statuses.flat_map(|status| {
         let main = status.container_statuses.iter().flatten();
         main.chain(status.init_container_statuses.iter().flatten())

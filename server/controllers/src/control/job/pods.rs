@@ -182,9 +182,9 @@ fn set_completion_index(
     last: Option<&Arc<Pod>>,
 ) {
     let text = index.to_string();
-    let labels = pod.metadata.labels.get_or_insert_default();
+    let labels = pod.labels_mut();
     labels.insert(COMPLETION_INDEX.to_owned(), text.clone());
-    let annotations = pod.metadata.annotations.get_or_insert_default();
+    let annotations = pod.annotations_mut();
     annotations.insert(COMPLETION_INDEX.to_owned(), text);
     if spec.backoff_limit_per_index.is_some() {
         let ignores =

@@ -27,8 +27,8 @@ pub(super) fn evaluate(spec: &JobSpec, pod: &Pod) -> (Option<Action>, Option<Str
             })
         } else {
             let conditions = pod
-                .status
-                .iter()
+                .shared_status()
+                .into_iter()
                 .flat_map(|status| status.conditions.iter().flatten());
             let patterns = || rule.on_pod_conditions.iter().flatten();
             let mut matched = conditions.filter(|condition| {
@@ -61,7 +61,7 @@ fn match_exit_codes<'a>(
     pod: &'a Pod,
     codes: &PodFailurePolicyOnExitCodesRequirement,
 ) -> Option<(&'a str, i32)> {
-    let status = pod.status.as_ref()?;
+    let status = pod.shared_status()?;
     let ended = |container: &'a ContainerStatus| {
         let code = container.state.as_ref()?.terminated.as_ref()?.exit_code;
         let required_name = codes.container_name.as_ref();

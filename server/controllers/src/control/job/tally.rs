@@ -49,8 +49,7 @@ pub(super) fn replaces_failed_only(spec: &JobSpec) -> bool {
 }
 
 pub(super) fn index_of(pod: &Pod, spec: &JobSpec) -> Option<i64> {
-    let annotations = pod.metadata.annotations.as_ref()?;
-    let index = annotations.get(COMPLETION_INDEX)?.parse().ok()?;
+    let index = pod.annotation(COMPLETION_INDEX)?.parse().ok()?;
     let all = i64::from(spec.completions.unwrap_or(0));
     (0..all).contains(&index).then_some(index)
 }

@@ -103,7 +103,7 @@ pub(super) fn host_ports_changed(before: Option<&Object>, after: Option<&Object>
         has_host_port.then(|| {
             (
                 spec.node_name.is_some(),
-                pod.status.as_ref().and_then(|status| status.phase.clone()),
+                pod.shared_status().and_then(|status| status.phase.clone()),
             )
         })
     };

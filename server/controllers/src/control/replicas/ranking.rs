@@ -15,10 +15,7 @@ use crate::view::{View, controller_of};
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 fn deletion_cost(pod: &Pod) -> i32 {
-    pod.metadata
-        .annotations
-        .as_ref()
-        .and_then(|annotations| annotations.get(DELETION_COST))
+    pod.annotation(DELETION_COST)
         .and_then(|cost| cost.parse().ok())
         .unwrap_or(0)
 }
@@ -32,8 +29,8 @@ fn phase_rank(pod: &Pod) -> u8 {
 }
 
 fn most_restarts(pod: &Pod) -> i32 {
-    pod.status
-        .iter()
+    pod.shared_status()
+        .into_iter()
         .flat_map(|status| status.container_statuses.iter().flatten())
         .map(|container| container.restart_count)
         .max()

@@ -29,7 +29,7 @@ pub(super) fn new_pod(
 ) -> Pod {
     let mut pod = parent.pod(Some(&revision.template));
     let name = format!("{}-{index}", parent.name());
-    let labels = pod.metadata.labels.get_or_insert_default();
+    let labels = pod.labels_mut();
     labels.insert(POD_NAME_LABEL.to_owned(), name.clone());
     labels.insert(INDEX_LABEL.to_owned(), index.to_string());
     labels.insert(HASH_LABEL.to_owned(), revision.name.clone());

@@ -104,7 +104,7 @@ pub(in crate::scheduler) fn allocate(
     );
     let status = own.ok().flatten().map(|(_, status)| status);
     if !waits && status.as_ref() != extended::status_of(pod) {
-        let mut updated = pod.clone();
+        let mut updated = pod.to_api();
         updated
             .status
             .get_or_insert_default()

@@ -64,7 +64,7 @@ pub(super) fn without_device_plugin(classes: &Classes, state: &NodeState<'_>) ->
 }
 
 pub(super) fn status_of(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
-    pod.status.as_ref()?.extended_resource_claim_status.as_ref()
+    pod.shared_status()?.extended_resource_claim_status.as_ref()
 }
 
 /// A container that requests devices of one extended resource.
