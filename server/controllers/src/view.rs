@@ -2,6 +2,7 @@
 //! objects behind `Arc` and indexes over them, and is updated one change at a time. A view never reads the clock: its
 //! owner calls [`View::set_now`].
 
+mod apps;
 mod certificate;
 mod crd;
 mod dra;
@@ -15,6 +16,7 @@ mod pod_metrics;
 mod resource_slice;
 mod resources;
 mod store;
+mod template;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +28,7 @@ use trireme_reconcile::ObjectKey;
 
 use crate::pod::{Pod, node_of};
 
+pub use apps::{Deployment, DeploymentSpec, ReplicaSet, ReplicaSetSpec};
 pub use certificate::CsrSummary;
 pub use crd::CrdSummary;
 pub use endpoints::CompactEndpoints;
@@ -45,6 +48,8 @@ pub(crate) use resource_slice::Pool;
 pub use resource_slice::Slice;
 pub use resources::Resources;
 pub(crate) use store::{Store, in_namespace};
+pub use template::CompactTemplate;
+pub(crate) use template::TemplateRef;
 pub use trireme_reconcile::Change;
 pub use usage::{HostPort, NodeUsage, PodDemand};
 
@@ -216,7 +221,10 @@ impl View {
                 self.share_with_replicas(&key, &mut pod);
                 Object::Pod(self.with_assumption(&key, pod))
             }
-            object => object,
+            mut object => {
+                self.share_template(&mut object);
+                object
+            }
         };
         let before = self.get(object.kind(), &key);
         self.index.update(&key, before.as_ref(), Some(&object));
@@ -245,6 +253,33 @@ impl View {
         let following = pods.range(key..).take(MAX_SHARING_DISTANCE);
         let preceding = pods.range(..key).rev().take(MAX_SHARING_DISTANCE);
         pod.share_with(following.chain(preceding).map(|(_, other)| &**other));
+    }
+
+    /// Replaces the pod spec in the template of a newly decoded Deployment or ReplicaSet with an equal one of its
+    /// ReplicaSets or of its Deployment.
+    fn share_template(&self, object: &mut Object) {
+        if let Object::Deployment(deployment) = object
+            && let Some(Deployment {
+                metadata,
+                spec: Some(spec),
+                ..
+            }) = Arc::get_mut(deployment)
+        {
+            let sets = self.replica_sets_of(metadata.uid.as_deref().unwrap_or_default());
+            spec.template
+                .share_spec(sets.filter_map(|set| set.template()));
+        } else if let Object::ReplicaSet(set) = object
+            && let Some(ReplicaSet {
+                metadata,
+                spec: Some(spec),
+                ..
+            }) = Arc::get_mut(set)
+            && let Some(template) = &mut spec.template
+            && let Some(owner) = controller_of(metadata)
+            && let Some(Object::Deployment(owner)) = self.by_uid(&owner.uid)
+        {
+            template.share_spec(owner.template());
+        }
     }
 
     /// Updates `absent_nodes` after a change to a node or to a pod bound to it.

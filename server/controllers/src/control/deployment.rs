@@ -13,7 +13,6 @@ mod template;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagation};
@@ -22,7 +21,10 @@ use super::ownership::{self, Claim, claim, matching_workloads};
 use super::{Controller, is_namespace_terminating};
 use crate::encoding::object_value;
 use crate::pod::{availability, is_active, is_finished};
-use crate::view::{Object, View, controller_of};
+use crate::view::{
+    CompactTemplate, Deployment, DeploymentSpec, Object, ReplicaSet, ReplicaSetSpec, View,
+    controller_of,
+};
 
 pub(super) use bounds::resolve_int_or_percent;
 
@@ -259,12 +261,9 @@ impl Reconciliation<'_> {
 
         // If several ReplicaSets match the template, pick the oldest so that the choice is stable.
         let position = members.iter().position(|member| {
-            let template = member
+            member
                 .set
-                .spec
-                .as_ref()
-                .and_then(|spec| spec.template.as_ref());
-            template
+                .template()
                 .is_some_and(|template| template::equal_ignore_hash(template, &self.spec.template))
         });
         let newest = position.map(|position| members.remove(position));
@@ -373,8 +372,8 @@ impl Reconciliation<'_> {
 
     fn new_replica_set(&self, rollout: &Rollout, revision: i64, collisions: i32) -> ReplicaSet {
         let owner = &self.deployment.metadata;
-        let hash = template::hash(&self.spec.template, collisions);
-        let mut template = self.spec.template.clone();
+        let mut template = self.spec.template.decode();
+        let hash = template::hash(&template, collisions);
         let labels = template
             .metadata
             .get_or_insert_default()
@@ -404,7 +403,7 @@ impl Reconciliation<'_> {
                 replicas: Some(rollout.newest_size(0)),
                 min_ready_seconds: self.spec.min_ready_seconds,
                 selector,
-                template: Some(template),
+                template: Some(CompactTemplate::from(&template)),
             }),
             status: None,
         };

@@ -5,7 +5,6 @@ mod ranking;
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use trireme_model::kinds::Kind;
 use trireme_reconcile::{Intent, ObjectKey, Plan};
@@ -14,7 +13,7 @@ use super::is_namespace_terminating;
 use super::pod_control::{NameGenerator, Parent, slow_start_wave};
 use crate::encoding::nonzero;
 use crate::pod::{Pod, availability, is_active, is_finished, is_ready, is_terminating};
-use crate::view::{Object, View, controller_of};
+use crate::view::{Object, TemplateRef, View, controller_of};
 
 pub(super) use ranking::pods_to_delete;
 
@@ -27,7 +26,7 @@ pub(super) struct ReplicatedWorkload<'a> {
     pub parent: Parent<'a>,
     pub replicas: i32,
     pub selector: &'a LabelSelector,
-    pub template: Option<&'a PodTemplateSpec>,
+    pub template: Option<TemplateRef<'a>>,
     pub min_ready_seconds: i32,
 }
 
@@ -103,10 +102,7 @@ fn count<'v>(
     active: &[&Arc<Pod>],
     plan: &mut Plan,
 ) -> Counts<'v> {
-    let template = workload
-        .template
-        .and_then(|template| template.metadata.as_ref());
-    let template_labels = template.and_then(|metadata| metadata.labels.as_ref());
+    let template_labels = workload.template.and_then(TemplateRef::labels);
     let mut labelled = 0;
     let mut ready = 0;
     let mut available = 0;
@@ -114,7 +110,7 @@ fn count<'v>(
         let pod_labels = pod.labels();
         let has =
             |(name, value)| pod_labels.and_then(|pod_labels| pod_labels.get(name)) == Some(value);
-        labelled += i32::from(template_labels.into_iter().flatten().all(has));
+        labelled += i32::from(template_labels.as_deref().into_iter().flatten().all(has));
         ready += i32::from(is_ready(pod));
         match availability(pod, workload.min_ready_seconds, view.now()) {
             Ok(()) => available += 1,
@@ -159,8 +155,9 @@ fn create_pods(
         parent.kind.kind(),
         parent.name()
     );
+    let unnamed = parent.pod(workload.template.map(TemplateRef::decode).as_deref());
     for index in 0..count {
-        let mut pod = parent.pod(workload.template);
+        let mut pod = unnamed.clone();
         names.assign(&mut pod, parent.name());
         plan.push(
             parent

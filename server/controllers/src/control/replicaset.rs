@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
+use k8s_openapi::api::apps::v1::{ReplicaSetCondition, ReplicaSetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
@@ -13,7 +13,7 @@ use super::ownership::matching_workloads;
 use super::pod_control::Parent;
 use super::replicas::{Counts, ReplicatedWorkload, manage_replicas, workloads_for_pod};
 use crate::encoding::{object_value, truncate_to_seconds};
-use crate::view::{Object, View};
+use crate::view::{Object, ReplicaSet, TemplateRef, View};
 
 const NAME: &str = "replicaset-controller";
 
@@ -59,7 +59,7 @@ impl Controller for ReplicaSetController {
             },
             replicas: spec.replicas.unwrap_or(1),
             selector: &spec.selector,
-            template: spec.template.as_ref(),
+            template: set.template().map(TemplateRef::Compact),
             min_ready_seconds: spec.min_ready_seconds.unwrap_or(0),
         };
         manage_replicas(view, &workload, seed, |counts| status(view, set, counts))

@@ -17,7 +17,7 @@ use super::ownership::matching_workloads;
 use super::pod_control::Parent;
 use super::replicas::{Counts, ReplicatedWorkload, manage_replicas, workloads_for_pod};
 use crate::encoding::{object_value, truncate_to_seconds};
-use crate::view::{Object, View};
+use crate::view::{Object, TemplateRef, View};
 
 const NAME: &str = "replication-controller";
 const FAILURE: &str = "ReplicaFailure";
@@ -73,7 +73,7 @@ impl Controller for ReplicationManager {
             },
             replicas: spec.replicas.unwrap_or(1),
             selector: &selector(spec),
-            template: spec.template.as_ref(),
+            template: spec.template.as_ref().map(TemplateRef::Typed),
             min_ready_seconds: spec.min_ready_seconds.unwrap_or(0),
         };
         manage_replicas(view, &workload, seed, |counts| {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use jiff::SignedDuration;
-use k8s_openapi::api::core::v1::{PodTemplateSpec, Service};
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::service_targets::{self, Problem, Source};
@@ -13,9 +13,9 @@ use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 use super::servicecondition::{DesiredCondition, conditions};
 use super::{Controller, backend, is_namespace_terminating};
 use crate::encoding::object_value;
-use crate::labels::map_selects;
+use crate::labels::{Labels, map_selects};
 use crate::pod::is_finished;
-use crate::view::{Object, Store, View, in_namespace};
+use crate::view::{Object, Store, TemplateRef, View, in_namespace};
 
 const NAME: &str = "service-target-controller";
 /// Condition type: no pod matches the Service's selector.
@@ -29,42 +29,44 @@ const GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 pub(crate) struct ServiceTargetController;
 
 /// Returns a workload's pod template.
-fn template(object: &Object) -> Option<&PodTemplateSpec> {
-    match object {
-        Object::Deployment(deployment) => Some(&deployment.spec.as_ref()?.template),
-        Object::StatefulSet(set) => Some(&set.spec.as_ref()?.template),
-        Object::DaemonSet(set) => Some(&set.spec.as_ref()?.template),
-        Object::ReplicaSet(set) => set.spec.as_ref()?.template.as_ref(),
-        Object::ReplicationController(controller) => controller.spec.as_ref()?.template.as_ref(),
-        Object::Job(job) => Some(&job.spec.as_ref()?.template),
-        Object::CronJob(cron_job) => Some(&cron_job.spec.job_template.spec.as_ref()?.template),
-        _ => None,
-    }
+fn template(object: &Object) -> Option<TemplateRef<'_>> {
+    let typed = match object {
+        Object::Deployment(deployment) => return deployment.template().map(TemplateRef::Compact),
+        Object::ReplicaSet(set) => return set.template().map(TemplateRef::Compact),
+        Object::StatefulSet(set) => &set.spec.as_ref()?.template,
+        Object::DaemonSet(set) => &set.spec.as_ref()?.template,
+        Object::ReplicationController(controller) => controller.spec.as_ref()?.template.as_ref()?,
+        Object::Job(job) => &job.spec.as_ref()?.template,
+        Object::CronJob(cron_job) => &cron_job.spec.job_template.spec.as_ref()?.template,
+        _ => return None,
+    };
+    Some(TemplateRef::Typed(typed))
 }
 
-/// Returns the pod template of a top-level workload. Returns `None` for an owned workload, such as a Deployment's
-/// ReplicaSet: its template may be outdated, and the owner's template describes the future pods.
-fn source(object: &Object) -> Option<Source> {
+/// Returns the pod template of a top-level workload, if `selector` matches it. Returns `None` for an owned workload, such
+/// as a Deployment's ReplicaSet: its template may be outdated, and the owner's template describes the future pods.
+fn source(object: &Object, selector: &Labels) -> Option<Source> {
     let owners = object.metadata().owner_references.iter().flatten();
     if owners.count() > 0 {
         return None;
     }
-    let template = template(object)?;
+    let is_selected =
+        |template: &TemplateRef<'_>| map_selects(selector, template.labels().as_deref());
+    let template = template(object).filter(is_selected)?.decode();
     let name = format!("{} {}", object.kind().kind(), object.key().name);
     let spec = template.spec.as_ref()?;
     Some(Source::new(name, template.metadata.as_ref(), spec))
 }
 
-/// Returns the pod templates of all top-level workloads in a namespace.
-fn sources(view: &View, namespace: &str) -> Vec<Source> {
+/// Returns the workloads in a namespace.
+fn workloads(view: &View, namespace: &str) -> Vec<Object> {
     fn of<T: Send + Sync + 'static>(
         all: &Store<T>,
         namespace: &str,
         object: fn(Arc<T>) -> Object,
-    ) -> Vec<Source> {
+    ) -> Vec<Object> {
         let all = all.in_namespace(namespace);
-        all.filter_map(|(_, workload)| source(&object(workload.clone())))
-            .collect()
+        all.map(|(_, workload)| object(workload.clone())).collect()
     }
     let objects = &view.objects;
     [
@@ -106,7 +108,12 @@ fn target_errors(view: &View, namespace: &str, service: &Service) -> Vec<Problem
     if errors.is_empty() {
         return errors;
     }
-    pod_sources.extend(sources(view, namespace));
+    let workloads = workloads(view, namespace);
+    pod_sources.extend(
+        workloads
+            .iter()
+            .filter_map(|workload| source(workload, selector)),
+    );
     service_targets::problems(service, &pod_sources)
 }
 
@@ -148,16 +155,12 @@ impl Controller for ServiceTargetController {
         };
         let namespace = object.key().namespace.clone();
         let labelled = [old, new].into_iter().flatten();
-        let labelled: Vec<_> = labelled
-            .filter_map(|template| template.metadata.as_ref())
-            .collect();
+        let labelled: Vec<_> = labelled.filter_map(TemplateRef::labels).collect();
         in_namespace(&view.objects.services, &namespace)
             .filter(|(_, service)| {
                 let selector = backend::selector(service);
                 selector.is_some_and(|selector| {
-                    labelled
-                        .iter()
-                        .any(|pod| map_selects(selector, pod.labels.as_ref()))
+                    labelled.iter().any(|pod| map_selects(selector, Some(pod)))
                 })
             })
             .map(|(key, _)| key.clone())

@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use k8s_openapi::api::apps::v1::{
-    ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
-};
+use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{
     Namespace, Node, PersistentVolume, PersistentVolumeClaim, ReplicationController, Service,
@@ -17,7 +15,7 @@ use trireme_model::scheduler::{self, Schedulers};
 use trireme_reconcile::ObjectKey;
 
 use super::store::in_namespace;
-use super::{NodeUsage, Object, SecretSummary, View};
+use super::{Deployment, NodeUsage, Object, ReplicaSet, SecretSummary, View};
 use crate::pod::Pod;
 
 impl View {

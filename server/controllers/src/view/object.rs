@@ -6,9 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{
-    ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
-};
+use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, StatefulSet};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::coordination::v1::Lease;
@@ -38,6 +36,7 @@ use trireme_model::typed::Typed;
 use trireme_reconcile::ObjectKey;
 
 use super::ViewError;
+use super::apps::{Deployment, ReplicaSet};
 use super::certificate::CsrSummary;
 use super::crd::CrdSummary;
 use super::endpoints::CompactEndpoints;

@@ -1,8 +1,10 @@
 //! Rollout limits: resolves `maxSurge` and `maxUnavailable` to pod counts, and implements proportional scaling across
 //! ReplicaSets.
 
-use k8s_openapi::api::apps::v1::{Deployment, DeploymentStrategy, RollingUpdateDeployment};
+use k8s_openapi::api::apps::v1::{DeploymentStrategy, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+
+use crate::view::Deployment;
 
 /// The limits of a rollout, as pod counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,9 +136,10 @@ pub(super) fn proportional_size(
 mod tests {
     use super::*;
     use serde_json::json;
+    use trireme_model::typed::Typed;
 
     fn bounds(replicas: i32, strategy: serde_json::Value) -> (i32, i32) {
-        let deployment: Deployment = serde_json::from_value(json!({
+        let deployment = Deployment::read(json!({
             "apiVersion": "apps/v1", "kind": "Deployment",
             "metadata": {"name": "web"},
             "spec": {"replicas": replicas, "selector": {}, "template": {}, "strategy": strategy},

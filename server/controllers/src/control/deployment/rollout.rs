@@ -3,12 +3,11 @@
 //! A [`Rollout`] holds working copies of the ReplicaSets. The functions here modify the copies, and every copy that
 //! ends up different from its original is written to the API server.
 
-use k8s_openapi::api::apps::v1::ReplicaSet;
-
 use super::bounds::{Bounds, proportional_size};
 use super::revision::{
     DESIRED_REPLICAS, MAX_REPLICAS, integer_annotation, set_replicas_annotations,
 };
+use crate::view::ReplicaSet;
 
 /// One of a Deployment's ReplicaSets during a reconciliation. `set` is a working copy that the rollout logic modifies.
 #[derive(Clone, Debug)]

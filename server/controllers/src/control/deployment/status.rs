@@ -2,12 +2,13 @@
 //! `ReplicaFailure` conditions.
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
+use k8s_openapi::api::apps::v1::{DeploymentCondition, DeploymentStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::bounds::Bounds;
 use super::rollout::{Member, Rollout};
 use crate::encoding::{nonzero, truncate_to_seconds};
+use crate::view::{Deployment, ReplicaSet};
 
 const AVAILABLE: &str = "Available";
 const PROGRESSING: &str = "Progressing";
