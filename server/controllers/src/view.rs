@@ -7,6 +7,7 @@ mod certificate;
 mod crd;
 mod dra;
 mod endpoints;
+mod event;
 mod get;
 mod group;
 mod index;
@@ -32,6 +33,7 @@ pub use apps::{Deployment, DeploymentSpec, ReplicaSet, ReplicaSetSpec};
 pub use certificate::CsrSummary;
 pub use crd::CrdSummary;
 pub use endpoints::CompactEndpoints;
+pub use event::EventSummary;
 pub use group::PodGroup;
 pub(crate) use group::group_of;
 pub(crate) use index::{SERVICE_NAME_LABEL, cluster_ips, controller_of};
@@ -39,8 +41,7 @@ pub(crate) use node_heartbeat::NODE_LEASE_NAMESPACE;
 pub use node_heartbeat::Observation;
 pub(crate) use object::Objects;
 pub use object::{
-    EventSummary, LocalPathConfig, Object, PartialObject, ROOT_CA_CONFIG_MAP, SchedulerConfig,
-    SecretSummary,
+    LocalPathConfig, Object, PartialObject, ROOT_CA_CONFIG_MAP, SchedulerConfig, SecretSummary,
 };
 pub(crate) use pod_metrics::ScalingHistory;
 pub use pod_metrics::{MetricQuery, MetricResponse, PodUsage};

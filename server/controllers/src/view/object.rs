@@ -11,8 +11,8 @@ use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Event, Namespace, Node, PersistentVolume, PersistentVolumeClaim,
-    ReplicationController, ResourceQuota, Service,
+    ConfigMap, Namespace, Node, PersistentVolume, PersistentVolumeClaim, ReplicationController,
+    ResourceQuota, Service,
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::flowcontrol::v1::{FlowSchema, PriorityLevelConfiguration};
@@ -40,6 +40,7 @@ use super::apps::{Deployment, ReplicaSet};
 use super::certificate::CsrSummary;
 use super::crd::CrdSummary;
 use super::endpoints::CompactEndpoints;
+use super::event::{EventSummary, Events};
 use super::group::PodGroup;
 use super::resource_slice::Slice;
 use super::store::{DirectStore, ListKeys, Store};
@@ -57,6 +58,7 @@ macro_rules! typed {
         #[derive(Clone, Debug)]
         pub enum Object {
             $($(#[$doc])* $variant(Arc<$content>),)*
+            Event(Arc<EventSummary>),
             Other(Arc<PartialObject>),
         }
 
@@ -64,6 +66,7 @@ macro_rules! typed {
         #[derive(Clone, Debug, Default)]
         pub(crate) struct Objects {
             $(pub $store: $map<$content>,)*
+            pub events: Events,
             /// The metadata of the objects of all kinds that have no typed struct. Garbage collection and namespace
             /// deletion need it.
             pub others: BTreeMap<Kind, Store<PartialObject>>,
@@ -82,6 +85,9 @@ macro_rules! typed {
                 $(if kind == kinds::$kind $(&& meta::name(&value) == $name)? {
                     return Ok(Object::$variant(read(kind, value)?));
                 })*
+                if kind == kinds::EVENT {
+                    return Ok(Object::Event(read(kind, value)?));
+                }
                 let scale = summarize_scale(kind, &value);
                 // For a kind of which only the metadata is cached, also drop the annotations to save memory. `kubectl
                 // apply` stores a copy of the whole object in them.
@@ -98,6 +104,7 @@ macro_rules! typed {
             pub fn kind(&self) -> &Kind {
                 match self {
                     $(Object::$variant(_) => kinds::$kind,)*
+                    Object::Event(_) => kinds::EVENT,
                     Object::Other(other) => &other.kind,
                 }
             }
@@ -106,6 +113,7 @@ macro_rules! typed {
             pub fn metadata(&self) -> &ObjectMeta {
                 match self {
                     $(Object::$variant(object) => &object.metadata,)*
+                    Object::Event(event) => &event.metadata,
                     Object::Other(other) => &other.metadata,
                 }
             }
@@ -116,6 +124,9 @@ macro_rules! typed {
                 $(if kind == kinds::$kind $(&& key.name == $name)? {
                     return self.$store.get(key).cloned().map(Object::$variant);
                 })*
+                if kind == kinds::EVENT {
+                    return self.events.get(key).map(Object::Event);
+                }
                 self.others.get(kind)?.get(key).cloned().map(Object::Other)
             }
 
@@ -128,6 +139,9 @@ macro_rules! typed {
                 $(if kind == kinds::$kind {
                     keys.extend(self.$store.list_keys(namespace));
                 })*
+                if kind == kinds::EVENT {
+                    keys.extend(self.events.list_keys(namespace));
+                }
                 keys
             }
 
@@ -136,6 +150,7 @@ macro_rules! typed {
                     $(Object::$variant(object) => {
                         self.$store.insert(key, object);
                     })*
+                    Object::Event(event) => self.events.insert(key, event),
                     Object::Other(other) => {
                         let others = self.others.entry(other.kind.clone()).or_default();
                         others.insert(key, other);
@@ -148,6 +163,7 @@ macro_rules! typed {
                     $(Object::$variant(_) => {
                         self.$store.remove(key);
                     })*
+                    Object::Event(_) => self.events.remove(key),
                     Object::Other(other) => {
                         if let Some(objects) = self.others.get_mut(&other.kind) {
                             objects.remove(key);
@@ -201,7 +217,6 @@ typed! {
     PodGroup(PodGroup): POD_GROUP, in pod_groups: Store;
     CoschedulingPodGroup(PodGroup): COSCHEDULING_POD_GROUP, in coscheduling_groups: Store;
     PodDisruptionBudget(PodDisruptionBudget): POD_DISRUPTION_BUDGET, in pod_disruption_budgets: Store;
-    Event(EventSummary): EVENT, in events: Store;
     Secret(SecretSummary): SECRET, in secrets: Store;
     CertificateRequest(CsrSummary): CERTIFICATE_SIGNING_REQUEST, in certificate_requests: Store;
     ClusterRole(ClusterRole): CLUSTER_ROLE, in cluster_roles: Store;
@@ -247,13 +262,6 @@ fn summarize_scale(kind: &Kind, object: &Value) -> Option<Box<ScaleSummary>> {
 pub struct SchedulerConfig {
     pub metadata: ObjectMeta,
     pub schedulers: Schedulers,
-}
-
-/// An Event reduced to what the TTL controller needs: the time of its last occurrence.
-#[derive(Clone, Debug)]
-pub struct EventSummary {
-    pub metadata: ObjectMeta,
-    pub last_seen: Option<Timestamp>,
 }
 
 /// A Secret without its confidential data. The only exception is a bootstrap token that signs `cluster-info`: the
@@ -326,12 +334,6 @@ impl Typed for SecretSummary {
     }
 }
 
-impl Typed for EventSummary {
-    fn read(value: Value) -> serde_json::Result<Self> {
-        Event::read(value).map(Self::from)
-    }
-}
-
 fn read<T: Typed>(kind: &Kind, value: Value) -> Result<Arc<T>, ViewError> {
     let key = format!("{}/{}", meta::namespace(&value), meta::name(&value));
     T::read(value)
@@ -372,7 +374,14 @@ impl Object {
                 .iter()
                 .all(|field| !text.contains(field))
         };
-        if kind != kinds::POD {
+        if kind == kinds::EVENT {
+            Skip(&[
+                Skip::MANAGED_FIELDS,
+                ("involvedObject", Skip::FIELD),
+                ("message", Skip::FIELD),
+                ("source", Skip::FIELD),
+            ])
+        } else if kind != kinds::POD {
             Skip(&[Skip::MANAGED_FIELDS])
         } else if std::str::from_utf8(json).is_ok_and(lacks_storage) {
             Skip(&[
@@ -426,25 +435,6 @@ impl Object {
         match self {
             Object::ReplicaSet(set) => Some(set),
             _ => None,
-        }
-    }
-}
-
-impl From<Event> for EventSummary {
-    fn from(event: Event) -> Self {
-        let series = event.series.as_ref();
-        let last_seen = [
-            event.last_timestamp.as_ref().map(|at| at.0),
-            series.and_then(|series| series.last_observed_time.as_ref().map(|at| at.0)),
-            event.event_time.as_ref().map(|at| at.0),
-            event.metadata.creation_timestamp.as_ref().map(|at| at.0),
-        ]
-        .into_iter()
-        .flatten()
-        .max();
-        Self {
-            metadata: event.metadata,
-            last_seen,
         }
     }
 }
