@@ -21,7 +21,14 @@ case "${1:-all}" in
   api) shift; "$CARGO_TARGET_DIR/release/bench" api "$@" ;;
   scale)
     shift; scripts/setup.sh test; scripts/peers.sh kubernetes
-    "$CARGO_TARGET_DIR/release/bench" scale --kubernetes "$TRIREME_PEERS/kubernetes" "$@"
+    command=("$CARGO_TARGET_DIR/release/bench" scale --kubernetes "$TRIREME_PEERS/kubernetes" "$@")
+    if [[ " $* " == *" --join-agent "* ]]; then
+      # A real agent needs root.
+      scripts/setup.sh run
+      as_root "${command[@]}"
+    else
+      "${command[@]}"
+    fi
     ;;
   simulator) scripts/build.sh simulator; scripts/simulator-speed.sh 20; scripts/simulator-speed.sh 5 ;;
   scheduler) shift; "$CARGO_TARGET_DIR/release/bench" scheduler "$@" ;;

@@ -4,6 +4,7 @@
 
 mod api;
 mod control_plane;
+mod isolation;
 mod mesh;
 mod metrics;
 mod node;
@@ -54,10 +55,11 @@ enum Benchmark {
 
 fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
-    if matches!(arguments.what, Benchmark::Mesh(_)) {
-        // Enter the private Linux namespaces before any other thread starts, because threads that already exist would
-        // stay in the original namespaces.
-        mesh::isolate()?;
+    // This must precede the runtime, whose threads would stay in the original namespaces.
+    match &arguments.what {
+        Benchmark::Mesh(_) => mesh::isolate()?,
+        Benchmark::Scale(options) if options.join_agent => isolation::enter("scale")?,
+        _ => {}
     }
 
     let threads = match &arguments.what {

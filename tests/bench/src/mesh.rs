@@ -13,16 +13,13 @@ mod renewal;
 mod table;
 mod traffic;
 
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use nix::mount::{MsFlags, mount};
-use nix::sched::{CloneFlags, unshare};
 
 use crate::control_plane::{ControlPlane, Ports};
+use crate::isolation::{self, HOST_ADDRESS};
 use crate::until_interrupted;
 use measure::EndpointCost;
 pub use measure::percentile;
@@ -65,8 +62,6 @@ const FIRST_PORTS: Ports = Ports {
     api: 6443,
     peer: 7443,
 };
-/// IP address at which pods reach the control plane servers and the benchmark's upstream HTTP server.
-const HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
 /// CIDR of the Service endpoints. All of its addresses are routed locally.
 const ENDPOINTS: &str = "10.96.0.0/11";
 /// Number of route changes that are timed without a Sidecar resource. The number is small because these changes are
@@ -78,30 +73,8 @@ const UNSCOPED_CHANGES: u64 = 5;
 /// # Errors
 /// Fails without root privileges.
 pub fn isolate() -> anyhow::Result<()> {
-    ensure!(
-        nix::unistd::geteuid().is_root(),
-        "network namespaces require root; run `sudo bench mesh`"
-    );
-    unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)
-        .context("failed to create a network namespace")?;
-    mount(
-        None::<&str>,
-        "/",
-        None::<&str>,
-        MsFlags::MS_REC | MsFlags::MS_PRIVATE,
-        None::<&str>,
-    )
-    .context("failed to make mounts private")?;
-    let address = format!("{HOST_ADDRESS}/32");
-    for args in [
-        ["link", "set", "lo", "up"].as_slice(),
-        &["address", "add", &address, "dev", "lo"],
-        &["route", "add", "local", ENDPOINTS, "dev", "lo"],
-    ] {
-        let status = Command::new("ip").args(args).status().context("ip")?;
-        ensure!(status.success(), "ip {} failed: {status}", args.join(" "));
-    }
-    Ok(())
+    isolation::enter("mesh")?;
+    isolation::ip(&["route", "add", "local", ENDPOINTS, "dev", "lo"])
 }
 
 pub async fn run(options: Options) -> anyhow::Result<()> {

@@ -92,7 +92,7 @@ impl Process {
 
     /// Returns the largest RSS that the process has had, in bytes.
     pub fn peak_resident_bytes(&self) -> anyhow::Result<u64> {
-        Ok(kibibytes(self.id(), "status", "VmHWM:")? * 1024)
+        peak_resident_bytes(self.id())
     }
 
     /// Returns the proportional set size (PSS) in bytes.
@@ -126,6 +126,11 @@ pub fn raise_priority(id: u32) -> anyhow::Result<()> {
 /// Fails if `/proc` cannot be read.
 pub fn resident_bytes(id: u32) -> anyhow::Result<u64> {
     Ok(kibibytes(id, "status", "VmRSS:")? * 1024)
+}
+
+/// Returns the largest RSS that a process has had, in bytes.
+pub fn peak_resident_bytes(id: u32) -> anyhow::Result<u64> {
+    Ok(kibibytes(id, "status", "VmHWM:")? * 1024)
 }
 
 /// Returns the part of a process's RSS that no file backs, in bytes.

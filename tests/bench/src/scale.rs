@@ -14,6 +14,7 @@ mod pod_status;
 mod pods;
 mod progress;
 mod propagation;
+mod real_agent;
 mod rest_node;
 mod system;
 mod table;
@@ -34,7 +35,7 @@ use workload::Report;
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum NodesWatch {
-    /// What real nodes watch: Trireme's agent, or the kubelet and kube-proxy.
+    /// The watches of real nodes: those of Trireme's agent, or of the kubelet and kube-proxy.
     Agent,
     /// Their own pods and all Services and EndpointSlices, over REST as JSON.
     Rest,
@@ -50,7 +51,7 @@ pub struct Options {
     /// Number of pods, in Deployments of 10 replicas.
     #[arg(long, default_value_t = 2000)]
     pods: u32,
-    /// What the hollow nodes watch.
+    /// The watches of the hollow nodes.
     #[arg(long, value_enum, default_value_t = NodesWatch::Agent)]
     nodes_watch: NodesWatch,
     /// Number of nodes that derive rules from Trireme's network feed, with `--nodes-watch agent`. The others discard it.
@@ -74,6 +75,9 @@ pub struct Options {
     /// Kill Trireme's leader when half of the pods have started, and restart it 15 s later. Needs three servers.
     #[arg(long)]
     kill_leader: bool,
+    /// After the rollout and the idle phase, measure a real agent that joins the cluster. Needs root.
+    #[arg(long, requires = "only_trireme")]
+    pub join_agent: bool,
     /// Skip the rolling update and the deletion.
     #[arg(long)]
     rollout_only: bool,
@@ -142,6 +146,10 @@ async fn measure(options: &Options) -> anyhow::Result<(Report, Option<Report>)> 
         Some(binary) => binary.clone(),
         None => sibling_binary("trireme")?,
     };
+    if options.join_agent {
+        real_agent::require_proxy_binary(&binary)?;
+    }
+
     let system = System::trireme(&binary, data.path(), options.servers.into()).await?;
     let trireme = workload::run(system, options).await.context("Trireme")?;
     let Some(binaries) = options

@@ -1,4 +1,4 @@
-//! What all hollow nodes have in common: their name, their Node object and the kubelet's Lease.
+//! The parts that all hollow nodes share: their name, their Node object and the kubelet's Lease.
 //!
 //! A hollow node has no containers. It has its own certificate and connection, watches its pods, reports them as running,
 //! confirms deletions and sends heartbeats. It is either an [agent node](super::agent_node) or a

@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use serde_json::json;
 use trireme_identity::{CertificateAuthority, Credential, Subject};
 
-use super::system::{CLUSTER_CIDR_FLAG, System};
+use super::system::{CLUSTER_CIDR, System};
 use crate::process::Process;
 use crate::release::free_ports;
 
@@ -31,6 +31,7 @@ pub async fn start(binaries: &Path, directory: &Path) -> anyhow::Result<System> 
         ca: CertificateAuthority::generate("kubernetes")?,
         processes: Vec::new(),
         raft: None,
+        join: None,
     };
     write_credentials(&system, directory)?;
 
@@ -64,7 +65,7 @@ pub async fn start(binaries: &Path, directory: &Path) -> anyhow::Result<System> 
     let flags = format!(
         "{CLIENT_FLAGS} --kubeconfig=kube-controller-manager.json --use-service-account-credentials
          --root-ca-file=ca.pem --service-account-private-key-file=server-key.pem --flex-volume-plugin-dir=flex
-         --allocate-node-cidrs {CLUSTER_CIDR_FLAG}"
+         --allocate-node-cidrs --cluster-cidr={CLUSTER_CIDR}"
     );
     system
         .processes

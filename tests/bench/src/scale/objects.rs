@@ -11,6 +11,8 @@ pub const NAMESPACE_PREFIX: &str = "scale-";
 /// The pods of one in this many namespaces get a sidecar, so that the mesh has the same share at each size. Kubernetes
 /// ignores the label of those namespaces.
 const NAMESPACES_PER_MESH_NAMESPACE: u32 = 4;
+/// The port of the pods behind each Service.
+pub const TARGET_PORT: u16 = 8080;
 /// The UID and GID of the containers.
 pub const USER_ID: u32 = 10_001;
 
@@ -86,7 +88,7 @@ impl Objects {
         let name = app_name(app);
         let target_port = match self.profile {
             Profile::Realistic => json!("http"),
-            Profile::Minimal => json!(8080),
+            Profile::Minimal => json!(TARGET_PORT),
         };
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": {
             "selector": {"app": name},
@@ -131,7 +133,7 @@ fn minimal_template(name: &str) -> Value {
     let container = json!({
         "name": "app",
         "image": "example.com/app:1",
-        "ports": [{"containerPort": 8080}],
+        "ports": [{"containerPort": TARGET_PORT}],
         "resources": {"requests": {"cpu": "100m", "memory": "128Mi"}},
     });
     json!({"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]}})
@@ -186,7 +188,7 @@ fn realistic_container(name: &str) -> Value {
         "image": "example.com/app:1",
         "args": ["serve", "--listen=:8080", "--metrics-listen=:9090", "--shutdown-timeout=25s"],
         "env": environment(name),
-        "ports": [{"name": "http", "containerPort": 8080}, {"name": "metrics", "containerPort": 9090}],
+        "ports": [{"name": "http", "containerPort": TARGET_PORT}, {"name": "metrics", "containerPort": 9090}],
         "livenessProbe": probe("/healthz"),
         "readinessProbe": probe("/readyz"),
         "resources": resources(),

@@ -36,7 +36,7 @@ const SERVICE_WATCHES: [&str; 2] = [
     "/apis/discovery.k8s.io/v1/endpointslices?",
 ];
 
-/// What a node watches in addition to its pods. Kubernetes does not allow a node to watch EndpointSlices, so `kube_proxy`
+/// A node's watches in addition to that of its pods. Kubernetes does not allow a node to watch EndpointSlices, so `kube_proxy`
 /// is a second connection with kube-proxy's identity.
 pub enum Watches {
     None,

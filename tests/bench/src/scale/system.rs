@@ -8,13 +8,14 @@ use trireme_client::ClientConfig;
 use trireme_identity::{CertificateAuthority, Credential, Subject};
 
 use super::client::Client;
+use super::real_agent::JoinConfig;
 use super::wire::Encoding;
 use crate::control_plane::ControlPlane;
 use crate::process::Process;
 use crate::release::free_ports;
 
 /// A pod CIDR with room for 16,384 nodes.
-pub const CLUSTER_CIDR_FLAG: &str = "--cluster-cidr=10.128.0.0/10";
+pub const CLUSTER_CIDR: &str = "10.128.0.0/10";
 
 pub struct System {
     pub name: &'static str,
@@ -23,6 +24,8 @@ pub struct System {
     pub processes: Vec<Process>,
     /// A client for the Raft status. Kubernetes has none.
     pub raft: Option<trireme_client::Client>,
+    /// The settings for a real agent. Kubernetes has none.
+    pub join: Option<JoinConfig>,
 }
 
 impl System {
@@ -32,7 +35,7 @@ impl System {
         servers: usize,
     ) -> anyhow::Result<System> {
         let ports = free_ports()?;
-        let flags = [CLUSTER_CIDR_FLAG];
+        let flags = ["--cluster-cidr", CLUSTER_CIDR];
         let plane = ControlPlane::start_with(
             binary,
             directory,
@@ -42,12 +45,19 @@ impl System {
         )
         .await?;
         let read = |name| std::fs::read_to_string(directory.join("server-0/tls").join(name));
+        let join = JoinConfig {
+            binary: binary.to_owned(),
+            server: plane.addresses[0].clone(),
+            token_file: directory.join("server-0/token"),
+            data: directory.join("agent"),
+        };
         Ok(System {
             name: "Trireme",
             addresses: plane.addresses,
             ca: CertificateAuthority::from_pem(&read("ca.pem")?, &read("ca-key.pem")?)?,
             processes: plane.servers,
             raft: Some(plane.client),
+            join: Some(join),
         })
     }
 

@@ -1,6 +1,7 @@
 //! Prints the results of the scale benchmark.
 
 use super::Options;
+use super::real_agent::AgentReport;
 use super::workload::{Phase, Report};
 
 /// Returns the label and value of each figure of a phase.
@@ -43,6 +44,24 @@ fn figures(phase: &Phase, pods: u32) -> Vec<(&'static str, f64)> {
     figures
 }
 
+/// Returns the label and value of each figure of the real agent.
+#[allow(clippy::cast_precision_loss)]
+fn agent_figures(agent: &AgentReport) -> [(&'static str, f64); 4] {
+    let megabytes = |bytes: u64| bytes as f64 / 1e6;
+    [
+        ("wall time (s)", agent.join_time.as_secs_f64()),
+        ("memory (MB)", megabytes(agent.resident_bytes)),
+        (
+            "peak of the agent (MB)",
+            megabytes(agent.peak_resident_bytes),
+        ),
+        (
+            "peak of agent or child (MB)",
+            megabytes(agent.peak_with_children_bytes),
+        ),
+    ]
+}
+
 /// Returns the figures of a phase on one line.
 pub fn summary(phase: &Phase, pods: u32) -> String {
     let figures = figures(phase, pods).into_iter();
@@ -77,6 +96,10 @@ pub fn print(options: &Options, trireme: &Report, kubernetes: Option<&Report>) {
                 None => println!(),
             }
         }
+    }
+
+    for (label, value) in trireme.agent.iter().flat_map(agent_figures) {
+        println!("{:<16}{label:<30}{value:>10.2}", "agent join");
     }
 
     for (name, report) in [("Trireme", Some(trireme)), ("Kubernetes", kubernetes)] {

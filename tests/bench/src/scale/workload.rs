@@ -21,6 +21,7 @@ use super::nodes::{NodeCounts, Nodes};
 use super::objects::{self, Objects, REPLICAS, app_name, namespace_name, namespace_of};
 use super::progress::{POLL_INTERVAL, Progress};
 use super::propagation::Propagation;
+use super::real_agent::{self, AgentReport, ClusterSize};
 use super::system::System;
 use super::wire::{Event, Object};
 use crate::process::Process;
@@ -56,6 +57,8 @@ pub struct Report {
     pub extra_pods: u32,
     /// The longest time without a new pod on any node, from the leader's death to the end of the rollout.
     pub scheduling_gap: Option<Duration>,
+    /// Set with `--join-agent`.
+    pub agent: Option<AgentReport>,
 }
 
 struct Workload<'a> {
@@ -180,6 +183,8 @@ impl Workload<'_> {
             Ok(())
         };
         let mut phases = vec![rollout, self.measure("idle", idle).await?];
+        let agent = self.join_agent().await?;
+
         let mut needed_pods = self.options.pods;
         if !self.options.rollout_only && !self.options.skip_update {
             phases.push(self.measure("rolling update", self.update()).await?);
@@ -197,7 +202,26 @@ impl Workload<'_> {
             lost_nodes: 0,
             extra_pods,
             scheduling_gap,
+            agent,
         })
+    }
+
+    /// Measures a real agent that joins the cluster, if requested, and removes it again.
+    async fn join_agent(&self) -> anyhow::Result<Option<AgentReport>> {
+        let config = self.system.join.as_ref();
+        let Some(config) = config.filter(|_| self.options.join_agent) else {
+            return Ok(None);
+        };
+        let size = ClusterSize {
+            nodes: self.node_counts.total(),
+            services: self.objects.apps,
+        };
+        let joining = real_agent::measure(config, size);
+        let report = self.within_timeout("agent join", joining).await?;
+
+        let path = format!("/api/v1/nodes/{}", real_agent::NODE_NAME);
+        self.admin.delete(&path).await?;
+        Ok(Some(report))
     }
 
     async fn roll_out(&self) -> anyhow::Result<()> {
