@@ -38,7 +38,7 @@ pub struct PolicyAnswer {
     pub policies: Arc<Policies>,
 }
 
-/// What the node knows about NetworkPolicies.
+/// The node's latest state of the NetworkPolicies.
 #[derive(Clone, Debug, Default)]
 pub enum PolicySnapshot {
     #[default]

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-/// What a catch-all rule does with a new connection.
+/// The action of a catch-all rule on a new connection.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Block,

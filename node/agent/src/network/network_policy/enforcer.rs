@@ -88,7 +88,7 @@ impl LocalPods {
     }
 }
 
-/// What the written rules reflect.
+/// The pod generation and the policy request that the rules in the kernel reflect.
 #[derive(Default)]
 struct Progress {
     generation: u64,
