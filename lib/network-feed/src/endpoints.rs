@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use k8s_openapi::api::discovery::v1 as discovery;
 use prost::{Enumeration, Message};
 
+use crate::node_names::NodeNames;
 use crate::service::{HEADLESS_LABEL, Port, label};
-use crate::wire::{decode_address, encode, encode_address};
+use crate::wire::{RecordDifference, decode_address, encode, encode_address};
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 const MANAGED_BY_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
@@ -18,7 +20,8 @@ const TRIGGER_TIME_ANNOTATION: &str = "endpoints.kubernetes.io/last-change-trigg
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EndpointSlice {
     pub header: SliceHeader,
-    pub endpoints: BTreeSet<Endpoint>,
+    /// Sorted, and without duplicates.
+    pub endpoints: Vec<Endpoint>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -38,7 +41,7 @@ pub struct SliceHeader {
 pub struct Endpoint {
     pub address: IpAddr,
     pub health: Health,
-    pub node: Option<Box<str>>,
+    pub node: Option<Arc<str>>,
     /// Boxed because few endpoints have any, and a node holds all endpoints of the cluster.
     pub details: Option<Box<EndpointDetails>>,
 }
@@ -81,19 +84,55 @@ impl Endpoint {
         encode(&EndpointMessage {
             address: encode_address(self.address),
             health: self.health.into(),
-            node: self.node.map(String::from),
+            node: self.node.as_deref().map(String::from),
             details: self.details,
         })
     }
 
-    pub(crate) fn decode(encoded: &[u8]) -> Option<Endpoint> {
+    fn decode(encoded: &[u8], node_names: &mut NodeNames) -> Option<Endpoint> {
         let message = EndpointMessage::decode(encoded).ok()?;
         Some(Endpoint {
             address: decode_address(&message.address)?,
             health: message.health(),
-            node: message.node.map(Box::from),
+            node: message.node.map(|name| node_names.intern(&name)),
             details: message.details,
         })
+    }
+}
+
+impl EndpointSlice {
+    /// Applies the changes of the members. Returns `None` if one cannot be decoded.
+    ///
+    /// Removes before it adds. If an endpoint changes only in a field of a later release, it is then kept.
+    pub(crate) fn apply_members(
+        &mut self,
+        record: &RecordDifference,
+        node_names: &mut NodeNames,
+    ) -> Option<()> {
+        for removed in &record.removed {
+            let removed = Endpoint::decode(removed, node_names)?;
+            if let Ok(position) = self.endpoints.binary_search(&removed) {
+                self.endpoints.remove(position);
+            }
+        }
+
+        self.endpoints.reserve_exact(record.added.len());
+        for added in &record.added {
+            let added = Endpoint::decode(added, node_names)?;
+            if let Err(position) = self.endpoints.binary_search(&added) {
+                self.endpoints.insert(position, added);
+            }
+        }
+        Some(())
+    }
+}
+
+impl SliceHeader {
+    /// Decodes a header without the spare capacity that decoding leaves in its list.
+    pub(crate) fn decode_compact(encoded: &[u8]) -> Option<SliceHeader> {
+        let mut header = SliceHeader::decode(encoded).ok()?;
+        header.ports.shrink_to_fit();
+        Some(header)
     }
 }
 
@@ -119,7 +158,7 @@ impl From<discovery::EndpointSlice> for EndpointSlice {
                 endpoints.insert(Endpoint {
                     address,
                     health,
-                    node: endpoint.node_name.as_deref().map(Box::from),
+                    node: endpoint.node_name.as_deref().map(Arc::from),
                     details: details(endpoint),
                 });
             }
@@ -133,6 +172,7 @@ impl From<discovery::EndpointSlice> for EndpointSlice {
             is_for_dns_only: has_headless_label || slice.address_type == "FQDN",
             trigger_time: annotations.remove(TRIGGER_TIME_ANNOTATION),
         };
+        let endpoints = endpoints.into_iter().collect();
         EndpointSlice { header, endpoints }
     }
 }

@@ -29,18 +29,23 @@
 pub mod endpoints;
 mod mirror;
 pub mod node;
+mod node_names;
 mod peer_index;
 pub mod policy;
 mod publisher;
 pub mod service;
+mod shared_map;
+mod slices;
 mod subscription;
 mod table;
 mod view;
 mod wire;
 
 pub use publisher::{InvalidObject, PUBLISHED_KINDS, Publisher};
+pub use shared_map::SharedMap;
+pub use slices::Slices;
 pub use subscription::{Lagged, Subscription, Update};
-pub use view::{ApplyError, Changed, Nodes, Policies, Services, Slices, View};
+pub use view::{ApplyError, Changed, Nodes, Policies, Services, View};
 pub use wire::{Digest, Digests};
 
 /// The namespace and name of an object.

@@ -80,6 +80,16 @@ impl Port {
     }
 }
 
+impl Service {
+    /// Decodes a Service without the spare capacity that decoding leaves in the lists that every Service has.
+    pub(crate) fn decode_compact(encoded: &[u8]) -> Option<Service> {
+        let mut service = Service::decode(encoded).ok()?;
+        service.cluster_ips.shrink_to_fit();
+        service.ports.shrink_to_fit();
+        Some(service)
+    }
+}
+
 impl From<core::Service> for Service {
     fn from(service: core::Service) -> Service {
         let has_pool_addresses = !metallb::allocated_ips_typed(&service).is_empty();

@@ -6,11 +6,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::endpoints::{Endpoint, EndpointSlice, SliceHeader};
+use crate::endpoints::SliceHeader;
 use crate::mirror::Mirror;
 use crate::node::Node;
+use crate::node_names::NodeNames;
 use crate::policy::{Member, PeerSet, Policy};
 use crate::service::Service;
+use crate::shared_map::SharedMap;
+use crate::slices::Slices;
 use crate::wire::{
     Digest, Digests, Key, NamespaceLabels, RecordDifference, RecordKind, ShardDifference,
 };
@@ -19,15 +22,12 @@ use crate::{Labels, ObjectKey};
 /// The nodes by name.
 pub type Nodes = BTreeMap<String, Arc<Node>>;
 
-/// The EndpointSlices of one Service, by name.
-pub type Slices = BTreeMap<String, Arc<EndpointSlice>>;
-
 /// All Services and EndpointSlices. In a clone that is kept, an unchanged object keeps its `Arc`, and a changed one does not.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Services {
-    pub services: BTreeMap<ObjectKey, Arc<Service>>,
+    pub services: SharedMap<ObjectKey, Arc<Service>>,
     /// The EndpointSlices by the namespace and name of their Service.
-    pub slices: BTreeMap<ObjectKey, Arc<Slices>>,
+    pub slices: SharedMap<ObjectKey, Arc<Slices>>,
 }
 
 /// The NetworkPolicies of the subscribed namespaces, and the pods that they refer to.
@@ -73,6 +73,7 @@ pub struct View {
     pub services: Services,
     pub policies: Policies,
     mirror: Mirror,
+    node_names: NodeNames,
 }
 
 impl View {
@@ -116,17 +117,23 @@ impl View {
         match key.kind() {
             RecordKind::Node => {
                 changed.nodes = true;
-                apply_value(&mut self.nodes, key.name, record, decode_shared)
+                let decode = |value: &[u8]| Node::decode(value).ok().map(Arc::new);
+                apply_value(&mut self.nodes, key.name, record, decode)
             }
             RecordKind::Service => {
                 changed.services = true;
-                let services = &mut self.services.services;
-                apply_value(services, (key.namespace, key.name), record, decode_shared)
+                let services = self.services.services.make_mut();
+                let decode = |value: &[u8]| Service::decode_compact(value).map(Arc::new);
+                apply_value(services, (key.namespace, key.name), record, decode)
             }
             RecordKind::EndpointSlice => {
                 changed.services = true;
-                self.services
-                    .apply_slice(key, record, &mut changed.trigger_times)
+                self.services.apply_slice(
+                    key,
+                    record,
+                    &mut self.node_names,
+                    &mut changed.trigger_times,
+                )
             }
             RecordKind::Namespace => {
                 changed.policies = true;
@@ -161,27 +168,29 @@ impl Services {
         &mut self,
         key: Key,
         record: &RecordDifference,
+        node_names: &mut NodeNames,
         trigger_times: &mut Vec<String>,
     ) -> Option<()> {
         let service = (key.namespace, key.name);
-        let slices = Arc::make_mut(self.slices.entry(service.clone()).or_default());
+        let by_service = self.slices.make_mut();
+        let slices = Arc::make_mut(by_service.entry(service.clone()).or_default());
         if record.is_deleted {
             slices.remove(&key.qualifier);
             if slices.is_empty() {
-                self.slices.remove(&service);
+                by_service.remove(&service);
             }
             return Some(());
         }
 
-        let slice = Arc::make_mut(slices.entry(key.qualifier).or_default());
+        let slice = slices.edit(key.qualifier);
         if let Some(value) = &record.value {
-            let header = SliceHeader::decode(&**value).ok()?;
+            let header = SliceHeader::decode_compact(value)?;
             if header.trigger_time != slice.header.trigger_time {
                 trigger_times.extend(header.trigger_time.clone());
             }
             slice.header = header;
         }
-        apply_members(&mut slice.endpoints, record, Endpoint::decode)
+        slice.apply_members(record, node_names)
     }
 }
 
@@ -192,12 +201,8 @@ impl Policies {
             return Some(());
         }
         let members = Arc::make_mut(self.members.entry(key).or_default());
-        apply_members(members, record, Member::decode)
+        apply_members(members, record)
     }
-}
-
-fn decode_shared<T: Message + Default>(value: &[u8]) -> Option<Arc<T>> {
-    T::decode(value).ok().map(Arc::new)
 }
 
 fn apply_value<K: Ord, V>(
@@ -215,16 +220,12 @@ fn apply_value<K: Ord, V>(
 }
 
 /// Removes before it adds. If a member changes only in a field of a later release, it is then kept.
-fn apply_members<T: Ord>(
-    members: &mut BTreeSet<T>,
-    record: &RecordDifference,
-    decode: fn(&[u8]) -> Option<T>,
-) -> Option<()> {
+fn apply_members(members: &mut BTreeSet<Member>, record: &RecordDifference) -> Option<()> {
     for removed in &record.removed {
-        members.remove(&decode(removed)?);
+        members.remove(&Member::decode(removed)?);
     }
     for added in &record.added {
-        members.insert(decode(added)?);
+        members.insert(Member::decode(added)?);
     }
     Some(())
 }

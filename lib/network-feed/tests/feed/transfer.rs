@@ -1,4 +1,4 @@
-//! What the feed sends, and what happens when an update does not arrive.
+//! Tests of the contents of updates, and of the handling of lost ones.
 
 use serde_json::{Value, json};
 use trireme_network_feed::{ApplyError, Changed, Publisher, Update};
@@ -26,7 +26,21 @@ fn a_new_endpoint_does_not_resend_its_slice() {
     publish(&mut publisher, [slice_of(0, 100)]);
     assert!(follower.poll(&publisher) < 64);
     let slices = follower.view.services.slices.values().next().unwrap();
-    assert_eq!(slices["service-0"].endpoints.len(), 100);
+    assert_eq!(slices.values().next().unwrap().endpoints.len(), 100);
+}
+
+#[test]
+fn a_snapshot_shares_the_maps_that_have_not_changed() {
+    let mut publisher = publisher_of([slice_of(0, 1)]);
+    let mut follower = Follower::start(&publisher, &[]);
+    let snapshot = follower.view.services.clone();
+
+    publish(&mut publisher, [slice_of(1, 1)]);
+    follower.poll(&publisher);
+    let current = &follower.view.services;
+    assert!(std::ptr::eq(&*snapshot.services, &*current.services));
+    assert_eq!(snapshot.slices.len(), 1);
+    assert_eq!(current.slices.len(), 2);
 }
 
 #[test]

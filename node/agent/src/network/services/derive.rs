@@ -21,7 +21,9 @@ pub(super) fn port_number(value: Option<i32>) -> Option<u16> {
 
 /// Returns the addresses that parse as `T`. `Ipv4Addr` or `Ipv6Addr` selects one IP family, and `IpAddr` selects both.
 fn addresses<T: FromStr>(texts: &[String]) -> Vec<T> {
-    texts.iter().filter_map(|text| text.parse().ok()).collect()
+    let mut addresses = Vec::with_capacity(texts.len());
+    addresses.extend(texts.iter().filter_map(|text| text.parse().ok()));
+    addresses
 }
 
 fn affinity(service: &Service) -> Affinity {
@@ -38,7 +40,6 @@ pub(super) fn rules_of<A: Address>(
     service: &Service,
     topology: NodeTopology<'_>,
 ) -> Vec<ServiceRule<A>> {
-    let mut rules = Vec::new();
     let cluster_ips: Vec<A> = addresses(&service.cluster_ips);
     if service.external_name.is_some()
         || service.is_headless
@@ -46,7 +47,7 @@ pub(super) fn rules_of<A: Address>(
         || service.has_headless_label
         || cluster_ips.is_empty()
     {
-        return rules;
+        return Vec::new();
     }
 
     let restricted_ips: Vec<A> = addresses(&service.load_balancer_ips);
@@ -68,6 +69,7 @@ pub(super) fn rules_of<A: Address>(
         sources.push(Cidr::single(A::from_number(0)));
     }
 
+    let mut rules = Vec::with_capacity(service.ports.len());
     for port in &service.ports {
         let (Some(protocol), Some(number)) =
             (Protocol::parse(&port.protocol), port_number(port.port))
@@ -107,7 +109,7 @@ pub(super) fn rules_of<A: Address>(
 
 /// Builds the record snapshot for the DNS server.
 pub(crate) fn snapshot(services: &ServiceRecords, domain: &str) -> Snapshot {
-    let mut records = Vec::new();
+    let mut records = Vec::with_capacity(services.services.len());
     for (key, service) in &services.services {
         let mut endpoints = Vec::new();
         let address = if let Some(name) = &service.external_name {
@@ -138,7 +140,9 @@ fn port_records(ports: &[Port]) -> Vec<PortRecord> {
             port: port_number(port.port)?,
         })
     };
-    ports.iter().filter_map(record).collect()
+    let mut records = Vec::with_capacity(ports.len());
+    records.extend(ports.iter().filter_map(record));
+    records
 }
 
 fn headless(services: &ServiceRecords, key: &Key, include_not_ready: bool) -> Vec<EndpointRecord> {
@@ -403,6 +407,29 @@ mod tests {
             Change::Delete(json!({"metadata": {"namespace": "default", "name": "my-web"}})),
         );
         assert_eq!(check(feed.services(), other_zone), []);
+    }
+
+    #[test]
+    fn unchanged_services_keep_their_cached_rules() {
+        let service = |name: &str, address: &str| {
+            json!({
+                "metadata": {"namespace": "default", "name": name},
+                "spec": {"clusterIP": address, "ports": [{"port": 80}]}
+            })
+        };
+        let mut feed = cluster();
+        feed.upsert(kinds::SERVICE, service("a", "10.43.0.1"));
+        feed.upsert(kinds::SERVICE, service("b", "10.43.0.2"));
+        let mut cache = RuleCache::<Ipv4Addr>::default();
+        let before = cache.rules(feed.services(), LOCAL_TOPOLOGY);
+
+        feed.apply(kinds::SERVICE, Change::Delete(service("a", "10.43.0.1")));
+        feed.upsert(kinds::SERVICE, service("b", "10.43.0.3"));
+        feed.upsert(kinds::SERVICE, service("c", "10.43.0.4"));
+        let after = cache.rules(feed.services(), LOCAL_TOPOLOGY);
+
+        assert_eq!(after, rules(feed.services(), LOCAL_TOPOLOGY));
+        assert!(Arc::ptr_eq(before.last().unwrap(), after.last().unwrap()));
     }
 
     #[test]

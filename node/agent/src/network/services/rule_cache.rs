@@ -3,45 +3,30 @@
 
 use super::derive::rules_of;
 use super::{Key, NodeTopology, ServiceRecords};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use trireme_network::{Address, ServiceRule};
-use trireme_network_feed::Slices;
-use trireme_network_feed::service::Service;
+
+/// The rules of one Service.
+type Rules<A> = Box<[Arc<ServiceRule<A>>]>;
 
 /// The rules of all Services in one IP family.
 #[derive(Debug)]
 pub struct RuleCache<A> {
     /// The node's zone, which affects topology-aware endpoint selection.
     zone: Option<String>,
-    services: BTreeMap<Key, CacheEntry<A>>,
-}
-
-/// A Service's rules and the objects that they were derived from.
-#[derive(Debug)]
-struct CacheEntry<A> {
-    service: Arc<Service>,
-    slices: Arc<Slices>,
-    rules: Vec<Arc<ServiceRule<A>>>,
+    /// The snapshot that the rules were derived from.
+    records: ServiceRecords,
+    /// The rules of each Service in `records`, in the same order.
+    rules: Vec<Rules<A>>,
 }
 
 impl<A> Default for RuleCache<A> {
     fn default() -> RuleCache<A> {
         RuleCache {
             zone: None,
-            services: BTreeMap::new(),
+            records: ServiceRecords::default(),
+            rules: Vec::new(),
         }
-    }
-}
-
-impl<A> CacheEntry<A> {
-    /// Returns true if the Service and its EndpointSlices are unchanged. Comparing pointers is sufficient, because an
-    /// update replaces the `Arc` instead of modifying the object in place.
-    fn is_current(&self, service: &Arc<Service>, slices: &Slices) -> bool {
-        let mut pairs = self.slices.values().zip(slices.values());
-        Arc::ptr_eq(&self.service, service)
-            && self.slices.len() == slices.len()
-            && pairs.all(|(one, other)| Arc::ptr_eq(one, other))
     }
 }
 
@@ -52,33 +37,37 @@ impl<A: Address> RuleCache<A> {
         topology: NodeTopology<'_>,
     ) -> Vec<Arc<ServiceRule<A>>> {
         if self.zone.as_deref() != topology.zone {
-            self.zone = topology.zone.map(str::to_owned);
-            self.services.clear();
-        }
-        self.services
-            .retain(|key, _| current.services.contains_key(key));
-
-        let mut rules = Vec::new();
-        let none = Arc::default();
-        for (key, service) in &current.services {
-            let slices = current.slices.get(key).unwrap_or(&none);
-            if let Some(entry) = self.services.get(key)
-                && entry.is_current(service, slices)
-            {
-                rules.extend_from_slice(&entry.rules);
-                continue;
-            }
-            let entry = CacheEntry {
-                service: service.clone(),
-                slices: slices.clone(),
-                rules: rules_of(current, key, service, topology)
-                    .into_iter()
-                    .map(Arc::new)
-                    .collect(),
+            *self = RuleCache {
+                zone: topology.zone.map(str::to_owned),
+                ..RuleCache::default()
             };
-            rules.extend_from_slice(&entry.rules);
-            self.services.insert(key.clone(), entry);
         }
-        rules
+
+        let previous = std::mem::replace(&mut self.records, current.clone());
+        let previous_rules = std::mem::take(&mut self.rules);
+        let mut cached = previous.services.iter().zip(previous_rules).peekable();
+
+        for (key, service) in &current.services {
+            // Both snapshots are sorted by key, so the Services before this one have been deleted.
+            while cached.next_if(|((old_key, _), _)| *old_key < key).is_some() {}
+
+            // Comparing pointers is sufficient, because an update replaces the `Arc` instead of modifying the object.
+            let unchanged = cached.next_if(|((_, old_service), _)| {
+                Arc::ptr_eq(old_service, service) && has_same_slices(&previous, current, key)
+            });
+            self.rules.push(match unchanged {
+                Some((_, rules)) => rules,
+                None => {
+                    let derived = rules_of(current, key, service, topology);
+                    derived.into_iter().map(Arc::new).collect()
+                }
+            });
+        }
+        self.rules.iter().flatten().cloned().collect()
     }
+}
+
+/// Returns true if two snapshots share the EndpointSlices of a Service.
+fn has_same_slices(one: &ServiceRecords, other: &ServiceRecords, key: &Key) -> bool {
+    one.slices.get(key).map(Arc::as_ptr) == other.slices.get(key).map(Arc::as_ptr)
 }

@@ -53,8 +53,11 @@ pub fn select_endpoints<A: Address>(
         true => select(Health::Terminating, local),
         false => ready,
     };
-    let cluster_wide = filter_by_hints(&usable, topology)
+    let mut cluster_wide = filter_by_hints(&usable, topology)
         .unwrap_or_else(|| or_terminating(select(Health::Ready, false), false));
+    // The node keeps this list for every Service of the cluster.
+    cluster_wide.shrink_to_fit();
+
     let mut local_only = or_terminating(select(Health::Ready, true), true);
     // Remove the local endpoints that are already in `cluster_wide`. A binary search works because that list is sorted.
     local_only.retain(|endpoint| cluster_wide.binary_search(endpoint).is_err());
