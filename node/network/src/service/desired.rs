@@ -222,15 +222,7 @@ impl<A: Address> Desired<A> {
             self.add_frontend(rule, Key::Frontend(front(None, node_port)), external);
         }
 
-        if !rule.sources.is_empty() {
-            let filters = rule.restricted_ips.iter().map(|address| SourceFilter {
-                address: *address,
-                protocol: rule.protocol,
-                port: rule.port,
-                sources: rule.sources.clone(),
-            });
-            self.source_filters.extend(filters);
-        }
+        self.source_filters.extend(source_filters(rule));
         self.elements
             .extend(members(rule).map(|key| (key, Value::Member)));
     }
@@ -282,6 +274,35 @@ impl<A: Address> Desired<A> {
 fn local<A>(rule: &ServiceRule<A>) -> impl Iterator<Item = &Endpoint<A>> {
     let local = rule.endpoints.iter().filter(|endpoint| endpoint.local);
     local.chain(&rule.local_only_endpoints)
+}
+
+/// Returns the filters for a rule's `loadBalancerSourceRanges`.
+pub(super) fn source_filters<A: Address>(
+    rule: &ServiceRule<A>,
+) -> impl Iterator<Item = SourceFilter<A>> {
+    let addresses = rule
+        .restricted_ips
+        .iter()
+        .filter(|_| !rule.sources.is_empty());
+    addresses.map(|address| SourceFilter {
+        address: *address,
+        protocol: rule.protocol,
+        port: rule.port,
+        sources: rule.sources.clone(),
+    })
+}
+
+/// Returns the frontends that are allocated to a rule, but that it leaves to a listener on the host.
+pub(super) fn reserved_frontends<A: Address>(
+    rule: &ServiceRule<A>,
+) -> impl Iterator<Item = Frontend<A>> {
+    let addresses = rule.restricted_ips.iter();
+    let unserved = addresses.filter(|address| !rule.external_ips.contains(address));
+    unserved.map(|address| Frontend {
+        address: Some(*address),
+        protocol: rule.protocol,
+        port: rule.port,
+    })
 }
 
 /// Returns the nftables set elements that one Service rule needs. They list its node port if that is served on

@@ -1,11 +1,11 @@
 //! Incremental updates of the desired state. If only a few out of thousands of Service rules change, only the map
 //! elements of the changed rules are recomputed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::desired::{Desired, Key, Value, members};
+use super::desired::{Desired, Key, Value, members, reserved_frontends, source_filters};
 use super::{Protocol, ServiceRule};
 use crate::Address;
 use crate::conntrack::Translation;
@@ -65,6 +65,41 @@ fn missing_from<A: Address>(
         .collect()
 }
 
+/// The rules that differ between two lists. The other rules are in both lists, in the same order.
+struct ChangedRules<A> {
+    removed: Vec<Arc<ServiceRule<A>>>,
+    added: Vec<Arc<ServiceRule<A>>>,
+}
+
+impl<A: Address> ChangedRules<A> {
+    /// The result is smallest if the unchanged rules keep their `Arc`.
+    fn between(old: &[Arc<ServiceRule<A>>], new: &[Arc<ServiceRule<A>>]) -> ChangedRules<A> {
+        // Skip the common ends, so that a change of one rule needs no large set.
+        let pairs = old.iter().zip(new);
+        let first = pairs.take_while(|(old, new)| old == new).count();
+        let pairs = old[first..].iter().rev().zip(new[first..].iter().rev());
+        let last = pairs.take_while(|(old, new)| old == new).count();
+        let old = &old[first..old.len() - last];
+        let new = &new[first..new.len() - last];
+
+        let kept: HashSet<_> = new.iter().map(Arc::as_ptr).collect();
+        let is_gone = |rule: &Arc<ServiceRule<A>>| !kept.contains(&Arc::as_ptr(rule));
+        let mut old = old.iter().peekable();
+        let mut removed = Vec::new();
+        let mut added = Vec::new();
+        for rule in new {
+            while let Some(gone) = old.next_if(|old| *old != rule && is_gone(old)) {
+                removed.push(gone.clone());
+            }
+            if old.next_if_eq(&rule).is_none() {
+                added.push(rule.clone());
+            }
+        }
+        removed.extend(old.cloned());
+        ChangedRules { removed, added }
+    }
+}
+
 impl<A: Address> Desired<A> {
     /// Updates the desired nftables elements for a new list of Service rules, and returns the elements that changed.
     /// The resulting state is the same as that from [`Desired::new`].
@@ -77,21 +112,18 @@ impl<A: Address> Desired<A> {
             self.elements.remove(key);
         }
         self.elements.extend(difference.added.iter().copied());
+        self.source_filters = rules.iter().flat_map(|rule| source_filters(rule)).collect();
         self.rules = rules;
         difference
     }
 
-    /// Computes which nftables elements change for the new Service `rules`. It examines only the rules from the first
-    /// changed one to the last changed one. Returns `None` if all elements must be recomputed, for example because one
-    /// of those rules conflicts with an unchanged rule.
+    /// Computes which nftables elements change for the new Service `rules`. It examines only the rules that have changed.
+    /// Returns `None` if all elements must be recomputed, for example because one of those rules conflicts with an
+    /// unchanged rule.
     fn partial_diff(&self, rules: &[Arc<ServiceRule<A>>]) -> Option<Difference<A>> {
-        let pairs = self.rules.iter().zip(rules);
-        let first = pairs.take_while(|(old, new)| old == new).count();
-        let old = &self.rules[first..];
-        let new = &rules[first..];
-        let pairs = old.iter().rev().zip(new.iter().rev());
-        let last = pairs.take_while(|(old, new)| old == new).count();
-        let [old, new] = [old, new].map(|part| Desired::new(part[..part.len() - last].to_vec()));
+        let changed = ChangedRules::between(&self.rules, rules);
+        let old = Desired::new(changed.removed);
+        let new = Desired::new(changed.added);
 
         let exists = |key: &Key<A>| self.elements.contains_key(key);
         let belongs_to_other_rule = |key: &Key<A>| exists(key) && !old.elements.contains_key(key);
@@ -104,10 +136,14 @@ impl<A: Address> Desired<A> {
             }
             _ => false,
         };
+        // A reserved frontend has no element, so a claim to it is a conflict that `is_contested` does not find.
+        let is_claimed =
+            |key: Key<A>| new.elements.contains_key(&key) || belongs_to_other_rule(&key);
+        let reserved = rules.iter().flat_map(|rule| reserved_frontends(rule));
         let mut keys = old.elements.keys().chain(new.elements.keys());
         if !(self.conflicts.is_empty() && new.conflicts.is_empty())
-            || old.source_filters != new.source_filters
             || keys.any(is_contested)
+            || reserved.map(Key::Frontend).any(is_claimed)
         {
             return None;
         }
@@ -190,25 +226,79 @@ mod tests {
         }
     }
 
+    /// Returns a rule that has only a cluster IP, which ends with `number`.
+    fn plain_rule(number: u8) -> ServiceRule {
+        ServiceRule {
+            cluster_ips: vec![Ipv4Addr::new(10, 43, 0, number)],
+            external_ips: Vec::new(),
+            restricted_ips: Vec::new(),
+            host_ips: Vec::new(),
+            node_port: None,
+            ..Arc::unwrap_or_clone(Rng(0).rule())
+        }
+    }
+
     #[test]
-    fn incremental_updates_match_full_computation() {
-        let mut partial_updates = 0;
-        let mut full_updates = 0;
+    fn rules_between_two_changes_are_not_recomputed() {
+        let old: Vec<_> = (0..10).map(plain_rule).map(Arc::new).collect();
+        let mut new = old.clone();
+        new[1] = Arc::new(plain_rule(101));
+        new.remove(4);
+        new.insert(7, Arc::new(plain_rule(107)));
+
+        let changed = ChangedRules::between(&old, &new);
+        assert_eq!(changed.removed, [old[1].clone(), old[4].clone()]);
+        assert_eq!(changed.added, [new[1].clone(), new[7].clone()]);
+    }
+
+    #[test]
+    fn an_update_cannot_claim_a_reserved_frontend() {
+        let node_ip = Ipv4Addr::new(10, 0, 0, 1);
+        let reserving = Arc::new(ServiceRule {
+            restricted_ips: vec![node_ip],
+            ..plain_rule(1)
+        });
+        let claiming = Arc::new(ServiceRule {
+            external_ips: vec![node_ip],
+            ..plain_rule(2)
+        });
+        let both = vec![reserving, claiming];
+
+        for first in &both {
+            let mut updated = Desired::new(vec![first.clone()]);
+            updated.update(both.clone());
+            assert_eq!(updated.conflicts.len(), 1);
+            assert_eq!(updated.elements, Desired::new(both.clone()).elements);
+        }
+    }
+
+    /// The number of updates that took each path.
+    #[derive(Debug, Default)]
+    struct Updates {
+        partial: u32,
+        full: u32,
+    }
+
+    /// Applies random updates, each of `changes` rules, and compares every result with a full computation.
+    fn check_random_updates(changes: usize) -> Updates {
+        let mut updates = Updates::default();
         for seed in 0..200 {
             let mut rng = Rng(seed);
             let mut rules: Vec<Arc<ServiceRule>> = (0..6).map(|_| rng.rule()).collect();
             let mut updated = Desired::new(rules.clone());
             let mut kernel = updated.elements.clone();
             for _ in 0..30 {
-                let index = usize::from(rng.below(rules.len() as u8));
-                match rng.below(4) {
-                    0 if rules.len() < 10 => rules.insert(index, rng.rule()),
-                    1 if rules.len() > 1 => drop(rules.remove(index)),
-                    _ => rules[index] = rng.rule(),
+                for _ in 0..changes {
+                    let index = usize::from(rng.below(rules.len() as u8));
+                    match rng.below(4) {
+                        0 if rules.len() < 10 => rules.insert(index, rng.rule()),
+                        1 if rules.len() > 1 => drop(rules.remove(index)),
+                        _ => rules[index] = rng.rule(),
+                    }
                 }
                 match updated.partial_diff(&rules) {
-                    Some(_) => partial_updates += 1,
-                    None => full_updates += 1,
+                    Some(_) => updates.partial += 1,
+                    None => updates.full += 1,
                 }
                 let difference = updated.update(rules.clone());
                 for (key, value) in difference.removed {
@@ -224,10 +314,18 @@ mod tests {
                 assert_eq!(updated.conflicts, fresh.conflicts, "seed {seed}");
             }
         }
+        updates
+    }
 
-        assert!(
-            partial_updates > 1000 && full_updates > 300,
-            "{partial_updates} and {full_updates}"
-        );
+    #[test]
+    fn incremental_updates_match_full_computation() {
+        let updates = check_random_updates(1);
+        assert!(updates.partial > 1000 && updates.full > 300, "{updates:?}");
+    }
+
+    #[test]
+    fn incremental_updates_of_several_rules_match_full_computation() {
+        let updates = check_random_updates(3);
+        assert!(updates.partial > 1000 && updates.full > 300, "{updates:?}");
     }
 }
