@@ -223,7 +223,7 @@ impl HostNetwork {
         match checkpoint {
             Checkpoint::Dns => {
                 let names = self.names.borrow().clone()?;
-                serde_json::to_string(&names.services().collect::<Vec<_>>()).ok()
+                serde_json::to_string(names.services()).ok()
             }
             Checkpoint::CustomDns => serde_json::to_string(&*self.custom_dns.borrow()).ok(),
             Checkpoint::Services => self.latest_script(checkpoint, lock(&self.services).script()),

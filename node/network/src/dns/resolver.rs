@@ -74,7 +74,7 @@ pub(super) fn resolve(
                 Some(names) => authoritative_reply(
                     snapshot,
                     aliases,
-                    ptr_records(snapshot, &name, kind, names),
+                    ptr_records(snapshot, &name, kind, &names),
                 ),
                 None if aliases.is_empty() => Resolution::Forward,
                 None => Resolution::Alias {

@@ -1,34 +1,33 @@
 //! An immutable snapshot of the Services and endpoints that cluster DNS serves.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
 use crate::service::Protocol;
 
-/// The Services and endpoints that cluster DNS serves, at one point in time. Building a snapshot takes time linear in
-/// the number of Services. Lookups by name and by address use indexes.
+/// The Services and endpoints that cluster DNS serves, at one point in time. Lookups by name and by address are binary
+/// searches, because sorted lists need much less memory than maps.
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
     /// Lowercase labels of the cluster domain, such as `["cluster", "local"]`.
     domain: Vec<String>,
-    /// Services by namespace and name.
-    services: BTreeMap<String, BTreeMap<String, ServiceRecord>>,
-    /// The DNS names of each Service IP and endpoint IP, for reverse (PTR) lookups.
-    names: BTreeMap<IpAddr, Names>,
+    /// Sorted by namespace and name.
+    services: Vec<ServiceRecord>,
+    /// The index for reverse (PTR) lookups, sorted by address.
+    reverse_index: Vec<ReverseEntry>,
     /// True if the Services are not known yet, as opposed to there being none.
     pub(super) is_unknown: bool,
 }
 
-/// The PTR names of an address, as labels relative to the cluster domain.
-#[derive(Debug, Clone, Default)]
-struct Names {
-    /// The PTR names that come from a Service's name or from an endpoint's explicit hostname.
-    explicit: Vec<Vec<String>>,
-    /// The PTR names that are generated from the IP address of an endpoint without a hostname, such as `10-42-0-5`
-    /// under its Service's name.
-    generated: Vec<Vec<String>>,
+/// A cluster IP, or the address of an endpoint of a headless Service.
+#[derive(Debug, Clone)]
+struct ReverseEntry {
+    address: IpAddr,
+    /// The position in [`Snapshot::services`].
+    service: usize,
+    /// The position among the Service's endpoints, or `None` for a cluster IP.
+    endpoint: Option<usize>,
 }
 
 /// The fields of a Service that DNS uses.
@@ -69,6 +68,12 @@ pub struct EndpointRecord {
     pub ports: Vec<PortRecord>,
 }
 
+impl ServiceRecord {
+    fn key(&self) -> (&str, &str) {
+        (&self.namespace, &self.name)
+    }
+}
+
 impl EndpointRecord {
     /// Returns the endpoint's DNS label under its Service: the endpoint's hostname or, if it has none, its IP address
     /// written with dashes, such as `10-42-0-5`.
@@ -83,51 +88,47 @@ pub(super) fn dashed(address: IpAddr) -> String {
     address.to_string().replace(['.', ':'], "-")
 }
 
+fn reverse_index(services: &[ServiceRecord]) -> Vec<ReverseEntry> {
+    let mut index = Vec::with_capacity(services.len());
+    for (service, record) in services.iter().enumerate() {
+        match &record.address {
+            ServiceAddress::Cluster(addresses) => {
+                index.extend(addresses.iter().map(|address| ReverseEntry {
+                    address: *address,
+                    service,
+                    endpoint: None,
+                }));
+            }
+            ServiceAddress::Headless => {
+                let endpoints = record.endpoints.iter().enumerate();
+                index.extend(endpoints.map(|(position, endpoint)| ReverseEntry {
+                    address: endpoint.address,
+                    service,
+                    endpoint: Some(position),
+                }));
+            }
+            ServiceAddress::ExternalName(_) => {}
+        }
+    }
+    index.sort_unstable_by_key(|entry| (entry.address, entry.service, entry.endpoint));
+    index
+}
+
 impl Snapshot {
     /// Builds a snapshot for the cluster domain `domain`, such as `cluster.local`.
     pub fn new(domain: &str, services: impl IntoIterator<Item = ServiceRecord>) -> Snapshot {
-        let mut snapshot = Snapshot {
+        let mut services = Vec::from_iter(services);
+        services.sort_unstable_by(|one, other| one.key().cmp(&other.key()));
+        Snapshot {
             domain: domain
                 .split('.')
                 .filter(|label| !label.is_empty())
                 .map(str::to_ascii_lowercase)
                 .collect(),
-            ..Snapshot::default()
-        };
-        for service in services {
-            let relative = vec![
-                service.name.clone(),
-                service.namespace.clone(),
-                "svc".to_owned(),
-            ];
-            match &service.address {
-                ServiceAddress::Cluster(addresses) => {
-                    for address in addresses {
-                        let names = snapshot.names.entry(*address).or_default();
-                        names.explicit.push(relative.clone());
-                    }
-                }
-                ServiceAddress::Headless => {
-                    for endpoint in &service.endpoints {
-                        let mut name = vec![endpoint.label()];
-                        name.extend(relative.iter().cloned());
-                        let names = snapshot.names.entry(endpoint.address).or_default();
-                        match endpoint.hostname {
-                            Some(_) => names.explicit.push(name),
-                            None => names.generated.push(name),
-                        }
-                    }
-                }
-                ServiceAddress::ExternalName(_) => {}
-            }
-
-            let in_namespace = snapshot
-                .services
-                .entry(service.namespace.clone())
-                .or_default();
-            in_namespace.insert(service.name.clone(), service);
+            reverse_index: reverse_index(&services),
+            services,
+            is_unknown: false,
         }
-        snapshot
     }
 
     /// Returns a snapshot that answers names in the cluster domain with SERVFAIL, which clients do not take as absence.
@@ -142,12 +143,15 @@ impl Snapshot {
         &self.domain
     }
 
-    pub fn services(&self) -> impl Iterator<Item = &ServiceRecord> {
-        self.services.values().flat_map(BTreeMap::values)
+    pub fn services(&self) -> &[ServiceRecord] {
+        &self.services
     }
 
     pub fn service(&self, namespace: &str, name: &str) -> Option<&ServiceRecord> {
-        self.services.get(namespace)?.get(name)
+        let position = self
+            .services
+            .binary_search_by(|service| service.key().cmp(&(namespace, name)));
+        self.services.get(position.ok()?)
     }
 
     /// Returns the cluster IPs or, if it is headless, the endpoints of the Service `NAME.NAMESPACE[.svc[.DOMAIN]]`.
@@ -175,17 +179,41 @@ impl Snapshot {
     }
 
     pub(super) fn has_namespace(&self, namespace: &str) -> bool {
-        self.services.contains_key(namespace)
+        self.services
+            .binary_search_by(|service| service.namespace.as_str().cmp(namespace))
+            .is_ok()
     }
 
-    /// Returns the PTR names of an address. An address can have several names, because a pod can be in several headless
+    /// Returns the PTR names of an address, as labels relative to the cluster domain.
+    ///
+    /// An address can have several names, because a pod can be in several headless
     /// Services. If any of the names come from an explicit hostname, only those names are returned. Otherwise, all
     /// names that were generated from the IP address are returned.
-    pub(super) fn names_of(&self, address: IpAddr) -> Option<&[Vec<String>]> {
-        let names = self.names.get(&address)?;
-        Some(match names.explicit.is_empty() {
-            true => names.generated.as_slice(),
-            false => names.explicit.as_slice(),
-        })
+    pub(super) fn names_of(&self, address: IpAddr) -> Option<Vec<Vec<String>>> {
+        let first = self
+            .reverse_index
+            .partition_point(|entry| entry.address < address);
+        let entries = self.reverse_index[first..].iter();
+
+        let mut explicit = Vec::new();
+        let mut generated = Vec::new();
+        for entry in entries.take_while(|entry| entry.address == address) {
+            let service = &self.services[entry.service];
+            let endpoint = entry.endpoint.map(|position| &service.endpoints[position]);
+            let mut name = Vec::from_iter(endpoint.map(EndpointRecord::label));
+            name.extend([
+                service.name.clone(),
+                service.namespace.clone(),
+                "svc".to_owned(),
+            ]);
+
+            match endpoint.is_some_and(|endpoint| endpoint.hostname.is_none()) {
+                true => generated.push(name),
+                false => explicit.push(name),
+            }
+        }
+        [explicit, generated]
+            .into_iter()
+            .find(|names| !names.is_empty())
     }
 }
