@@ -1,12 +1,16 @@
 //! Runs the `nft` command.
 
-use std::io::Write;
+use std::fmt::Display;
+use std::io::{BufWriter, Write};
 use std::process::{Command, Stdio};
 
 use crate::{Address, NetworkError};
 
 /// Applies an nft script as one atomic transaction.
-pub(crate) fn apply(subject: &'static str, script: &str) -> Result<(), NetworkError> {
+pub(crate) fn apply(
+    subject: &'static str,
+    script: &(impl Display + ?Sized),
+) -> Result<(), NetworkError> {
     let missing = |source| NetworkError::NftMissing { source };
     let mut child = Command::new("nft")
         .args(["-f", "-"])
@@ -20,7 +24,10 @@ pub(crate) fn apply(subject: &'static str, script: &str) -> Result<(), NetworkEr
     // nft reads all of its input before it writes any output, so writing the whole script before reading the output
     // cannot deadlock.
     let written = match child.stdin.take() {
-        Some(mut stdin) => stdin.write_all(script.as_bytes()),
+        Some(stdin) => {
+            let mut stdin = BufWriter::new(stdin);
+            write!(stdin, "{script}").and_then(|()| stdin.flush())
+        }
         None => Ok(()),
     };
     let output = child.wait_with_output().map_err(missing)?;

@@ -44,9 +44,12 @@ impl Table {
     }
 
     fn is_missing_in<A: Address>(self, script: &str) -> Result<bool, NetworkError> {
-        if !script.contains(&format!("table {} {} {{", A::NFT_FAMILY, self.name())) {
-            return Ok(false);
-        }
+        let definition = format!("table {} {} {{", A::NFT_FAMILY, self.name());
+        Ok(script.contains(&definition) && !self.exists::<A>()?)
+    }
+
+    /// Returns true if the kernel has this table in one IP family.
+    pub(crate) fn exists<A: Address>(self) -> Result<bool, NetworkError> {
         let kind = (libc::NFNL_SUBSYS_NFTABLES << 8 | libc::NFT_MSG_GETTABLE) as u16;
         let mut request = Messages::default();
         request.message(kind, NLM_F_DUMP, A::FAMILY_NUMBER, 0, |_| {});
@@ -56,7 +59,7 @@ impl Table {
         Netfilter::open()
             .and_then(|mut netfilter| netfilter.dump(&request, note))
             .map_err(NetworkError::netlink("list the nftables tables"))?;
-        Ok(!exists)
+        Ok(exists)
     }
 
     /// Replaces the table in one transaction, with a script from [`ServiceRules::script`](crate::ServiceRules::script) or

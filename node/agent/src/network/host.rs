@@ -9,8 +9,10 @@ use super::firewall::FirewallPlan;
 use super::routes::RoutePlan;
 use crate::host::drift::{Check, CheckError, Outcome, POLL_INTERVAL, Repair, Resource};
 use crate::host::sync::lock;
+use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::fmt::{self, Display};
+use std::io::{self, Write};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -43,28 +45,56 @@ pub(crate) struct PolicyTables {
     pub ipv6: Option<PolicyRules<Ipv6Addr>>,
 }
 
-fn concatenate(scripts: [Option<String>; 2]) -> Option<String> {
-    scripts
-        .into_iter()
-        .flatten()
-        .reduce(|first, second| first + &second)
+/// The nft scripts of both IP families, displayed as one script.
+struct Scripts<Ipv4, Ipv6> {
+    ipv4: Option<Ipv4>,
+    ipv6: Option<Ipv6>,
+}
+
+impl<Ipv4, Ipv6> Scripts<Ipv4, Ipv6> {
+    /// Returns `None` if neither family has a script.
+    fn new(ipv4: Option<Ipv4>, ipv6: Option<Ipv6>) -> Option<Self> {
+        (ipv4.is_some() || ipv6.is_some()).then_some(Scripts { ipv4, ipv6 })
+    }
+}
+
+impl<Ipv4: Display, Ipv6: Display> Display for Scripts<Ipv4, Ipv6> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(script) = &self.ipv4 {
+            script.fmt(formatter)?;
+        }
+        if let Some(script) = &self.ipv6 {
+            script.fmt(formatter)?;
+        }
+        Ok(())
+    }
 }
 
 impl ServiceTables {
-    fn script(&self) -> Option<String> {
-        concatenate([
+    fn script(&self) -> Option<impl Display> {
+        Scripts::new(
             self.ipv4.as_ref().and_then(ServiceRules::script),
             self.ipv6.as_ref().and_then(ServiceRules::script),
-        ])
+        )
+    }
+
+    /// Returns true if this process has written the tables of all IP families, and the kernel still has them.
+    fn are_in_kernel(&self) -> Result<bool, NetworkError> {
+        Ok(match (&self.ipv4, &self.ipv6) {
+            (None, None) => false,
+            (Some(ipv4), None) => ipv4.is_in_kernel()?,
+            (None, Some(ipv6)) => ipv6.is_in_kernel()?,
+            (Some(ipv4), Some(ipv6)) => ipv4.is_in_kernel()? && ipv6.is_in_kernel()?,
+        })
     }
 }
 
 impl PolicyTables {
-    fn script(&self) -> Option<String> {
-        concatenate([
+    fn script(&self) -> Option<impl Display> {
+        Scripts::new(
             self.ipv4.script(),
             self.ipv6.as_ref().and_then(PolicyRules::script),
-        ])
+        )
     }
 }
 
@@ -189,15 +219,14 @@ impl HostNetwork {
             let mut written = lock(&self.written);
             let outdated = std::mem::take(&mut *lock(&self.outdated));
             for checkpoint in outdated {
-                let Some(content) = self.content_of(checkpoint) else {
-                    continue;
-                };
-                if let Err(error) = self.checkpoints.write(checkpoint, &content) {
-                    tracing::warn!(%error, "failed to checkpoint the network state");
-                    lock(&self.outdated).insert(checkpoint);
-                    continue;
+                match self.write_checkpoint(checkpoint) {
+                    Ok(true) => _ = written.insert(checkpoint),
+                    Ok(false) => {}
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to checkpoint the network state");
+                        lock(&self.outdated).insert(checkpoint);
+                    }
                 }
-                written.insert(checkpoint);
             }
         };
         let _ = tokio::task::spawn_blocking(write).await;
@@ -210,8 +239,7 @@ impl HostNetwork {
         missing.retain(|checkpoint| !self.checkpoints.exists(*checkpoint));
 
         for checkpoint in missing {
-            if let Some(content) = self.content_of(checkpoint) {
-                self.checkpoints.write(checkpoint, &content)?;
+            if self.write_checkpoint(checkpoint)? {
                 let subject = format!("the checkpoint {}", checkpoint.file_name());
                 repairs.push(Repair::new(Resource::Directory, subject));
             }
@@ -219,28 +247,57 @@ impl HostNetwork {
         Ok(())
     }
 
-    fn content_of(&self, checkpoint: Checkpoint) -> Option<String> {
-        match checkpoint {
+    /// Returns false if the state is not known yet, and nothing was written.
+    fn write_checkpoint(&self, checkpoint: Checkpoint) -> io::Result<bool> {
+        self.checkpoints.write(checkpoint, |file| match checkpoint {
             Checkpoint::Dns => {
-                let names = self.names.borrow().clone()?;
-                serde_json::to_string(names.services()).ok()
+                let names = self.names.borrow().clone();
+                write_json(file, names.as_deref().map(Snapshot::services))
             }
-            Checkpoint::CustomDns => serde_json::to_string(&*self.custom_dns.borrow()).ok(),
-            Checkpoint::Services => self.latest_script(checkpoint, lock(&self.services).script()),
-            Checkpoint::Policies => self.latest_script(checkpoint, lock(&self.policies).script()),
-            Checkpoint::Routes => serde_json::to_string(lock(&self.routes).as_ref()?).ok(),
-            Checkpoint::Firewall => serde_json::to_string(lock(&self.firewall).as_ref()?).ok(),
-        }
+            Checkpoint::CustomDns => {
+                let rules = self.custom_dns.borrow().clone();
+                write_json(file, Some(rules))
+            }
+            Checkpoint::Services => {
+                self.write_script(file, checkpoint, lock(&self.services).script())
+            }
+            Checkpoint::Policies => {
+                self.write_script(file, checkpoint, lock(&self.policies).script())
+            }
+            Checkpoint::Routes => write_json(file, lock(&self.routes).as_ref()),
+            Checkpoint::Firewall => write_json(file, lock(&self.firewall).as_ref()),
+        })
+    }
+
+    /// Writes the [latest script](Self::latest_script). Returns false if there is none.
+    fn write_script(
+        &self,
+        file: &mut impl Write,
+        checkpoint: Checkpoint,
+        own: Option<impl Display>,
+    ) -> io::Result<bool> {
+        let Some(script) = self.latest_script(checkpoint, own) else {
+            return Ok(false);
+        };
+        write!(file, "{script}")?;
+        Ok(true)
     }
 
     /// Returns `own`, which is `None` before the first sync and after a failed one, or else the last script that was applied.
-    fn latest_script(&self, checkpoint: Checkpoint, own: Option<String>) -> Option<String> {
+    fn latest_script<'a>(
+        &self,
+        checkpoint: Checkpoint,
+        own: Option<impl Display + 'a>,
+    ) -> Option<Box<dyn Display + 'a>> {
         let mut inherited = lock(&self.inherited_scripts);
-        if own.is_some() {
+        if let Some(own) = own {
             inherited.remove(&checkpoint);
+            return Some(Box::new(own));
         }
-        own.or_else(|| inherited.get(&checkpoint).cloned())
-            .or_else(|| self.checkpoints.read(checkpoint))
+        let inherited = inherited.get(&checkpoint).cloned();
+        Some(Box::new(
+            inherited.or_else(|| self.checkpoints.read(checkpoint))?,
+        ))
     }
 
     /// Restores the network whenever another program changes it. Never returns.
@@ -324,6 +381,12 @@ impl HostNetwork {
 
     fn restore_services(&self, repairs: &mut Vec<Repair>) -> Result<(), CheckError> {
         let tables = lock(&self.services);
+        // Render the script only for a repair, because it has every endpoint of the cluster.
+        let is_altered = lock(&self.altered_tables).contains(&Table::Services);
+        if !is_altered && tables.are_in_kernel()? {
+            return Ok(());
+        }
+
         let script = self.latest_script(Checkpoint::Services, tables.script());
         self.restore_table(Table::Services, script, repairs)?;
         if !repairs.is_empty() {
@@ -348,11 +411,11 @@ impl HostNetwork {
     fn restore_table(
         &self,
         table: Table,
-        script: Option<String>,
+        script: Option<impl Display>,
         repairs: &mut Vec<Repair>,
     ) -> Result<(), CheckError> {
         let is_altered = lock(&self.altered_tables).remove(&table);
-        let Some(script) = script else {
+        let Some(script) = script.map(|script| script.to_string()) else {
             return Ok(());
         };
         if is_altered || table.is_missing(&script)? {
@@ -422,6 +485,15 @@ impl HostNetwork {
         repairs.extend(names.into_iter().map(repair));
         Ok(result?)
     }
+}
+
+/// Writes a value as JSON. Returns false if there is none.
+fn write_json(file: &mut impl Write, value: Option<impl Serialize>) -> io::Result<bool> {
+    let Some(value) = value else {
+        return Ok(false);
+    };
+    serde_json::to_writer(file, &value)?;
+    Ok(true)
 }
 
 /// Runs a restoration of `trireme-network`, and adds what it has restored to `repairs`.

@@ -34,9 +34,11 @@ use std::sync::Arc;
 
 use crate::conntrack::{self, Flow, Translation};
 use crate::elements::{self, Element, MAX_BATCH_ELEMENTS};
+use crate::table::Table;
 use crate::{Address, Cidr, NetworkError, nft};
 use desired::{Desired, Frontend, Key, Value};
 use element::element;
+pub use table::Script;
 use table::{Chains, TABLE};
 
 #[derive(
@@ -232,7 +234,7 @@ impl<A: Address> ServiceRules<A> {
     }
 
     /// Returns the nft script that recreates the table of the last sync, without its session affinity entries.
-    pub fn script(&self) -> Option<String> {
+    pub fn script(&self) -> Option<Script<'_, A>> {
         let Applied { desired, chains } = self.applied.as_ref()?;
         Some(table::script(
             &self.config,
@@ -243,6 +245,11 @@ impl<A: Address> ServiceRules<A> {
             &desired.source_filters,
             "",
         ))
+    }
+
+    /// Returns true if the last sync has succeeded, and the kernel still has the table.
+    pub fn is_in_kernel(&self) -> Result<bool, NetworkError> {
+        Ok(self.applied.is_some() && Table::Services.exists::<A>()?)
     }
 
     /// Deletes the conntrack entries of the UDP flows that began while the table was missing, and so reach no endpoint.

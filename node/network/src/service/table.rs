@@ -241,16 +241,55 @@ impl Chains {
     }
 }
 
-/// Returns the nft script that replaces the whole Service table, including its chains, maps and map elements.
-pub(super) fn script<A: Address>(
+/// Starts the line of a [`Script`]'s template that stands for the elements of a map. The name of the map follows.
+const ELEMENTS_PLACEHOLDER: &str = "# elements of ";
+
+/// The nft script that replaces the whole Service table, including its chains, maps and map elements.
+///
+/// It has about 60 bytes for each endpoint of the cluster, so the elements are rendered only while it is being written.
+pub struct Script<'a, A> {
+    template: String,
+    elements: &'a BTreeMap<Key<A>, Value<A>>,
+}
+
+impl<A: Address> Script<'_, A> {
+    fn write_elements(&self, map: &str, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let elements = self.elements.iter();
+        let mut elements = elements.filter(|(key, _)| key.map() == map).peekable();
+        if elements.peek().is_none() {
+            return Ok(());
+        }
+
+        formatter.write_str("\t\telements = {")?;
+        for (key, value) in elements {
+            write!(formatter, " {},", ElementText(key, value))?;
+        }
+        formatter.write_str(" }\n")
+    }
+}
+
+impl<A: Address> fmt::Display for Script<'_, A> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for line in self.template.lines() {
+            match line.strip_prefix(ELEMENTS_PLACEHOLDER) {
+                Some(map) => self.write_elements(map, formatter)?,
+                None => writeln!(formatter, "{line}")?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the script for a table with these chains and elements.
+pub(super) fn script<'a, A: Address>(
     config: &ServiceRulesConfig<A>,
     delegation: Delegation,
     additional_cidrs: &[Cidr<A>],
     chains: &Chains,
-    elements: &BTreeMap<Key<A>, Value<A>>,
+    elements: &'a BTreeMap<Key<A>, Value<A>>,
     source_filters: &[SourceFilter<A>],
     affinity: &str,
-) -> String {
+) -> Script<'a, A> {
     let ServiceRulesConfig {
         node_ip,
         pod_cidr,
@@ -323,17 +362,7 @@ pub(super) fn script<A: Address>(
         ("sole", "set", "type ipv4_addr"),
     ] {
         let _ = write!(script, "\t{kind} {name} {{\n\t\t{types}\n");
-        let mut map_elements = elements
-            .iter()
-            .filter(|(key, _)| key.map() == name)
-            .peekable();
-        if map_elements.peek().is_some() {
-            script.push_str("\t\telements = {");
-            for (key, value) in map_elements {
-                let _ = write!(script, " {},", ElementText(key, value));
-            }
-            script.push_str(" }\n");
-        }
+        let _ = writeln!(script, "{ELEMENTS_PLACEHOLDER}{name}");
         script.push_str("\t}\n");
     }
 
@@ -492,7 +521,10 @@ pub(super) fn script<A: Address>(
     if !is_ipv4 {
         script = hash_affinity_keys(&script, is_legacy_nft);
     }
-    A::translate_rules(script)
+    Script {
+        template: A::translate_rules(script),
+        elements,
+    }
 }
 
 /// In the IPv6 script, replaces the session affinity key with two hashes of that key. The full IPv6 key is too long,
