@@ -4,13 +4,11 @@
 //! nodes are on the loopback interface, so the agent routes their pod CIDRs directly.
 
 use std::fs::File;
-use std::mem::MaybeUninit;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 use trireme_container::Cgroup;
 
@@ -23,6 +21,8 @@ use crate::process;
 pub const NODE_NAME: &str = "real-agent";
 /// The workload's pods do not tolerate this taint.
 const TAINT: &str = "bench=real-agent:NoSchedule";
+/// Interval between samples of the memory of `nft`, which runs for seconds in a large cluster.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 /// The largest checkpoints in the agent's data directory. Writing them is part of joining.
 const CHECKPOINTS: [&str; 3] = [
     "network/services.nft",
@@ -51,8 +51,8 @@ pub struct AgentReport {
     /// RSS after joining.
     pub resident_bytes: u64,
     pub peak_resident_bytes: u64,
-    /// The largest peak RSS of any one process, among the agent and the commands that it has run, such as `nft`.
-    pub peak_with_children_bytes: u64,
+    /// The largest peak RSS of the agent's `nft` processes. It is sampled, so a short process can be missed.
+    pub peak_nft_bytes: u64,
 }
 
 /// Starts an agent, waits until it has programmed the kernel, and stops it. The caller must delete its Node.
@@ -71,12 +71,12 @@ pub async fn measure(config: &JoinConfig, size: ClusterSize) -> anyhow::Result<A
         agent.pause().await?;
     }
 
-    let pid = agent.process()?.id();
+    let pid = agent.process.id();
     let report = AgentReport {
         join_time,
         resident_bytes: process::resident_bytes(pid)?,
         peak_resident_bytes: process::peak_resident_bytes(pid)?,
-        peak_with_children_bytes: agent.kill()?,
+        peak_nft_bytes: agent.peak_nft_bytes,
     };
     drop(agent);
 
@@ -136,8 +136,8 @@ async fn run(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
 
 /// An agent process. Dropping it removes the agent, its standby process, its cgroups and its mount.
 struct Agent {
-    /// `None` once the process has been killed.
-    process: Option<Child>,
+    process: Child,
+    peak_nft_bytes: u64,
     cgroup: Cgroup,
     data: PathBuf,
     log: PathBuf,
@@ -169,57 +169,36 @@ impl Agent {
             .spawn()
             .context("failed to start the agent")?;
         Ok(Agent {
-            process: Some(process),
+            process,
+            peak_nft_bytes: 0,
             cgroup: Cgroup::new(cgroup_root),
             data: config.data.clone(),
             log,
         })
     }
 
-    fn process(&mut self) -> anyhow::Result<&mut Child> {
-        self.process.as_mut().context("the agent has been killed")
-    }
-
-    /// Waits for the next poll. Fails if the agent has exited.
+    /// Samples the agent's `nft` processes until the next poll. Fails if the agent has exited.
     async fn pause(&mut self) -> anyhow::Result<()> {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        if let Some(status) = self.process()?.try_wait()? {
+        let start = Instant::now();
+        while start.elapsed() < POLL_INTERVAL {
+            let peak = peak_nft_bytes(self.process.id()).unwrap_or_default();
+            self.peak_nft_bytes = self.peak_nft_bytes.max(peak);
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+        }
+
+        if let Some(status) = self.process.try_wait()? {
             let log = std::fs::read_to_string(&self.log).unwrap_or_default();
             bail!("the agent exited ({status}); its log: {log}");
         }
         Ok(())
     }
-
-    /// Kills the agent, and returns [`AgentReport::peak_with_children_bytes`].
-    fn kill(&mut self) -> anyhow::Result<u64> {
-        let process = self.process()?;
-        process.kill()?;
-        let pid = libc::pid_t::try_from(process.id())?;
-        self.process = None;
-
-        let mut usage = MaybeUninit::<libc::rusage>::uninit();
-        // SAFETY: the status pointer may be null, and the other one refers to a `rusage`, which a successful call fills.
-        let usage = unsafe {
-            Errno::result(libc::wait4(
-                pid,
-                std::ptr::null_mut(),
-                0,
-                usage.as_mut_ptr(),
-            ))
-            .context("failed to wait for the agent")?;
-            usage.assume_init()
-        };
-        Ok(u64::try_from(usage.ru_maxrss)? * 1024)
-    }
 }
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            // These calls fail only if the agent has exited.
-            let _ = process.kill();
-            let _ = process.wait();
-        }
+        // These calls fail only if the agent has exited.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
 
         self.cgroup.kill();
         if let Err(error) = self.cgroup.remove() {
@@ -228,6 +207,29 @@ impl Drop for Agent {
         // The agent makes its data directory a mount point, which cannot be deleted. It may not have got that far.
         let _ = umount2(&self.data, MntFlags::MNT_DETACH);
     }
+}
+
+/// Returns the largest peak RSS among the running `nft` children of a process, or `None` if there is none.
+///
+/// `wait4` cannot provide this figure, because its `ru_maxrss` includes the RSS that a process's parent had at the spawn.
+fn peak_nft_bytes(parent: u32) -> Option<u64> {
+    let is_nft = |pid: &u32| {
+        let name = std::fs::read_to_string(format!("/proc/{pid}/comm"));
+        name.is_ok_and(|name| name.trim_end() == "nft")
+    };
+
+    // Threads and children can exit at any time, so unreadable files are skipped.
+    let threads = std::fs::read_dir(format!("/proc/{parent}/task")).ok()?;
+    let children: String = threads
+        .flatten()
+        .filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok())
+        .collect();
+    children
+        .split_whitespace()
+        .filter_map(|pid| pid.parse::<u32>().ok())
+        .filter(is_nft)
+        .filter_map(|pid| process::peak_resident_bytes(pid).ok())
+        .max()
 }
 
 /// Fails unless `trireme-proxy` is next to `binary`. Without it, the agent builds the proxy image from its own, much larger

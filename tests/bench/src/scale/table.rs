@@ -55,10 +55,7 @@ fn agent_figures(agent: &AgentReport) -> [(&'static str, f64); 4] {
             "peak of the agent (MB)",
             megabytes(agent.peak_resident_bytes),
         ),
-        (
-            "peak of agent or child (MB)",
-            megabytes(agent.peak_with_children_bytes),
-        ),
+        ("peak of nft (MB)", megabytes(agent.peak_nft_bytes)),
     ]
 }
 
