@@ -9,6 +9,8 @@ use super::firewall::FirewallPlan;
 use super::routes::RoutePlan;
 use crate::host::drift::{Check, CheckError, Outcome, POLL_INTERVAL, Repair, Resource};
 use crate::host::sync::lock;
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
@@ -18,7 +20,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use trireme_network::dns::{self, Snapshot};
 use trireme_network::monitor::{Change, Monitor};
 use trireme_network::table::Table;
@@ -27,7 +28,7 @@ use trireme_network::{NetworkError, NodeRoutes, PodNetwork, PolicyRules, Service
 pub(crate) const FIREWALL_CHECK: &str = "the host firewall rules";
 /// The delay before the first check of everything. An agent that reaches a server has replaced the checkpoints by then.
 const FIRST_CHECK_DELAY: Duration = Duration::from_secs(1);
-/// The pause after writing checkpoints: a multiple of the time taken, so that they use at most 5 % of a core.
+/// The pause after writing checkpoints: a multiple of the CPU time used, so that they use at most 5 % of a core.
 const CHECKPOINT_PAUSE_FACTOR: u32 = 20;
 const MIN_CHECKPOINT_PAUSE: Duration = Duration::from_millis(200);
 
@@ -119,7 +120,7 @@ pub(crate) struct HostNetwork {
     /// The checkpoints that should be on disk. The lock is held while checkpoints are written.
     written: Mutex<BTreeSet<Checkpoint>>,
     /// The nftables scripts of the previous process, until this one has its own.
-    inherited_scripts: Mutex<BTreeMap<Checkpoint, String>>,
+    inherited_scripts: Mutex<BTreeMap<Checkpoint, Arc<str>>>,
 }
 
 impl HostNetwork {
@@ -137,7 +138,9 @@ impl HostNetwork {
         let firewall: Option<FirewallPlan> = checkpoints.read_json(Checkpoint::Firewall);
         let inherited_scripts = [Checkpoint::Services, Checkpoint::Policies]
             .into_iter()
-            .filter_map(|checkpoint| Some((checkpoint, checkpoints.read(checkpoint)?)))
+            .filter_map(|checkpoint| {
+                Some((checkpoint, Arc::<str>::from(checkpoints.read(checkpoint)?)))
+            })
             .collect();
         let mut written = BTreeSet::from(Checkpoint::ALL);
         written.retain(|checkpoint| checkpoints.exists(*checkpoint));
@@ -205,17 +208,16 @@ impl HostNetwork {
     pub async fn keep_checkpointed(self: Arc<Self>) {
         loop {
             self.has_outdated.notified().await;
-            let started = Instant::now();
-            self.clone().write_checkpoints().await;
-            tokio::time::sleep(
-                MIN_CHECKPOINT_PAUSE.max(started.elapsed() * CHECKPOINT_PAUSE_FACTOR),
-            )
-            .await;
+            let cpu_time = self.clone().write_checkpoints().await;
+            tokio::time::sleep(MIN_CHECKPOINT_PAUSE.max(cpu_time * CHECKPOINT_PAUSE_FACTOR)).await;
         }
     }
 
-    pub async fn write_checkpoints(self: Arc<Self>) {
+    /// Writes the outdated checkpoints, and returns the CPU time that this has used. The wall time can be much longer,
+    /// because a sync holds its lock for seconds in a large cluster.
+    pub async fn write_checkpoints(self: Arc<Self>) -> Duration {
         let write = move || {
+            let started = thread_cpu_time();
             let mut written = lock(&self.written);
             let outdated = std::mem::take(&mut *lock(&self.outdated));
             for checkpoint in outdated {
@@ -228,8 +230,9 @@ impl HostNetwork {
                     }
                 }
             }
+            thread_cpu_time().saturating_sub(started)
         };
-        let _ = tokio::task::spawn_blocking(write).await;
+        tokio::task::spawn_blocking(write).await.unwrap_or_default()
     }
 
     /// Writes the checkpoints again that another program has deleted. Blocks.
@@ -295,9 +298,9 @@ impl HostNetwork {
             return Some(Box::new(own));
         }
         let inherited = inherited.get(&checkpoint).cloned();
-        Some(Box::new(
-            inherited.or_else(|| self.checkpoints.read(checkpoint))?,
-        ))
+        Some(Box::new(inherited.or_else(|| {
+            self.checkpoints.read(checkpoint).map(Arc::from)
+        })?))
     }
 
     /// Restores the network whenever another program changes it. Never returns.
@@ -485,6 +488,16 @@ impl HostNetwork {
         repairs.extend(names.into_iter().map(repair));
         Ok(result?)
     }
+}
+
+/// Returns the CPU time that the calling thread has used so far.
+fn thread_cpu_time() -> Duration {
+    // The call fails only for invalid arguments.
+    let Ok(usage) = getrusage(UsageWho::RUSAGE_THREAD) else {
+        return Duration::ZERO;
+    };
+    let total = usage.user_time() + usage.system_time();
+    Duration::from_micros(total.num_microseconds().unsigned_abs())
 }
 
 /// Writes a value as JSON. Returns false if there is none.
