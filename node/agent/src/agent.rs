@@ -53,7 +53,7 @@ async fn import_builtin(config: &mut AgentConfig, images: &ImageStore) -> Result
                 detail: format!("built-in image {}: {error}", image.reference),
             })?;
         images
-            .import_builtin(&image.reference, &parsed, &image.layer)
+            .import_builtin(&image.reference, &parsed, image.layer)
             .await?;
     }
     Ok(())
@@ -106,6 +106,9 @@ pub(crate) async fn run(
     crate::node::allocatable::enforce(&config);
     let images = ImageStore::open(&config.data.join("images"), config.registries.clone()).await?;
     import_builtin(&mut config, &images).await?;
+    // Most code that has run so far does not run again. It would count toward the RSS while the network feed loads.
+    trireme_container::release_code_pages();
+
     let (events, event_writer) = events::channel(client.clone(), &config.name);
     let (references, reference_changes) = ObjectCache::new(client.clone());
     let (node_sender, node) = watch::channel(None);

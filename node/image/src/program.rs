@@ -83,6 +83,9 @@ impl ProgramLayer {
                 .map_err(failed)
         };
         put(target, 0o755, &bytes)?;
+        // The binary is most of the archive, and this function determines the peak memory of a small node's agent.
+        drop(bytes);
+
         for tool in tools {
             let mut places = ["/usr/bin", "/bin"].into_iter();
             let Some((bytes, mut more)) = places.find_map(|directory| {

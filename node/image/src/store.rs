@@ -245,11 +245,11 @@ impl ImageStore {
         &'a self,
         reference: &'a str,
         config: &'a ImageConfig,
-        layer_tar: &'a [u8],
+        layer_tar: Vec<u8>,
     ) -> BoxFuture<'a, Result<Image, ImageError>> {
         Box::pin(async move {
             let parsed = Reference::parse(reference)?;
-            let diff_id = digest::of(layer_tar);
+            let diff_id = digest::of(&layer_tar);
             let file = ConfigFile::from_image_config(config, vec![diff_id.clone()]);
             let bytes = serde_json::to_vec(&file).map_err(|e| ImageError::InvalidImage {
                 reference: reference.to_string(),
@@ -267,10 +267,9 @@ impl ImageStore {
             let layer_lock = self.inner.layers.lock_for(&diff_id).lock_owned().await;
             if self.inner.layers.size_bytes(&diff_id).is_none() {
                 let layers = self.inner.layers.clone();
-                let archive = layer_tar.to_vec();
                 blocking(reference, move || {
                     let _guard = layer_lock;
-                    layers.unpack(archive.as_slice(), &diff_id).map(drop)
+                    layers.unpack(layer_tar.as_slice(), &diff_id).map(drop)
                 })
                 .await?;
             }

@@ -334,11 +334,11 @@ async fn builtin_images_need_no_registry() {
         ..Default::default()
     };
     let first = images
-        .import_builtin("trireme.local/hello", &config, &layer)
+        .import_builtin("trireme.local/hello", &config, layer.clone())
         .await
         .expect("import");
     let again = images
-        .import_builtin("trireme.local/hello", &config, &layer)
+        .import_builtin("trireme.local/hello", &config, layer)
         .await
         .expect("import again");
     assert_eq!(first, again);
@@ -364,7 +364,7 @@ async fn builtin_images_need_no_registry() {
 
     let newer = newer.into_inner().expect("layer");
     let newer = images
-        .import_builtin("trireme.local/hello", &config, &newer)
+        .import_builtin("trireme.local/hello", &config, newer)
         .await
         .expect("import newer");
     assert_ne!(newer.id, image.id);
