@@ -199,12 +199,21 @@ mod tests {
                 local: self.below(2) == 0,
             });
             let endpoints = endpoints.collect();
-            let external_ips = self.maybe_address(4, 1);
+
+            let addresses = self.maybe_address(4, 1);
+            let (external_ips, restricted_ips) = match self.below(3) {
+                // An address from `externalIPs`.
+                0 => (addresses, Vec::new()),
+                // A load balancer address that is left to a listener on the host.
+                1 => (Vec::new(), addresses),
+                // A load balancer address that the rule serves.
+                _ => (addresses.clone(), addresses),
+            };
             Arc::new(ServiceRule {
                 name: "a/b:c".to_owned(),
                 protocol: Protocol::Tcp,
                 cluster_ips: vec![Ipv4Addr::new(10, 43, 0, self.below(200))],
-                restricted_ips: external_ips.clone(),
+                restricted_ips,
                 external_ips,
                 host_ips: self.maybe_address(6, 1),
                 port: 80,
@@ -290,9 +299,10 @@ mod tests {
             for _ in 0..30 {
                 for _ in 0..changes {
                     let index = usize::from(rng.below(rules.len() as u8));
-                    match rng.below(4) {
+                    match rng.below(5) {
                         0 if rules.len() < 10 => rules.insert(index, rng.rule()),
                         1 if rules.len() > 1 => drop(rules.remove(index)),
+                        2 => rules.swap(0, index),
                         _ => rules[index] = rng.rule(),
                     }
                 }
