@@ -19,10 +19,10 @@ pub struct NotEnforced {
     direction: Direction,
 }
 
-/// What the acknowledged writes of the workload require of the nodes.
+/// The policies that the nodes must enforce, according to the acknowledged writes of the workload.
 #[derive(Default)]
 pub struct Expectations {
-    /// The policies whose creation was acknowledged, and that nobody has started to change or delete.
+    /// The policies whose creation was acknowledged, and for which no update or deletion has started.
     unchanged_policies: BTreeMap<Number, Value>,
     /// For each pod, the unchanged policies that isolated it when its creation began.
     required: BTreeMap<Number, Vec<(Number, Direction)>>,

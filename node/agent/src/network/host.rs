@@ -298,9 +298,8 @@ impl HostNetwork {
             return Some(Box::new(own));
         }
         let inherited = inherited.get(&checkpoint).cloned();
-        Some(Box::new(inherited.or_else(|| {
-            self.checkpoints.read(checkpoint).map(Arc::from)
-        })?))
+        let script = inherited.or_else(|| self.checkpoints.read(checkpoint).map(Arc::from))?;
+        Some(Box::new(script))
     }
 
     /// Restores the network whenever another program changes it. Never returns.
