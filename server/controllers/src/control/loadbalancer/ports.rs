@@ -102,7 +102,7 @@ pub(super) fn host_ports_changed(before: Option<&Object>, after: Option<&Object>
             .any(|port| port.host_port > Some(0));
         has_host_port.then(|| {
             (
-                spec.node_name.is_some(),
+                pod.node_name.is_some(),
                 pod.shared_status().and_then(|status| status.phase.clone()),
             )
         })
