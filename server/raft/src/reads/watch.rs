@@ -93,8 +93,7 @@ impl Watch {
     /// means that the replica has shut down. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<WatchBatch, WatchError>> {
         loop {
-            if let Some(batch) = self.queue.pop_front() {
-                self.reported = self.reported.max(batch.revision);
+            if let Some(batch) = self.next_fetched() {
                 return Some(Ok(batch));
             }
             if self.terminated {
@@ -152,14 +151,18 @@ impl Watch {
                 }
             }
         }
-        match self.queue.pop_front() {
-            Some(batch) => {
-                self.reported = self.reported.max(batch.revision);
-                Poll::Ready(Some(Ok(batch)))
-            }
+        match self.next_fetched() {
+            Some(batch) => Poll::Ready(Some(Ok(batch))),
             None if self.terminated => Poll::Ready(None),
             None => Poll::Pending,
         }
+    }
+
+    /// Returns the next batch if the watch has already fetched it.
+    pub fn next_fetched(&mut self) -> Option<WatchBatch> {
+        let batch = self.queue.pop_front()?;
+        self.reported = self.reported.max(batch.revision);
+        Some(batch)
     }
 
     /// Returns the revision up to which [`next`](Self::next) has delivered all events.

@@ -164,10 +164,7 @@ impl Applied {
             for revision_events in revision_events {
                 for event in &revision_events.events {
                     for watcher in recent.watchers.matching(&event.kv.key) {
-                        watcher
-                            .first_match
-                            .fetch_min(revision_events.revision, Ordering::AcqRel);
-                        watcher.wake.notify_one();
+                        watcher.notify(revision_events.revision..=revision_events.revision);
                     }
                 }
                 recent.bytes += revision_events.bytes;
@@ -197,14 +194,14 @@ impl Applied {
             recent.since = meta.revision;
             let missed = std::mem::replace(&mut recent.newest, meta.revision) + 1;
             for watcher in recent.watchers.all() {
-                watcher.first_match.fetch_min(missed, Ordering::AcqRel);
-                watcher.wake.notify_one();
+                watcher.notify(missed..=meta.revision);
             }
         }
         self.progress.send_replace(Progress::new(index, meta));
     }
 
     pub fn register(&self, start: Bytes, end: Bytes) -> (u64, Arc<Watcher>) {
+        let mut recent = self.recent();
         let watcher = Arc::new(Watcher {
             start,
             end,
@@ -212,8 +209,9 @@ impl Applied {
             // Start at revision 0, because any revision that is already in the buffer may contain events for the new
             // watcher.
             first_match: AtomicU64::new(0),
+            last_match: AtomicU64::new(recent.newest),
         });
-        let id = self.recent().watchers.insert(watcher.clone());
+        let id = recent.watchers.insert(watcher.clone());
         (id, watcher)
     }
 
@@ -266,7 +264,8 @@ impl Applied {
         }
         let newest = recent.newest;
         let first_match = watcher.first_match.swap(u64::MAX, Ordering::AcqRel);
-        if after >= newest || first_match == u64::MAX {
+        let last_match = watcher.last_match.load(Ordering::Acquire);
+        if after >= last_match.min(newest) || first_match == u64::MAX {
             // A watcher may start at a revision that this replica has not reached yet.
             return BufferPoll::Ready {
                 revisions: Vec::new(),

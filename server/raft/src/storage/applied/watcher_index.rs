@@ -1,12 +1,13 @@
 //! The registered watchers, indexed so that an event costs only the watchers whose key range contains its key.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use tokio::sync::Notify;
-use trireme_state::in_range;
+use trireme_state::{Revision, in_range};
 
 /// A registered watcher: its key range, and the `Notify` that wakes it.
 pub struct Watcher {
@@ -15,9 +16,20 @@ pub struct Watcher {
     pub wake: Notify,
     /// First revision with a matching event since the watcher last polled, or `u64::MAX` if there is none.
     pub first_match: AtomicU64,
+    /// No later revision has a matching event, so a watcher that has fallen behind need not read the store beyond it.
+    pub last_match: AtomicU64,
 }
 
 impl Watcher {
+    /// Records that these revisions may have matching events, and wakes the watcher.
+    pub fn notify(&self, revisions: RangeInclusive<Revision>) {
+        self.first_match
+            .fetch_min(*revisions.start(), Ordering::AcqRel);
+        self.last_match
+            .fetch_max(*revisions.end(), Ordering::AcqRel);
+        self.wake.notify_one();
+    }
+
     /// Returns the watched key, or else the longest prefix that ends with a slash and that all watched keys share.
     fn group(&self) -> Bytes {
         let start = &self.start;
@@ -97,6 +109,7 @@ mod tests {
             end: end.to_owned().into(),
             wake: Notify::new(),
             first_match: AtomicU64::new(0),
+            last_match: AtomicU64::new(0),
         })
     }
 
