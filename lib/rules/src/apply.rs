@@ -256,17 +256,6 @@ pub fn track(
     subresource: &str,
     now: jiff::Timestamp,
 ) {
-    let submitted = Managers::read(new);
-    // Clients clear `managedFields` by sending `[{}]`.
-    let list = new["metadata"]["managedFields"]
-        .as_array()
-        .map(Vec::as_slice);
-    let reset = matches!(list, Some([Value::Object(only)]) if only.is_empty());
-    let before = match old {
-        _ if reset => Managers::default(),
-        Some(old) if submitted.0.is_empty() => Managers::read(old),
-        _ => submitted,
-    };
     let empty_object = kind.rules().empty_object();
     let empty = Map::new();
     let has_status = kind.subresource("status").is_some();
@@ -293,7 +282,16 @@ pub fn track(
     );
     let mut changed = comparison.added;
     changed.union(&comparison.modified);
-    let mut managers = before;
+    let is_written = |element: &String| {
+        changed.children.contains_key(element) || comparison.removed.children.contains_key(element)
+    };
+    let (mut managers, unaffected) = managers_before_update(old, new, |entry| {
+        let mut owned = entry["fieldsV1"]
+            .as_object()
+            .into_iter()
+            .flat_map(Map::keys);
+        entry["manager"] == updater.name || owned.any(is_written)
+    });
     managers.take_from_others(&updater, &changed);
     managers.take_from_others(&updater, &comparison.removed);
     if let Some(updater_fields) = managers.0.get_mut(&updater) {
@@ -309,7 +307,42 @@ pub fn track(
         updater_fields.time = meta::timestamp(now);
     }
     managers.0.retain(|_, ownership| !ownership.set.is_empty());
-    managers.write(new);
+    managers.write_with(unaffected, new);
+}
+
+/// Returns the managers from which an update starts: those in `new`, or else those in `old`.
+///
+/// Stored entries that are not affected are returned separately and unparsed. Most updates change only the status, while
+/// the largest entry owns only the spec.
+fn managers_before_update(
+    old: Option<&Value>,
+    new: &mut Value,
+    is_affected: impl Fn(&Value) -> bool,
+) -> (Managers, Vec<Value>) {
+    let submitted = managers::entries(new);
+    // Clients clear `managedFields` by sending `[{}]`.
+    if matches!(submitted, [Value::Object(only)] if only.is_empty()) {
+        return (Managers::default(), Vec::new());
+    }
+
+    let stored = old.map(managers::entries).unwrap_or_default();
+    let entries = if !stored.is_empty() && submitted == stored {
+        let entries = new["metadata"]["managedFields"].as_array_mut();
+        entries.map(std::mem::take).unwrap_or_default()
+    } else {
+        let submitted = Managers::from_entries(submitted);
+        if !submitted.0.is_empty() {
+            return (submitted, Vec::new());
+        }
+        stored.to_vec()
+    };
+
+    // With one more manager, the oldest entries may have to be merged.
+    let may_merge = entries.len() >= MAX_UPDATE_MANAGERS;
+    let (affected, unaffected): (Vec<Value>, Vec<Value>) = entries
+        .into_iter()
+        .partition(|entry| may_merge || is_affected(entry));
+    (Managers::from_entries(&affected), unaffected)
 }
 
 /// Returns a copy of `object` with only the top-level fields that a write to `subresource` can change. If the kind has

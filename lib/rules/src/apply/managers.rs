@@ -80,9 +80,12 @@ pub(super) struct Managers(pub BTreeMap<Manager, Ownership>);
 
 impl Managers {
     pub fn read(object: &Value) -> Managers {
-        let entries = object["metadata"]["managedFields"].as_array();
+        Managers::from_entries(entries(object))
+    }
+
+    pub fn from_entries(entries: &[Value]) -> Managers {
         let mut managers = BTreeMap::new();
-        for entry in entries.into_iter().flatten() {
+        for entry in entries {
             let text = |field: &str| entry[field].as_str().unwrap_or_default().to_string();
             let operation = match entry["operation"].as_str() {
                 Some("Apply") => Operation::Apply,
@@ -180,14 +183,15 @@ impl Managers {
 
     /// Writes `metadata.managedFields` in the order that Kubernetes uses: `Apply` entries before `Update` entries, and
     /// each group sorted by time.
-    pub fn write(mut self, object: &mut Value) {
-        self.cap();
-        let mut entries: Vec<(Manager, Ownership)> = self.0.into_iter().collect();
-        entries.sort_by(|(a, a_owned), (b, b_owned)| {
-            (a.operation, &a_owned.time, a).cmp(&(b.operation, &b_owned.time, b))
-        });
+    pub fn write(self, object: &mut Value) {
+        self.write_with(Vec::new(), object);
+    }
 
-        let entries = entries
+    /// Like [`Managers::write`], but also writes the entries of `other` managers, which have not been parsed.
+    pub fn write_with(mut self, other: Vec<Value>, object: &mut Value) {
+        self.cap();
+        let mut entries: Vec<Value> = self
+            .0
             .into_iter()
             .map(|(manager, ownership)| {
                 let mut entry = json!({
@@ -209,7 +213,20 @@ impl Managers {
                 }
                 entry
             })
+            .chain(other)
             .collect();
+        entries.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
         meta::set_managed_fields(object, entries);
     }
+}
+
+/// Returns the entries of `metadata.managedFields`.
+pub(super) fn entries(object: &Value) -> &[Value] {
+    let entries = object["metadata"]["managedFields"].as_array();
+    entries.map(Vec::as_slice).unwrap_or_default()
+}
+
+fn sort_key(entry: &Value) -> [&str; 5] {
+    ["operation", "time", "manager", "subresource", "apiVersion"]
+        .map(|field| entry[field].as_str().unwrap_or_default())
 }
