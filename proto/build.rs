@@ -21,6 +21,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     tonic_prost_build::configure()
+        .codec_path("crate::codec::SmallBufferCodec")
         .bytes(".")
         .btree_map(".trireme.v1.NetworkFeedRequest")
         .compile_fds(descriptors)?;

@@ -5,6 +5,8 @@
 
 #![forbid(unsafe_code)]
 
+mod codec;
+
 /// The public gRPC API.
 pub mod v1 {
     #![allow(clippy::all)]
