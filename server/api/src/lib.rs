@@ -55,6 +55,7 @@ pub use filters::audit::{Audit, AuditLog, annotate_audit_event};
 pub use request::identity::{ETCD_USER_PREFIX, Identity, MASTERS, NODES};
 pub use request::offload::{BlockingPool, Executor};
 pub use request::respond::{Body, BodyError};
+pub use request::wake_queue::WakeQueue;
 pub use server::api::{Api, bootstrap_objects};
 pub use server::config::ApiConfig;
 pub use server::permission::Permission;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+use trireme_model::kinds::Kind;
 
 use crate::admission::AdmissionContext;
 use crate::aggregation::Aggregation;
@@ -25,7 +26,7 @@ use crate::storage::quorum_monitor::QuorumMonitor;
 use crate::storage::store::Store;
 use crate::storage::watch_index::WatchIndex;
 use resource_metrics::ResourceMetrics;
-use verb::watch::FrameCache;
+use verb::watch::{FrameCache, SharedLogs};
 
 /// The dependencies and caches that the implementations of the API verbs, such as get and create, share.
 pub(crate) struct Registry {
@@ -47,9 +48,23 @@ pub(crate) struct Registry {
     pub pod_index: WatchIndex,
     pub topology_index: WatchIndex,
     pub frames: FrameCache,
+    pub shared_logs: SharedLogs,
     pub resource_metrics: ResourceMetrics,
     pub metrics: Arc<Metrics>,
     pub quorum: QuorumMonitor,
     /// Cancelled when the server shuts down, which ends open watches.
     pub closing: CancellationToken,
+}
+
+impl Registry {
+    /// Looks up a kind again, because its CRD may have changed during a watch. Returns `None` if the CRD was deleted.
+    pub fn current_kind(&self, kind: &Kind) -> Option<Kind> {
+        if !kind.is_from_crd() {
+            return Some(kind.clone());
+        }
+        let kinds = self.crds.kinds();
+        kinds
+            .find(kind.group(), kind.version(), kind.plural())
+            .cloned()
+    }
 }

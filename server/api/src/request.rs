@@ -16,3 +16,4 @@ pub(crate) mod respond;
 pub(crate) mod route;
 pub(crate) mod selectors;
 pub(crate) mod uid;
+pub(crate) mod wake_queue;

@@ -1,16 +1,17 @@
 //! Encodes a watch as an HTTP response body: JSON lines or protobuf frames.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::{HeaderValue, Response, header};
 use serde_json::{Value, json};
 use trireme_model::status::Status;
-use trireme_rules::protobuf;
 use trireme_rules::table::write;
 
 use crate::endpoints::streaming::Streaming;
 use crate::endpoints::transform;
 use crate::endpoints::websocket::Framing;
-use crate::registry::verb::watch::{EventType, Item, Watcher, frame, line, partial_frame};
+use crate::registry::verb::watch::{
+    EventType, Item, Watcher, frame, line, partial_frame, to_protobuf,
+};
 use crate::request::clock;
 use crate::request::respond::{Accepted, Body, BodyError, Encoding, Shape};
 use crate::storage::document::Document;
@@ -20,6 +21,7 @@ const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
 struct WatchEncoder {
     watcher: Watcher,
+    encoding: Encoding,
     shape: Shape,
     include: String,
     /// True once the Table's column definitions have been sent. A watch in Table format sends them only once.
@@ -42,17 +44,17 @@ pub(crate) fn respond(
     // The encoder is boxed, because the stream would otherwise copy it for each event.
     let lines = Box::new(WatchEncoder {
         watcher,
+        encoding,
         shape,
         include,
         columns_sent: false,
         ended: false,
     });
     let stream = futures_util::stream::unfold(lines, move |mut lines| async move {
-        let bytes = lines.next().await?;
-        let bytes = match encoding {
-            Encoding::Protobuf => to_protobuf(&bytes),
-            _ if beta => to_v1beta1(&bytes),
-            _ => Ok(bytes),
+        let bytes = match lines.next().await? {
+            Ok(bytes) if beta && encoding != Encoding::Protobuf => to_v1beta1(&bytes),
+            Ok(bytes) => Ok(bytes),
+            Err(status) => Err(status.into()),
         };
         Some((bytes, lines))
     });
@@ -75,15 +77,6 @@ pub(crate) fn respond(
     Ok(response)
 }
 
-/// Re-encodes JSON watch events as protobuf frames.
-fn to_protobuf(lines: &[u8]) -> Result<Bytes, BodyError> {
-    let mut out = Vec::new();
-    for event in serde_json::Deserializer::from_slice(lines).into_iter::<Value>() {
-        out.extend(protobuf::encode_event(&event?)?);
-    }
-    Ok(out.into())
-}
-
 /// Re-encodes watch events for a client that requested `meta.k8s.io/v1beta1`.
 fn to_v1beta1(lines: &[u8]) -> Result<Bytes, BodyError> {
     let mut out = Vec::new();
@@ -97,27 +90,44 @@ fn to_v1beta1(lines: &[u8]) -> Result<Bytes, BodyError> {
 }
 
 impl WatchEncoder {
-    async fn next(&mut self) -> Option<Bytes> {
+    async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         if self.ended {
             return None;
         }
         let items = self.watcher.next().await?;
-        // Fast path for the common case of a single event: send the encoded frame, which all watchers share, without
-        // copying it.
-        if let [item] = items.as_slice() {
-            return Some(self.line(item).unwrap_or_else(|status| self.error(&status)));
-        }
-        let mut out = BytesMut::new();
-        for item in &items {
-            match self.line(item) {
-                Ok(line) => out.extend_from_slice(&line),
+        Some(self.encode_all(&items))
+    }
+
+    /// Encodes the items up to the first one that fails, and that failure as an `ERROR` event.
+    fn encode_all(&mut self, items: &[Item]) -> Result<Bytes, Status> {
+        let mut frames = Vec::with_capacity(items.len());
+        for item in items {
+            match self.encode(item) {
+                Ok(frame) => frames.push(frame),
                 Err(status) => {
-                    out.extend_from_slice(&self.error(&status));
+                    frames.push(self.encode(&Item::Error(status))?);
                     break;
                 }
             }
         }
-        Some(out.freeze())
+        Ok(match frames.as_slice() {
+            // All watchers share the frame of an event, so a single one is not copied.
+            [frame] => frame.clone(),
+            frames => frames.concat().into(),
+        })
+    }
+
+    fn encode(&mut self, item: &Item) -> Result<Bytes, Status> {
+        if self.encoding != Encoding::Protobuf {
+            return self.line(item);
+        }
+        match (item, self.shape) {
+            (Item::Event { event_type, shared }, Shape::Full) => shared.protobuf_frame(*event_type),
+            (Item::Event { event_type, shared }, Shape::Metadata) => {
+                shared.partial_protobuf_frame(*event_type)
+            }
+            _ => to_protobuf(&self.line(item)?),
+        }
     }
 
     fn line(&mut self, item: &Item) -> Result<Bytes, Status> {

@@ -30,7 +30,7 @@ use crate::filters::flowcontrol::FlowControl;
 use crate::metrics::Metrics;
 use crate::registry::Registry;
 use crate::registry::resource_metrics::ResourceMetrics;
-use crate::registry::verb::watch::FrameCache;
+use crate::registry::verb::watch::{FrameCache, SharedLogs};
 use crate::request::identity::Identity;
 use crate::request::offload::Executor;
 use crate::request::respond::Body;
@@ -108,6 +108,7 @@ impl Api {
             pod_index: WatchIndex::start(store.clone(), Grouping::PodsByNode),
             topology_index: WatchIndex::start(store.clone(), Grouping::NodeTopology),
             frames: FrameCache::default(),
+            shared_logs: SharedLogs::default(),
             resource_metrics: ResourceMetrics::new(store.clone(), egress.clone()),
             metrics: metrics.clone(),
             quorum: QuorumMonitor::start(store.clone()),

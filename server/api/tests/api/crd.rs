@@ -114,6 +114,36 @@ async fn kind_is_served_while_its_crd_exists() {
 }
 
 #[tokio::test]
+async fn many_watches_get_the_last_deletions_and_end_with_the_crd() {
+    let cluster = Cluster::start().await;
+    cluster.create_crd(definition()).await;
+    let path = format!("{CRDS}/tabs.example.com");
+    for name in ["a", "b"] {
+        let object = tab(name, json!({"cron": "1"}));
+        cluster.call("POST", TABS, object).await.ok();
+    }
+    let revision = cluster.replica.revision();
+    let mut watches = Vec::new();
+    for _ in 0..40 {
+        let query = format!("{TABS}?watch=1&resourceVersion={revision}");
+        watches.push(cluster.watch(&query).await);
+    }
+
+    cluster.call("DELETE", &path, Value::Null).await.ok();
+    for name in ["a", "b"] {
+        let object = format!("{TABS}/{name}");
+        cluster.call("DELETE", &object, Value::Null).await.ok();
+    }
+    let done = json!({"metadata": {"finalizers": null}});
+    cluster.patch(&path, "merge-patch+json", done).await.ok();
+    for watch in &mut watches {
+        for expected in ["DELETED a", "DELETED b", "end"] {
+            assert_eq!(watch.next_summary().await, expected);
+        }
+    }
+}
+
+#[tokio::test]
 async fn validation_errors_match_kubernetes() {
     let cluster = Cluster::start().await;
     cluster.create_crd(definition()).await;

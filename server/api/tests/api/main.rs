@@ -41,6 +41,7 @@ mod quotas;
 mod runtime_and_ingress_classes;
 mod served_kinds;
 mod services;
+mod shared_watches;
 mod stale_tokens;
 mod storage;
 mod transport;

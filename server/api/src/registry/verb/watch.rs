@@ -1,10 +1,14 @@
 //! The watch verb: streams a collection's changes from a revision, without gaps or duplicates.
 
 mod frame;
+mod shared_log;
 mod source;
 
 use frame::convert;
-pub(crate) use frame::{EventType, FrameCache, SharedEvent, frame, line, partial_frame};
+pub(crate) use frame::{
+    EventType, FrameCache, SharedEvent, frame, line, partial_frame, to_protobuf,
+};
+pub(crate) use shared_log::SharedLogs;
 use source::Source;
 
 use std::sync::Arc;
@@ -24,7 +28,7 @@ use crate::registry::Registry;
 use crate::request::route::Target;
 use crate::request::{errors, offload};
 use crate::storage::document::Document;
-use crate::storage::store::{Freshness, event_bytes, node_name, range_error};
+use crate::storage::store::{Freshness, node_name, range_error};
 
 /// A watch without a timeout ends after a random time between `MIN_TIMEOUT` and `MAX_TIMEOUT`, as in kube-apiserver.
 /// The clients then reconnect, which spreads them over all servers again after a server was down.
@@ -33,8 +37,8 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval between bookmarks on an idle watch. With kube-apiserver's interval of one minute, the revision of a
 /// client's last bookmark could be compacted before the client resumes from it. A bookmark costs only about 200 bytes.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval between bookmarks on an indexed watch. Every node has such watches, so there are thousands of them.
-const INDEXED_BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between bookmarks on the watches that every node has, of which there are tens of thousands.
+const NODE_BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub(crate) struct WatchRequest {
@@ -148,9 +152,10 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         .timeout
         .filter(|timeout| !timeout.is_zero())
         .unwrap_or_else(|| rand::rng().random_range(MIN_TIMEOUT..MAX_TIMEOUT));
-    let bookmark_interval = match source {
-        Some(Source::Indexed(_)) => INDEXED_BOOKMARK_INTERVAL,
-        _ => BOOKMARK_INTERVAL,
+    let is_indexed = matches!(source, Some(Source::Indexed(_)));
+    let bookmark_interval = match is_indexed || caller.identity.node().is_some() {
+        true => NODE_BOOKMARK_INTERVAL,
+        false => BOOKMARK_INTERVAL,
     };
     let now = Instant::now();
     Ok(Watcher {
@@ -223,20 +228,19 @@ impl Watcher {
             let source = self.source.as_mut()?;
             let wake = self.next_bookmark.min(self.deadline);
             let received = tokio::select! {
-                received = tokio::time::timeout_at(wake, source.next()) => received,
+                received = tokio::time::timeout_at(wake, source.next(&self.registry, &self.kind)) => received,
                 // End immediately on shutdown, so that clients reconnect to another server instead of being cut off at
                 // the drain timeout.
                 () = self.registry.closing.cancelled() => return None,
                 // Without a quorum no events can arrive. End the watch so that the client reconnects to another server.
                 () = self.registry.quorum.lost() => return None,
             };
-            if self.kind.is_from_crd() {
-                // Look up the custom resource's kind again, because its CRD may have changed during the watch. If the
-                // CRD was deleted, end the watch.
-                let kinds = self.registry.crds.kinds();
-                let old = &self.kind;
-                let now = kinds.find(old.group(), old.version(), old.plural())?;
-                self.kind = now.clone();
+            // If the CRD was deleted, end the watch once it has sent the deletions of the objects.
+            let has_events = matches!(&received, Ok(Some(Ok(batch))) if !batch.events.is_empty());
+            match self.registry.current_kind(&self.kind) {
+                Some(kind) => self.kind = kind,
+                None if has_events => {}
+                None => return None,
             }
 
             let batch = match received {
@@ -266,21 +270,14 @@ impl Watcher {
             self.revision = self.revision.max(batch.revision);
             self.registry.metrics.count_watch_events(batch.events.len());
 
-            let bytes = event_bytes(&batch.events);
-            offload::if_large_read(bytes).await;
-            let mut items = Vec::new();
-            let frames = &self.registry.frames;
-            let shared = batch
-                .events
-                .iter()
-                .map(|event| frames.share(&self.kind, event));
-            let shared: Vec<Arc<SharedEvent>> = shared.collect();
-            if let Err(status) = convert(&self.registry.egress, &shared).await {
+            offload::if_large_read(batch.bytes).await;
+            if let Err(status) = convert(&self.registry.egress, &self.kind, &batch.events).await {
                 self.source = None;
                 return Some(vec![Item::Error(status)]);
             }
 
-            for shared in shared {
+            let mut items = Vec::with_capacity(batch.events.len());
+            for shared in batch.events {
                 match self.classify(&shared) {
                     Ok(Some(event_type)) => items.push(Item::Event { event_type, shared }),
                     Ok(None) => {}
@@ -298,7 +295,7 @@ impl Watcher {
             }
 
             // A watch that catches up on events that its selectors filter out never waits, so it must yield explicitly.
-            self.filtered_bytes += bytes;
+            self.filtered_bytes += batch.bytes;
             if self.filtered_bytes >= offload::MIN_READ_BYTES {
                 self.filtered_bytes = 0;
                 tokio::task::yield_now().await;

@@ -1,21 +1,25 @@
 //! A cache of encoded watch events, so that each event is parsed and serialized once for all watchers.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use trireme_model::Value;
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
+use trireme_raft::WatchBatch;
 use trireme_rules::kinds::KindRules;
+use trireme_rules::protobuf;
 use trireme_rules::table::write_partial;
 use trireme_state::{Event, EventKind, Revision};
 
 use crate::conversion;
 use crate::egress::Egress;
+use crate::registry::Registry;
 use crate::storage::document::Document;
 use crate::storage::network_view;
-use crate::storage::store::Stored;
+use crate::storage::store::{Stored, event_bytes};
 
 /// Maximum number of watch events in the cache of encoded events. This is about one second of events in the busiest
 /// cluster. A watcher that lags further behind encodes the events itself.
@@ -41,7 +45,7 @@ impl EventType {
     }
 }
 
-/// A watch event that all watchers of one API version share. It caches the parsed objects and the encoded JSON, each
+/// A watch event that all watchers of one API version share. It caches the parsed objects and their encodings, each
 /// computed on first use.
 pub(crate) struct SharedEvent {
     kind: Kind,
@@ -50,6 +54,8 @@ pub(crate) struct SharedEvent {
     previous: OnceLock<Value>,
     frames: [OnceLock<Bytes>; 3],
     partial_frames: [OnceLock<Bytes>; 3],
+    protobuf_frames: [OnceLock<Bytes>; 3],
+    partial_protobuf_frames: [OnceLock<Bytes>; 3],
     network_views: [OnceLock<Bytes>; 3],
 }
 
@@ -62,6 +68,8 @@ impl SharedEvent {
             previous: OnceLock::new(),
             frames: Default::default(),
             partial_frames: Default::default(),
+            protobuf_frames: Default::default(),
+            partial_protobuf_frames: Default::default(),
             network_views: Default::default(),
         }
     }
@@ -112,22 +120,37 @@ impl SharedEvent {
 
     /// Returns the JSON line `{"type":…,"object":…}` for REST watchers of full objects.
     pub fn frame(&self, event_type: EventType) -> Result<Bytes, Status> {
-        let slot = &self.frames[event_type as usize];
-        if let Some(frame) = slot.get() {
-            return Ok(frame.clone());
-        }
-        let frame = frame(event_type.name(), &self.document(event_type)?);
-        Ok(slot.get_or_init(|| frame).clone())
+        cached(&self.frames[event_type as usize], || {
+            Ok(frame(event_type.name(), &self.document(event_type)?))
+        })
+    }
+
+    /// Returns the JSON line for metadata-only watchers.
+    pub fn partial_frame(&self, event_type: EventType) -> Result<Bytes, Status> {
+        cached(&self.partial_frames[event_type as usize], || {
+            let document = self.document(event_type)?;
+            Ok(partial_frame(event_type.name(), &document))
+        })
+    }
+
+    pub fn protobuf_frame(&self, event_type: EventType) -> Result<Bytes, Status> {
+        cached(&self.protobuf_frames[event_type as usize], || {
+            to_protobuf(&self.frame(event_type)?)
+        })
+    }
+
+    pub fn partial_protobuf_frame(&self, event_type: EventType) -> Result<Bytes, Status> {
+        cached(&self.partial_protobuf_frames[event_type as usize], || {
+            to_protobuf(&self.partial_frame(event_type)?)
+        })
     }
 
     /// Returns the JSON of the [network view](network_view) of the event's object.
     pub fn network_view(&self, event_type: EventType) -> Result<Bytes, Status> {
-        let slot = &self.network_views[event_type as usize];
-        if let Some(json) = slot.get() {
-            return Ok(json.clone());
-        }
-        let view = network_view::of(&self.kind, &self.document(event_type)?.into_value()?);
-        Ok(slot.get_or_init(|| view.to_string().into()).clone())
+        cached(&self.network_views[event_type as usize], || {
+            let view = network_view::of(&self.kind, &self.document(event_type)?.into_value()?);
+            Ok(view.to_string().into())
+        })
     }
 
     /// Returns the JSON of the event's object, without the surrounding `{"type":…,"object":…}` of the watch event.
@@ -135,27 +158,57 @@ impl SharedEvent {
         let frame = self.frame(event_type)?;
         Ok(frame.slice(head(event_type.name()).len()..frame.len() - TAIL.len()))
     }
+}
 
-    /// Returns the JSON line for metadata-only watchers.
-    pub fn partial_frame(&self, event_type: EventType) -> Result<Bytes, Status> {
-        let slot = &self.partial_frames[event_type as usize];
-        if let Some(frame) = slot.get() {
-            return Ok(frame.clone());
+fn cached(
+    slot: &OnceLock<Bytes>,
+    encode: impl FnOnce() -> Result<Bytes, Status>,
+) -> Result<Bytes, Status> {
+    if let Some(bytes) = slot.get() {
+        return Ok(bytes.clone());
+    }
+    let bytes = encode()?;
+    Ok(slot.get_or_init(|| bytes).clone())
+}
+
+/// All events of a watched range up to `revision` that have not been delivered yet. There may be none.
+#[derive(Default)]
+pub(super) struct Batch {
+    pub revision: Revision,
+    pub events: Vec<Arc<SharedEvent>>,
+    /// Stored size of the events' objects.
+    pub bytes: usize,
+}
+
+impl Batch {
+    pub fn share(registry: &Registry, kind: &Kind, stored: &WatchBatch) -> Batch {
+        let current = registry.current_kind(kind);
+        let kind = current.as_ref().unwrap_or(kind);
+        let share = |event| registry.frames.share(kind, event);
+        Batch {
+            revision: stored.revision,
+            events: stored.events.iter().map(share).collect(),
+            bytes: event_bytes(&stored.events),
         }
-        let frame = partial_frame(event_type.name(), &self.document(event_type)?);
-        Ok(slot.get_or_init(|| frame).clone())
+    }
+
+    pub fn extend(&mut self, later: &Batch) {
+        self.revision = later.revision;
+        self.events.extend_from_slice(&later.events);
+        self.bytes += later.bytes;
     }
 }
 
 /// Converts the custom resources in these events to the watched version. This happens once for all watchers, and in one
 /// batch if a webhook is involved.
-pub(crate) async fn convert(egress: &Egress, events: &[Arc<SharedEvent>]) -> Result<(), Status> {
-    let Some(first) = events
-        .first()
-        .filter(|event| conversion::is_needed(&event.kind))
-    else {
+pub(crate) async fn convert(
+    egress: &Egress,
+    kind: &Kind,
+    events: &[Arc<SharedEvent>],
+) -> Result<(), Status> {
+    if events.is_empty() || !conversion::is_needed(kind) {
         return Ok(());
-    };
+    }
     let mut slots = Vec::new();
     let mut stored = Vec::new();
     for shared in events {
@@ -176,7 +229,7 @@ pub(crate) async fn convert(egress: &Egress, events: &[Arc<SharedEvent>]) -> Res
         }
     }
     // Boxed so that the future of every watch does not have room for a webhook call.
-    let values = Box::pin(conversion::values(egress, &first.kind, &stored)).await?;
+    let values = Box::pin(conversion::values(egress, kind, &stored)).await?;
     for (slot, value) in slots.into_iter().zip(values) {
         // If another watcher has already cached the converted object for this event, keep that copy.
         slot.get_or_init(|| value);
@@ -201,6 +254,15 @@ pub(crate) fn line(event_type: &str, object: impl FnOnce(&mut Vec<u8>)) -> Bytes
     object(&mut out);
     out.extend_from_slice(TAIL);
     out.into()
+}
+
+/// Re-encodes the JSON line of a watch event as a protobuf frame.
+pub(crate) fn to_protobuf(line: &[u8]) -> Result<Bytes, Status> {
+    let failed =
+        |error: &dyn Display| Status::internal(format!("failed to encode a watch event: {error}"));
+    let event = serde_json::from_slice(line).map_err(|error| failed(&error))?;
+    let frame = protobuf::encode_event(&event).map_err(|error| failed(&error))?;
+    Ok(frame.into())
 }
 
 /// Returns the part of a JSON line that precedes the object.
