@@ -3,6 +3,7 @@
 
 mod configuration;
 mod metrics;
+mod pacing;
 mod work_estimator;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,7 +11,6 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_flowcontrol::{Classification, Configuration, Dispatcher, Request, Target, Ticket};
@@ -22,6 +22,7 @@ use crate::config::Limits;
 use crate::request::identity::Identity;
 
 use crate::storage::store::{Store, WatchCache, spawn_watch_cache};
+use pacing::{Pacer, Pacing};
 pub(crate) use work_estimator::WorkEstimator;
 
 /// Storage key prefix of FlowSchemas and PriorityLevelConfigurations.
@@ -29,17 +30,13 @@ const PREFIX: &str = "/registry/flowcontrol.apiserver.k8s.io/";
 /// A request is queued for at most the request timeout divided by this value, as in Kubernetes. The rest of the timeout
 /// is left for executing the request.
 const QUEUE_TIMEOUT_DIVISOR: u32 = 4;
-/// Number of node requests for pods and Events that start in one round of the async runtime, for each of its workers.
-/// A rollout makes hundreds of nodes write at once. Seats do not help then, because the runtime would process all admitted
-/// requests before it reads the next one from another client.
-const NODE_REQUESTS_PER_ROUND: usize = 2;
 const SCHEMA_HEADER: &str = "x-kubernetes-pf-flowschema-uid";
 const LEVEL_HEADER: &str = "x-kubernetes-pf-prioritylevel-uid";
 
 pub(crate) struct FlowControl {
     queues: Arc<WaitQueues>,
     pub work_estimator: Arc<WorkEstimator>,
-    node_pacing: Arc<Semaphore>,
+    pacer: Arc<Pacer>,
     queue_timeout: Duration,
     _watcher: AbortOnDropHandle<()>,
 }
@@ -178,7 +175,7 @@ pub(crate) struct Arrival {
     pub classification: Arc<Classification>,
     permit: Result<Permit, u32>,
     is_queued: bool,
-    pacing: Option<Arc<Semaphore>>,
+    pacing: Option<(Arc<Pacer>, Pacing)>,
     queue_timeout: Duration,
 }
 
@@ -196,9 +193,8 @@ impl Arrival {
             }
             permit => permit,
         };
-        if let (Ok(_), Some(pacing)) = (&permit, self.pacing) {
-            let _turn = pacing.acquire().await;
-            tokio::task::yield_now().await;
+        if let (Ok(_), Some((pacer, pacing))) = (&permit, self.pacing) {
+            pacer.wait(pacing).await;
         }
         // If flow control rejected the request, return 429 with the same message as kube-apiserver.
         permit.map_err(|seconds| {
@@ -211,9 +207,8 @@ impl FlowControl {
     /// Starts watching the flow control configuration on the local replica.
     pub fn start(store: Store, limits: &Limits) -> FlowControl {
         let queues = Arc::new(WaitQueues::new(limits.max_requests));
-        let workers = tokio::runtime::Handle::current().metrics().num_workers();
         FlowControl {
-            node_pacing: Arc::new(Semaphore::new(NODE_REQUESTS_PER_ROUND * workers)),
+            pacer: Arc::new(Pacer::new()),
             _watcher: spawn_watch_cache(store, PREFIX.to_owned(), queues.clone()),
             queues,
             work_estimator: Arc::default(),
@@ -229,14 +224,7 @@ impl FlowControl {
         target: Target<'_>,
         seats: u64,
     ) -> Arrival {
-        let is_paced = identity.node().is_some()
-            && matches!(
-                target,
-                Target::Resource {
-                    resource: "pods" | "events",
-                    ..
-                }
-            );
+        let pacing = Pacing::of(identity, verb, &target);
         let request = Request {
             user: &identity.user,
             groups: &identity.groups,
@@ -265,7 +253,7 @@ impl FlowControl {
             classification: arrived.classification,
             permit,
             is_queued,
-            pacing: is_paced.then(|| self.node_pacing.clone()),
+            pacing: pacing.map(|pacing| (self.pacer.clone(), pacing)),
             queue_timeout: self.queue_timeout,
         }
     }

@@ -22,7 +22,8 @@ const MAX_PLANS_PER_CONTROLLER: usize = 16;
 /// Bounds of the exponential backoff of an item whose writes failed.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-const BATCH_DELAY: Duration = Duration::from_secs(1);
+/// An endpoint must reach all nodes within two seconds, of which the network feed can take another half.
+const BATCH_DELAY: Duration = Duration::from_millis(500);
 /// Long timers are rounded up to a common tick. The timers of thousands of nodes then wake the loop a few times per
 /// second, and fire in the order of their keys.
 const MIN_ALIGNED_DELAY: Duration = Duration::from_secs(5);
