@@ -20,11 +20,12 @@ use crate::request::route::{self, RequestInfo};
 pub(crate) const ID_HEADER: &str = "audit-id";
 /// Maximum length of an audit ID that a client supplies. Longer IDs are truncated, as in kube-apiserver.
 const MAX_ID_BYTES: usize = 64;
-/// Path prefixes of the gRPC methods for cluster administration: joins, membership changes, backups, keys and
-/// maintenance.
-const CLUSTER: [&str; 3] = [
+/// Path prefixes of the gRPC methods that are audited as non-resource requests: joins, membership changes, backups, keys,
+/// maintenance and the network feed.
+const CLUSTER: [&str; 4] = [
     "/trireme.v1.Cluster/",
     "/trireme.v1.Credentials/",
+    "/trireme.v1.NetworkFeed/",
     "/trireme.raft.Maintenance/Change",
 ];
 const IMPERSONATION: &str = "impersonate-";
