@@ -20,7 +20,7 @@ use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 use trireme_raft::Replica;
 use trireme_server_xds::mesh::{IdentifyFn, Principal};
 use trireme_server_xds::{Admit, MeshSource};
-use trireme_state::{EventKind, KeyValue, RangeError, RangeRequest, Revision};
+use trireme_state::{EventKind, KeyValue, RangeError, Revision};
 
 use crate::execute::TimeSlice;
 use crate::stored::{self, InformerError, object};
@@ -30,8 +30,6 @@ use crate::threads;
 const RELIST_DELAY: Duration = Duration::from_millis(100);
 /// Minimum interval between two checks of all xDS streams. It batches the webhook responses for many new streams.
 const MIN_REAUTHORIZE_INTERVAL: Duration = Duration::from_millis(500);
-/// Size limit of one page of a list. Parsing this much takes a few milliseconds.
-const PAGE_BYTES: usize = 256 << 10;
 /// The key in a user's `extra` attributes whose value names the pod that the service account token is bound to.
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
 /// Storage key prefix of all RBAC roles and bindings.
@@ -220,29 +218,17 @@ async fn load(
     revision: Revision,
     slice: &TimeSlice,
 ) -> Result<(), RangeError> {
-    let (start, end) = stored::prefix_range(&kind.prefix(None));
-    let mut request = RangeRequest {
-        start,
-        end,
-        revision: Some(revision),
-        limit_bytes: PAGE_BYTES,
-        skip_count: true,
-        ..RangeRequest::default()
-    };
-    loop {
-        slice.yield_if_exhausted().await;
-        let page = replica.range(&request)?;
+    let range = stored::prefix_range(&kind.prefix(None));
+    for page in stored::pages(replica, range, Some(revision)) {
         source.apply(
-            page.kvs
+            page?
                 .iter()
                 .filter(|kv| std::str::from_utf8(&kv.key).is_ok_and(|key| is_watched(kind, key)))
                 .filter_map(|kv| Some((kind, Change::Upsert(read(kind, kv)?)))),
         );
-        match page.kvs.last() {
-            Some(last) if page.more => request.start = [&last.key[..], &[0]].concat().into(),
-            _ => return Ok(()),
-        }
+        slice.yield_if_exhausted().await;
     }
+    Ok(())
 }
 
 /// Decodes a stored object for the service mesh. If its kind can claim hostnames, the object is annotated with the

@@ -1,7 +1,7 @@
 //! The `NetworkFeed` gRPC service; see [`trireme_network_feed`].
 //!
 //! Every server publishes the feed from its own replica, once a node has asked for it. A stream reads the published batches
-//! when its node can receive them, so a slow node holds no memory and delays nobody.
+//! when its node can receive them, so a slow node holds at most one update and delays no other node.
 
 mod source;
 
@@ -23,8 +23,8 @@ use trireme_raft::Replica;
 
 use source::Source;
 
-/// Size limit of the payload in one response. Each stream copies this much at a time.
-const MAX_RESPONSE_BYTES: usize = 32 << 10;
+/// Size limit of the payload in one response. Each stream keeps a buffer of about this size, which fits a TLS record.
+const MAX_RESPONSE_BYTES: usize = 15 << 10;
 /// Limit of the namespaces in a request. It is far more than the pods that a node can run.
 const MAX_NAMESPACES: usize = 4096;
 /// Like a watch, a stream ends after a random time, so that the node is authorized again and nodes spread over all servers.
@@ -105,14 +105,18 @@ struct NodeStream {
 impl NodeStream {
     /// Returns `None` when the node has closed its side of the stream.
     async fn next_response(&mut self) -> Result<Option<NetworkFeedResponse>, Status> {
+        if self.end.is_some() {
+            // Let tonic send the previous part of the update. It would otherwise grow its buffer to hold both.
+            tokio::task::yield_now().await;
+        }
         while self.end.is_none() {
             let update = tokio::select! {
                 request = self.requests.message() => match request? {
                     Some(request) => Some(self.answer(request).await?),
                     None => return Ok(None),
                 },
-                published = self.batches.changed() => {
-                    published.map_err(|_| source::stopped())?;
+                published = self.source.next_batch(&mut self.batches) => {
+                    published?;
                     self.poll().await?.filter(|update| !update.parts.is_empty())
                 }
             };

@@ -9,7 +9,7 @@ use trireme_controllers::ObjectKey;
 use trireme_model::kinds::Kind;
 use trireme_model::meta::{self, Skip};
 use trireme_raft::{ReadError, Replica, Watch, WatchBatch, WatchError};
-use trireme_state::{EventKind, KeyValue, RangeError, RangeRequest, Revision};
+use trireme_state::{EventKind, KeyValue, RangeError, RangeReply, RangeRequest, Revision};
 
 /// Storage key prefix of all objects.
 const REGISTRY: &str = "/registry/";
@@ -65,6 +65,35 @@ pub fn all(
     revision: Revision,
 ) -> Result<Vec<KeyValue>, RangeError> {
     with_prefix(replica, &kind.prefix(None), revision)
+}
+
+/// Lists a key range page by page, at one revision or else at the latest for each page. An error ends the list.
+pub fn pages(
+    replica: &Replica,
+    (start, end): (Bytes, Bytes),
+    revision: Option<Revision>,
+) -> impl Iterator<Item = Result<Vec<KeyValue>, RangeError>> {
+    let mut next_start = Some(start);
+    std::iter::from_fn(move || {
+        let page = replica.range(&RangeRequest {
+            start: next_start.take()?,
+            end: end.clone(),
+            revision,
+            limit_bytes: PAGE_BYTES,
+            skip_count: true,
+            ..RangeRequest::default()
+        });
+        Some(page.map(|page| {
+            next_start = next_page_start(&page);
+            page.kvs
+        }))
+    })
+}
+
+/// Returns the start of the page that follows this one, if there is one.
+pub fn next_page_start(page: &RangeReply) -> Option<Bytes> {
+    let last = page.kvs.last().filter(|_| page.more)?;
+    Some([&last.key[..], &[0]].concat().into())
 }
 
 /// Reads one object from the local replica, which puts no load on other servers.
@@ -173,8 +202,7 @@ impl PutFeed {
             skip_count: true,
             ..RangeRequest::default()
         })?;
-        let last = page.kvs.last().filter(|_| page.more);
-        self.cursor = last.map(|last| [&last.key[..], &[0]].concat().into());
+        self.cursor = next_page_start(&page);
         Ok(page.kvs)
     }
 }

@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 use trireme_client::{Client, DeleteOptions, JoinToken, PatchType};
 use trireme_model::{bootstrap, kinds, meta};
 use trireme_raft::Replica;
-use trireme_state::{KeyValue, RangeError, RangeRequest, Revision};
+use trireme_state::{KeyValue, RangeError, Revision};
 
-use crate::stored::PutFeed;
+use crate::stored::{self, PutFeed};
 
 pub const SECRET_TYPE: &str = "trireme.io/join-token";
 pub const NAMESPACE: &str = "kube-system";
@@ -23,8 +23,6 @@ pub const NAMESPACE: &str = "kube-system";
 pub const FIRST_NAME: &str = "join-token";
 /// Length of the random secret in a join token. 192 bits are too many to guess.
 const SECRET_BYTES: usize = 24;
-/// Bounds the memory of a search through the Secrets in `kube-system`.
-const PAGE_BYTES: usize = 256 << 10;
 
 /// Returns the name of the Secret that holds a cluster's initial join token. A cluster restored from a backup needs a
 /// different name, because the backup already contains the original cluster's token Secret.
@@ -181,23 +179,12 @@ impl StoredToken {
 /// Reads the tokens whose names begin with `name_prefix` from the local replica.
 fn stored_tokens(replica: &Replica, name_prefix: &str) -> Result<Vec<StoredToken>, RangeError> {
     let start = kinds::SECRET.prefix(Some(NAMESPACE)) + name_prefix;
-    let mut request = RangeRequest {
-        end: [start.as_bytes(), &[0xff]].concat().into(),
-        start: start.into(),
-        limit_bytes: PAGE_BYTES,
-        skip_count: true,
-        ..RangeRequest::default()
-    };
-
+    let end = [start.as_bytes(), &[0xff]].concat();
     let mut tokens = Vec::new();
-    loop {
-        let page = replica.range(&request)?;
-        tokens.extend(page.kvs.iter().filter_map(StoredToken::of));
-        match page.kvs.last() {
-            Some(last) if page.more => request.start = [&last.key[..], &[0]].concat().into(),
-            _ => return Ok(tokens),
-        }
+    for page in stored::pages(replica, (start.into(), end.into()), None) {
+        tokens.extend(page?.iter().filter_map(StoredToken::of));
     }
+    Ok(tokens)
 }
 
 pub(crate) struct FoundToken {

@@ -12,15 +12,12 @@ use trireme_identity::{Subject, fingerprint};
 use trireme_model::cidr::IpRange;
 use trireme_model::kinds::NODE;
 use trireme_raft::Replica;
-use trireme_state::{Compare, RangeRequest, Revision};
+use trireme_state::{Compare, Revision};
 
 use super::members::SERVER_NAMES;
 use super::records::{self, Record, RecordError};
 use crate::directory::Identity;
-use crate::stored::prefix_range;
-
-/// Bounds the memory for listing the names of all Nodes.
-const PAGE_BYTES: usize = 1 << 20;
+use crate::stored::{self, prefix_range};
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Binding {
@@ -161,24 +158,13 @@ pub async fn release_restored(
 /// Returns the names of all Nodes.
 pub fn all(replica: &Replica) -> Result<Vec<String>, RecordError> {
     let prefix = NODE.prefix(None);
-    let (start, end) = prefix_range(&prefix);
-    let mut request = RangeRequest {
-        start,
-        end,
-        limit_bytes: PAGE_BYTES,
-        skip_count: true,
-        ..RangeRequest::default()
-    };
     let mut names = Vec::new();
-    loop {
-        let page = replica.range(&request)?;
-        let keys = page.kvs.iter().map(|kv| &kv.key[prefix.len()..]);
-        names.extend(keys.map(|name| String::from_utf8_lossy(name).into_owned()));
-        match page.kvs.last() {
-            Some(last) if page.more => request.start = [&last.key[..], &[0]].concat().into(),
-            _ => return Ok(names),
+    for page in stored::pages(replica, prefix_range(&prefix), None) {
+        for node in page? {
+            names.push(String::from_utf8_lossy(&node.key[prefix.len()..]).into_owned());
         }
     }
+    Ok(names)
 }
 
 /// The names and addresses at which clients expect the API server or a Service.

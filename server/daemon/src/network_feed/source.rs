@@ -17,18 +17,19 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
+use trireme_api::WakeQueue;
 use trireme_model::kinds::{Kind, NETWORK_POLICY, POD};
 use trireme_model::meta::Skip;
 use trireme_network_feed::{PUBLISHED_KINDS, Publisher};
 use trireme_raft::{Replica, Watch};
-use trireme_state::{EventKind, KeyValue, RangeRequest, Revision};
+use trireme_state::{EventKind, KeyValue, Revision};
 
-use crate::stored::{self, InformerError, PAGE_BYTES};
+use crate::stored::{self, InformerError};
 use crate::threads;
 
-/// While objects change constantly, this interval keeps the streams' writes to a few percent of a core.
+/// A write to a socket takes tens of microseconds, so a batch then takes a small part of its interval.
 const INTERVAL_PER_STREAM: Duration = Duration::from_millis(1);
-/// The controllers can add a second to this, and an endpoint must reach all nodes within two.
+/// The controllers can add as much again, and an endpoint must reach all nodes within two.
 const MAX_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The large parts of objects that the feed does not use.
@@ -70,10 +71,11 @@ pub(super) struct Source {
     revision: watch::Receiver<Revision>,
     policy_revision: watch::Receiver<Revision>,
     catch_up: Arc<Notify>,
+    waiting: Arc<WakeQueue>,
     _task: AbortOnDropHandle<()>,
 }
 
-pub(super) fn stopped() -> Status {
+fn stopped() -> Status {
     Status::unavailable("the server is reloading the network feed")
 }
 
@@ -88,6 +90,8 @@ impl Source {
             policy_revision: watch::Sender::default(),
             catch_up: Arc::default(),
         };
+        let waiting = Arc::new(WakeQueue::default());
+        let rounds = wake_streams(task.batches.clone(), waiting.clone());
         Arc::new(Source {
             replica,
             publisher: task.publisher.clone(),
@@ -95,10 +99,16 @@ impl Source {
             revision: task.revision.subscribe(),
             policy_revision: task.policy_revision.subscribe(),
             catch_up: task.catch_up.clone(),
+            waiting: waiting.clone(),
             _task: AbortOnDropHandle::new(tokio::spawn(async move {
-                if let Some(Err(error)) = shutdown.run_until_cancelled(task.run()).await {
-                    tracing::debug!(%error, "the network feed has lost its watches");
+                tokio::select! {
+                    biased;
+                    () = shutdown.cancelled() => {}
+                    Err(error) = task.run() => tracing::debug!(%error, "the network feed has lost its watches"),
+                    () = rounds => {}
                 }
+                // The senders of `batches` have been dropped, so the streams now end.
+                waiting.wake_all();
             })),
         })
     }
@@ -110,6 +120,16 @@ impl Source {
     /// Returns a receiver that changes with each batch, and closes when the source stops.
     pub fn batches(&self) -> watch::Receiver<()> {
         self.batches.clone()
+    }
+
+    /// Waits until there is a batch that the stream with this receiver has not seen, and until it is that stream's turn.
+    pub async fn next_batch(&self, batches: &mut watch::Receiver<()>) -> Result<(), Status> {
+        while !batches.has_changed().map_err(|_| stopped())? {
+            let has_news = || batches.has_changed().unwrap_or(true);
+            self.waiting.wait_unless(has_news).await;
+        }
+        batches.mark_unchanged();
+        Ok(())
     }
 
     pub async fn publisher(&self) -> Result<RwLockReadGuard<'_, Publisher>, Status> {
@@ -133,6 +153,21 @@ impl Source {
         let reached = published.wait_for(|revision| *revision >= required).await;
         reached.map(drop).map_err(|_| stopped())
     }
+}
+
+/// Wakes the streams after each batch. Never returns.
+fn wake_streams(batches: watch::Sender<()>, waiting: Arc<WakeQueue>) -> impl Future<Output = ()> {
+    let mut published = batches.subscribe();
+    async move {
+        while published.changed().await.is_ok() {
+            waiting.run_round(stream_count(&batches)).await;
+        }
+    }
+}
+
+/// Returns slightly more than the number of streams, each of which has one receiver.
+fn stream_count(batches: &watch::Sender<()>) -> u32 {
+    u32::try_from(batches.receiver_count()).unwrap_or(u32::MAX)
 }
 
 /// The objects of one kind that have changed, by storage key. A deleted object is `None`.
@@ -205,9 +240,8 @@ impl PublishTask {
     }
 
     fn interval(&self) -> Duration {
-        let streams = u32::try_from(self.batches.receiver_count()).unwrap_or(u32::MAX);
         INTERVAL_PER_STREAM
-            .saturating_mul(streams)
+            .saturating_mul(stream_count(&self.batches))
             .min(MAX_INTERVAL)
     }
 
@@ -285,22 +319,9 @@ fn list_and_watch(
     let revision = replica.revision();
     let (start, end) = stored::prefix_range(&kind.prefix(None));
     let watch = replica.watch(start.clone(), end.clone(), revision)?;
-    let mut request = RangeRequest {
-        start,
-        end,
-        revision: Some(revision),
-        limit_bytes: PAGE_BYTES,
-        skip_count: true,
-        ..RangeRequest::default()
-    };
-    loop {
-        let page = replica.range(&request)?;
-        for object in &page.kvs {
+    for page in stored::pages(replica, (start, end), Some(revision)) {
+        for object in &page? {
             update(publisher, kind, &object.key, Some(object));
-        }
-        match page.kvs.last() {
-            Some(last) if page.more => request.start = [&last.key[..], &[0]].concat().into(),
-            _ => break,
         }
     }
     Ok(KindWatch {

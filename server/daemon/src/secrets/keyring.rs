@@ -398,9 +398,7 @@ impl Pages {
             skip_count: true,
             ..RangeRequest::default()
         })?;
-        if let Some(last) = page.kvs.last().filter(|_| page.more) {
-            self.next = Some([&last.key[..], &[0]].concat().into());
-        }
+        self.next = crate::stored::next_page_start(&page);
         Ok(Some(page.kvs))
     }
 }
