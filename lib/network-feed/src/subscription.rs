@@ -75,11 +75,9 @@ impl Subscription {
             if !batch.cluster.is_empty() {
                 parts.push(batch.cluster.clone());
             }
-            for difference in self.shards.iter().filter_map(|id| batch.others.get(id)) {
-                parts.push(difference.clone());
-                // The difference may be a policy that uses other peer sets.
-                self.are_shards_outdated = true;
-            }
+            let differences = self.shards.iter().filter_map(|id| batch.others.get(id));
+            parts.extend(differences.cloned());
+            self.are_shards_outdated |= !self.shards.is_disjoint(&batch.policy_shards);
         }
         self.sent_batches = table.published_batches();
 

@@ -88,6 +88,8 @@ pub(crate) struct Batch {
     /// The differences of all cluster shards.
     pub cluster: Bytes,
     pub others: BTreeMap<ShardId, Bytes>,
+    /// The shards in which a policy may have changed, and with it the peer sets that their nodes need.
+    pub policy_shards: BTreeSet<ShardId>,
 }
 
 impl Batch {
@@ -172,11 +174,13 @@ impl Table {
     /// Appends the changes since the last call to the log. Returns false if they amount to no difference.
     pub fn publish(&mut self) -> bool {
         let mut by_shard: BTreeMap<ShardId, Vec<(Key, Unpublished)>> = BTreeMap::new();
+        let mut policy_shards = BTreeSet::new();
         for (key, unpublished) in std::mem::take(&mut self.unpublished) {
-            by_shard
-                .entry(ShardId::of(&key))
-                .or_default()
-                .push((key, unpublished));
+            let id = ShardId::of(&key);
+            if key.kind() == RecordKind::Policy {
+                policy_shards.insert(id.clone());
+            }
+            by_shard.entry(id).or_default().push((key, unpublished));
         }
 
         let mut cluster = Vec::new();
@@ -195,7 +199,11 @@ impl Table {
         }
 
         let cluster = cluster.into();
-        self.append(Batch { cluster, others });
+        self.append(Batch {
+            cluster,
+            others,
+            policy_shards,
+        });
         true
     }
 
