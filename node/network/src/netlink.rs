@@ -66,7 +66,7 @@ pub(crate) struct Link {
 }
 
 /// A kernel route, either read from a routing table or to be added to one.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Route<A = Ipv4Addr> {
     pub destination: Cidr<A>,
     pub gateway: Option<A>,

@@ -11,6 +11,7 @@
 //! other traffic between nodes stays on the underlay network. Only the pod's node needs this setup, so the peer node
 //! may run any Trireme release.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use crate::netlink::{Netlink, Route, RouteDetail};
@@ -50,15 +51,16 @@ pub(crate) fn sync<A: Address>(
         sysctl::keep(&setting, "1")?;
     }
 
-    let present = netlink.own_routes_in::<A>(TABLE)?;
-    for route in present.iter().filter(|route| !routes.contains(route)) {
+    let present = BTreeSet::from_iter(netlink.own_routes_in::<A>(TABLE)?);
+    let desired: BTreeSet<Route<A>> = routes.iter().cloned().collect();
+    for route in present.difference(&desired) {
         netlink.delete_route_in(TABLE, route)?;
     }
     let detail = RouteDetail {
         onlink: true,
         ..RouteDetail::default()
     };
-    for route in routes.iter().filter(|route| !present.contains(route)) {
+    for route in desired.difference(&present) {
         netlink.add_route_in(TABLE, route, detail)?;
     }
     Ok(())

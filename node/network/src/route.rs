@@ -316,6 +316,7 @@ impl NodeRoutes {
         }
 
         // An IPv6 route loses its source when that address is deleted. Adding the route again replaces it.
+        let present = BTreeSet::from_iter(present);
         for (route, detail) in desired.values() {
             if !present.contains(&(route.clone(), detail.source)) {
                 netlink.add_route(route, *detail)?;
