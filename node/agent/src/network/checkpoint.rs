@@ -3,8 +3,7 @@
 //! With it, the standby process and an agent that cannot reach a server answer DNS queries and restore the kernel's state.
 //! The files are valid until the machine reboots, so they are not synced to disk.
 
-use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
@@ -108,25 +107,13 @@ impl Checkpoints {
         serde_json::from_str(&self.read(checkpoint)?).ok()
     }
 
-    /// Replaces a checkpoint with the output of `write_content`, so that the content is never in memory as a whole.
-    /// `write_content` returns false if there is no content. The checkpoint then stays as it is, and the result is false.
-    pub fn write(
-        &self,
-        checkpoint: Checkpoint,
-        write_content: impl FnOnce(&mut BufWriter<File>) -> io::Result<bool>,
-    ) -> io::Result<bool> {
+    pub fn write(&self, checkpoint: Checkpoint, content: &str) -> io::Result<()> {
         let temporary = directory(&self.data)?.join("new");
         if !self.are_from_this_boot() {
             std::fs::write(self.path(BOOT_FILE), crate::host::machine::boot_id())?;
         }
-
-        let mut file = BufWriter::new(File::create(&temporary)?);
-        if !write_content(&mut file)? {
-            return Ok(false);
-        }
-        file.flush()?;
-        std::fs::rename(temporary, self.path(checkpoint.file_name()))?;
-        Ok(true)
+        std::fs::write(&temporary, content)?;
+        std::fs::rename(temporary, self.path(checkpoint.file_name()))
     }
 }
 
@@ -134,32 +121,11 @@ impl Checkpoints {
 mod tests {
     use super::*;
 
-    fn write_empty_list(file: &mut BufWriter<File>) -> io::Result<bool> {
-        file.write_all(b"[]")?;
-        Ok(true)
-    }
-
-    #[test]
-    fn a_write_without_content_keeps_the_checkpoint() {
-        let data = tempfile::tempdir().unwrap();
-        let checkpoints = Checkpoints::open(data.path());
-        assert!(
-            checkpoints
-                .write(Checkpoint::Dns, write_empty_list)
-                .unwrap()
-        );
-
-        assert!(!checkpoints.write(Checkpoint::Dns, |_| Ok(false)).unwrap());
-        assert_eq!(checkpoints.read(Checkpoint::Dns).unwrap(), "[]");
-    }
-
     #[test]
     fn checkpoints_last_until_the_next_reboot() {
         let data = tempfile::tempdir().unwrap();
         let checkpoints = Checkpoints::open(data.path());
-        checkpoints
-            .write(Checkpoint::Dns, write_empty_list)
-            .unwrap();
+        checkpoints.write(Checkpoint::Dns, "[]").unwrap();
         assert!(
             Checkpoints::open(data.path())
                 .read(Checkpoint::Dns)

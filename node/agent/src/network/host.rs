@@ -11,10 +11,9 @@ use crate::host::drift::{Check, CheckError, Outcome, POLL_INTERVAL, Repair, Reso
 use crate::host::sync::lock;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
-use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
-use std::io::{self, Write};
+use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -120,7 +119,7 @@ pub(crate) struct HostNetwork {
     /// The checkpoints that should be on disk. The lock is held while checkpoints are written.
     written: Mutex<BTreeSet<Checkpoint>>,
     /// The nftables scripts of the previous process, until this one has its own.
-    inherited_scripts: Mutex<BTreeMap<Checkpoint, Arc<str>>>,
+    inherited_scripts: Mutex<BTreeMap<Checkpoint, String>>,
 }
 
 impl HostNetwork {
@@ -138,9 +137,7 @@ impl HostNetwork {
         let firewall: Option<FirewallPlan> = checkpoints.read_json(Checkpoint::Firewall);
         let inherited_scripts = [Checkpoint::Services, Checkpoint::Policies]
             .into_iter()
-            .filter_map(|checkpoint| {
-                Some((checkpoint, Arc::<str>::from(checkpoints.read(checkpoint)?)))
-            })
+            .filter_map(|checkpoint| Some((checkpoint, checkpoints.read(checkpoint)?)))
             .collect();
         let mut written = BTreeSet::from(Checkpoint::ALL);
         written.retain(|checkpoint| checkpoints.exists(*checkpoint));
@@ -252,54 +249,37 @@ impl HostNetwork {
 
     /// Returns false if the state is not known yet, and nothing was written.
     fn write_checkpoint(&self, checkpoint: Checkpoint) -> io::Result<bool> {
-        self.checkpoints.write(checkpoint, |file| match checkpoint {
-            Checkpoint::Dns => {
-                let names = self.names.borrow().clone();
-                write_json(file, names.as_deref().map(Snapshot::services))
-            }
-            Checkpoint::CustomDns => {
-                let rules = self.custom_dns.borrow().clone();
-                write_json(file, Some(rules))
-            }
-            Checkpoint::Services => {
-                self.write_script(file, checkpoint, lock(&self.services).script())
-            }
-            Checkpoint::Policies => {
-                self.write_script(file, checkpoint, lock(&self.policies).script())
-            }
-            Checkpoint::Routes => write_json(file, lock(&self.routes).as_ref()),
-            Checkpoint::Firewall => write_json(file, lock(&self.firewall).as_ref()),
-        })
-    }
-
-    /// Writes the [latest script](Self::latest_script). Returns false if there is none.
-    fn write_script(
-        &self,
-        file: &mut impl Write,
-        checkpoint: Checkpoint,
-        own: Option<impl Display>,
-    ) -> io::Result<bool> {
-        let Some(script) = self.latest_script(checkpoint, own) else {
+        // The content is rendered first, so that a disk that hangs cannot block a sync through the lock of its state.
+        let Some(content) = self.content_of(checkpoint) else {
             return Ok(false);
         };
-        write!(file, "{script}")?;
+        self.checkpoints.write(checkpoint, &content)?;
         Ok(true)
     }
 
+    fn content_of(&self, checkpoint: Checkpoint) -> Option<String> {
+        match checkpoint {
+            Checkpoint::Dns => {
+                let names = self.names.borrow().clone()?;
+                serde_json::to_string(names.services()).ok()
+            }
+            Checkpoint::CustomDns => serde_json::to_string(&*self.custom_dns.borrow()).ok(),
+            Checkpoint::Services => self.latest_script(checkpoint, lock(&self.services).script()),
+            Checkpoint::Policies => self.latest_script(checkpoint, lock(&self.policies).script()),
+            Checkpoint::Routes => serde_json::to_string(lock(&self.routes).as_ref()?).ok(),
+            Checkpoint::Firewall => serde_json::to_string(lock(&self.firewall).as_ref()?).ok(),
+        }
+    }
+
     /// Returns `own`, which is `None` before the first sync and after a failed one, or else the last script that was applied.
-    fn latest_script<'a>(
-        &self,
-        checkpoint: Checkpoint,
-        own: Option<impl Display + 'a>,
-    ) -> Option<Box<dyn Display + 'a>> {
+    fn latest_script(&self, checkpoint: Checkpoint, own: Option<impl Display>) -> Option<String> {
         let mut inherited = lock(&self.inherited_scripts);
         if let Some(own) = own {
             inherited.remove(&checkpoint);
-            return Some(Box::new(own));
+            return Some(own.to_string());
         }
         let inherited = inherited.get(&checkpoint).cloned();
-        let script = inherited.or_else(|| self.checkpoints.read(checkpoint).map(Arc::from))?;
-        Some(Box::new(script))
+        inherited.or_else(|| self.checkpoints.read(checkpoint))
     }
 
     /// Restores the network whenever another program changes it. Never returns.
@@ -413,11 +393,11 @@ impl HostNetwork {
     fn restore_table(
         &self,
         table: Table,
-        script: Option<impl Display>,
+        script: Option<String>,
         repairs: &mut Vec<Repair>,
     ) -> Result<(), CheckError> {
         let is_altered = lock(&self.altered_tables).remove(&table);
-        let Some(script) = script.map(|script| script.to_string()) else {
+        let Some(script) = script else {
             return Ok(());
         };
         if is_altered || table.is_missing(&script)? {
@@ -497,15 +477,6 @@ fn thread_cpu_time() -> Duration {
     };
     let total = usage.user_time() + usage.system_time();
     Duration::from_micros(total.num_microseconds().unsigned_abs())
-}
-
-/// Writes a value as JSON. Returns false if there is none.
-fn write_json(file: &mut impl Write, value: Option<impl Serialize>) -> io::Result<bool> {
-    let Some(value) = value else {
-        return Ok(false);
-    };
-    serde_json::to_writer(file, &value)?;
-    Ok(true)
 }
 
 /// Runs a restoration of `trireme-network`, and adds what it has restored to `repairs`.
