@@ -29,7 +29,7 @@ use crate::threads;
 
 /// A write to a socket takes tens of microseconds, so a batch then takes a small part of its interval.
 const INTERVAL_PER_STREAM: Duration = Duration::from_millis(1);
-/// The controllers can add as much again, and an endpoint must reach all nodes within two.
+/// An endpoint must reach all nodes within 2 s, and the controllers can add 500 ms to this interval.
 const MAX_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The large parts of objects that the feed does not use.
