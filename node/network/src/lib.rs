@@ -33,6 +33,7 @@ mod ip_family;
 mod netfilter;
 mod netlink;
 mod nft;
+mod own_ports;
 mod repair;
 mod return_path;
 

@@ -13,8 +13,8 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use crate::NetworkError;
-use crate::netfilter::is_own_port;
 use crate::netlink::{MessageHeader, ROUTE_PROTOCOL, split_message};
+use crate::own_ports::is_own_port;
 use crate::pod::LINK_PREFIX;
 use crate::table::Table;
 

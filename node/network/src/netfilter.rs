@@ -1,13 +1,12 @@
 //! Raw nfnetlink client. It applies changes in microseconds, whereas running `nft` on a script takes milliseconds.
 
-use std::collections::VecDeque;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
 
 use crate::netlink::split_message;
+use crate::own_ports::OwnPort;
 
 pub(crate) const NLM_F_REQUEST: u16 = libc::NLM_F_REQUEST as u16;
 pub(crate) const NLM_F_ACK: u16 = libc::NLM_F_ACK as u16;
@@ -16,22 +15,6 @@ pub(crate) const NLM_F_DUMP: u16 = libc::NLM_F_DUMP as u16;
 
 const NESTED: u16 = libc::NLA_F_NESTED as u16;
 const RECEIVE_BYTES: usize = 64 * 1024;
-/// The number of this process's netlink ports that are remembered. Notifications are read within milliseconds.
-const MAX_OWN_PORTS: usize = 256;
-
-static OWN_PORTS: Mutex<VecDeque<u32>> = Mutex::new(VecDeque::new());
-
-/// Records the port of a netlink socket with which this process changes nftables. The port of `nft` is its PID.
-pub(crate) fn register_own_port(port: u32) {
-    let mut ports = OWN_PORTS.lock().unwrap_or_else(PoisonError::into_inner);
-    ports.push_front(port);
-    ports.truncate(MAX_OWN_PORTS);
-}
-
-pub(crate) fn is_own_port(port: u32) -> bool {
-    let ports = OWN_PORTS.lock().unwrap_or_else(PoisonError::into_inner);
-    ports.contains(&port)
-}
 
 /// Send buffer size of the netfilter netlink socket. It is large enough to send the biggest nftables transaction at
 /// once (see `MAX_BATCH_ELEMENTS`).
@@ -103,14 +86,18 @@ fn pad(bytes: &mut Vec<u8>) {
 /// An nfnetlink socket in the network namespace of the thread that opened it.
 pub(crate) struct Netfilter {
     socket: Socket,
+    _port: OwnPort,
 }
 
 impl Netfilter {
     pub fn open() -> io::Result<Netfilter> {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
-        register_own_port(socket.bind_auto()?.port_number());
+        let port = OwnPort::register(socket.bind_auto()?.port_number());
         socket.connect(&SocketAddr::new(0, 0))?;
-        Ok(Netfilter { socket })
+        Ok(Netfilter {
+            socket,
+            _port: port,
+        })
     }
 
     /// Sends all messages at once and waits for the ACK of the message with sequence number `last`. That message must

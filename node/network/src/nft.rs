@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::io::{BufWriter, Write};
 use std::process::{Command, Stdio};
 
+use crate::own_ports::OwnPort;
 use crate::{Address, NetworkError};
 
 /// Applies an nft script as one atomic transaction.
@@ -19,7 +20,7 @@ pub(crate) fn apply(
         .stderr(Stdio::piped())
         .spawn()
         .map_err(missing)?;
-    crate::netfilter::register_own_port(child.id());
+    let _port = OwnPort::register(child.id());
 
     // nft reads all of its input before it writes any output, so writing the whole script before reading the output
     // cannot deadlock.
