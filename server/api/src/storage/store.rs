@@ -1,5 +1,6 @@
 //! The object store: reads from the local replica, and conditional writes through Raft.
 
+mod commit_ticks;
 mod partial_decode;
 pub(crate) mod staging;
 mod watch_cache;
@@ -20,7 +21,9 @@ use trireme_state::{
 };
 
 use crate::request::errors;
+use crate::request::identity::Identity;
 use crate::request::offload::Offloader;
+use commit_ticks::CommitTicks;
 pub(crate) use partial_decode::{node_name, only_match};
 pub(crate) use watch_cache::{WatchCache, spawn_watch_cache};
 
@@ -47,6 +50,7 @@ pub(crate) struct Store {
     /// the server's last shutdown.
     caught_up: Arc<AtomicBool>,
     offloader: Offloader,
+    commit_ticks: Arc<CommitTicks>,
 }
 
 /// An object as it is kept in the store. Its JSON contains no resourceVersion. The resourceVersion is `mod_revision`,
@@ -212,6 +216,7 @@ impl Store {
             max_object_bytes,
             caught_up: Arc::default(),
             offloader: Offloader::default(),
+            commit_ticks: Arc::new(CommitTicks::new()),
         }
     }
 
@@ -410,12 +415,16 @@ impl Store {
         }
     }
 
-    /// Proposes a transaction through Raft. All writes of this crate use this method.
-    pub async fn commit(&self, txn: Txn) -> Result<TxnReply, Status> {
-        match staging::is_active() {
-            true => staging::record(self, txn),
-            false => self.propose(Command::Txn(txn)).await,
+    /// Proposes the transaction of a request by `writer` through Raft. All writes of this crate use this method.
+    pub async fn commit(&self, writer: &Identity, txn: Txn) -> Result<TxnReply, Status> {
+        if staging::is_active() {
+            return staging::record(self, txn);
         }
+        // Transactions that also write a shared key, such as a quota, would conflict with each other on a tick.
+        if writer.is_system_component() && txn.success.len() == 1 {
+            self.commit_ticks.wait().await;
+        }
+        self.propose(Command::Txn(txn)).await
     }
 
     async fn propose(&self, command: Command) -> Result<TxnReply, Status> {

@@ -152,7 +152,7 @@ pub(crate) async fn create_checked(
         let raw = store.encode(&to_store)?;
         drop(to_store);
         let txn = transaction(&target.key(), 0, Some(raw.clone()), extra_txn);
-        let reply = store.commit(txn).await?;
+        let reply = store.commit(caller.identity, txn).await?;
         if reply.succeeded {
             wait_until_effective(caller.registry, &write.kind, reply.revision).await;
 

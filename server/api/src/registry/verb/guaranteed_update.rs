@@ -160,7 +160,7 @@ pub(crate) async fn guaranteed_update(
         };
 
         let txn = transaction(&key, stored.mod_revision, new.clone(), extra_txn);
-        let reply = store.commit(txn).await?;
+        let reply = store.commit(write.identity, txn).await?;
         if reply.succeeded {
             wait_until_effective(registry, kind, reply.revision).await;
             let stored = Stored {

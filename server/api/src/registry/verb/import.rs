@@ -119,7 +119,7 @@ pub(crate) async fn write(
     if !request.dry_run {
         let revision = stored.map_or(0, |stored| stored.mod_revision);
         let txn = transaction(&target.key(), revision, Some(raw), extra_txn);
-        let reply = store.commit(txn).await?;
+        let reply = store.commit(caller.identity, txn).await?;
         if !reply.succeeded {
             return Err(Status::modified(&target.kind, &target.name));
         }
