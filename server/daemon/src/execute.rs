@@ -2,6 +2,7 @@
 
 mod action;
 mod pacer;
+mod pod_turns;
 mod time_slice;
 
 use futures_util::StreamExt;
@@ -14,6 +15,7 @@ use trireme_state::Revision;
 
 use crate::event;
 pub(crate) use pacer::Pacer;
+pub(crate) use pod_turns::PodTurns;
 pub(crate) use time_slice::TimeSlice;
 
 /// Maximum number of concurrent writes from one reconciliation. This is enough to fill a batch of Raft log entries, but
@@ -70,6 +72,7 @@ pub struct Executor {
     /// Edits each plan before it is executed.
     pub trim_plan: Option<fn(&mut Plan)>,
     pub deletion_pacer: Pacer,
+    pub pod_turns: PodTurns,
 }
 
 impl Executor {
@@ -83,9 +86,9 @@ impl Executor {
 
         // A plan with many writes must not block the other tasks of its runtime.
         let slice = TimeSlice::new();
-        slice
-            .run(self.execute_waves(kinds, plan.intents, concurrency(running_plans), &slice))
-            .await
+        let new_pods = pod_turns::new_pods(&plan);
+        let waves = self.execute_waves(kinds, plan.intents, concurrency(running_plans), &slice);
+        self.pod_turns.run(new_pods, slice.run(waves)).await
     }
 
     async fn execute_waves(

@@ -17,7 +17,7 @@ use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::control_loop::{ControlLoop, Standby};
 use crate::directory::{Directory, Identity, port_of};
 use crate::event::LocalSink;
-use crate::execute::{Executor, Pacer};
+use crate::execute::{Executor, Pacer, PodTurns};
 use crate::heartbeats::HeartbeatService;
 use crate::node_options::NodeOptions;
 use crate::threads::resume_panic;
@@ -193,6 +193,7 @@ async fn run_leader_tasks(
         recorder,
         trim_plan: inputs.trim_plan,
         deletion_pacer: Pacer::new(tokio::runtime::Handle::current()),
+        pod_turns: PodTurns::default(),
     });
     let writer = writer.with_sink(LocalSink(executor.local.clone()));
     let mut controllers = trireme_controllers::controllers(&configuration);
