@@ -50,7 +50,7 @@ pub use admission::{DecisionScope, ExternalPlugin, ExternalPlugins, Operation, R
 pub use auth::authorize::{InvalidAuthorizationConfig, validate_authorization_config};
 pub use config::ConfigError;
 pub use config::Limits;
-pub use endpoints::grpc::{GrpcServices, LocalClient, LocalVerb, LocalWrite};
+pub use endpoints::grpc::{GrpcServices, LocalClient, LocalVerb, LocalWrite, unbuffered};
 pub use filters::audit::{Audit, AuditLog, annotate_audit_event};
 pub use request::identity::{ETCD_USER_PREFIX, Identity, MASTERS, NODES};
 pub use request::offload::{BlockingPool, Executor};

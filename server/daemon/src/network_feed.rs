@@ -15,7 +15,7 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
-use trireme_api::Permission;
+use trireme_api::{Permission, unbuffered};
 use trireme_network_feed::{Subscription, Update};
 use trireme_proto::v1::network_feed_server::NetworkFeed;
 use trireme_proto::v1::{NetworkFeedRequest, NetworkFeedResponse, NetworkUpdateEnd};
@@ -23,7 +23,7 @@ use trireme_raft::Replica;
 
 use source::Source;
 
-/// Size limit of the payload in one response. Each stream keeps a buffer of about this size, which fits a TLS record.
+/// Size limit of the payload in one response. A response then fits a TLS record.
 const MAX_RESPONSE_BYTES: usize = 15 << 10;
 /// Limit of the namespaces in a request. It is far more than the pods that a node can run.
 const MAX_NAMESPACES: usize = 4096;
@@ -83,7 +83,7 @@ impl NetworkFeed for NetworkFeedService {
         let responses = responses
             .take_until(tokio::time::sleep(rand::random_range(STREAM_LIFETIME)))
             .take_until(self.shutdown.child_token().cancelled_owned());
-        Ok(Response::new(responses.boxed()))
+        Ok(unbuffered(Response::new(responses.boxed())))
     }
 }
 
@@ -106,7 +106,7 @@ impl NodeStream {
     /// Returns `None` when the node has closed its side of the stream.
     async fn next_response(&mut self) -> Result<Option<NetworkFeedResponse>, Status> {
         if self.end.is_some() {
-            // Let tonic send the previous part of the update. It would otherwise grow its buffer to hold both.
+            // The first update of a large cluster has hundreds of parts, and must not delay other clients.
             tokio::task::yield_now().await;
         }
         while self.end.is_none() {

@@ -3,6 +3,7 @@
 mod error_details;
 mod health;
 mod members;
+mod message_stream;
 mod resources;
 mod services;
 
@@ -19,7 +20,7 @@ use super::Handler;
 use crate::registry::Registry;
 use crate::request::respond::{MAX_WARNING_BYTES, MAX_WARNINGS};
 pub use resources::local::{LocalClient, LocalVerb, LocalWrite};
-pub use services::GrpcServices;
+pub use services::{GrpcServices, unbuffered};
 
 /// Metadata key that carries an error's Kubernetes Status as JSON.
 const STATUS_KEY: &str = "trireme-status-bin";

@@ -24,7 +24,7 @@ use trireme_proto::v1::watch_event::Type as EventKind;
 
 use self::binding::bind;
 use self::call::Call;
-use super::status;
+use super::{status, unbuffered};
 use crate::endpoints::Handler;
 use crate::filters::audit::{Impersonator, Peer};
 use crate::filters::flowcontrol::{Arrival, Permit};
@@ -472,7 +472,7 @@ impl Resources for Service {
             let offloader = self.handler.registry.store.offloader();
             Box::pin(offloader.stream(batches.boxed()).flatten())
         });
-        call.into_response(result)
+        call.into_response(result).map(unbuffered)
     }
 
     async fn create(

@@ -7,37 +7,58 @@ use std::future::{poll_fn, ready};
 use std::sync::{Arc, LazyLock, Mutex};
 
 use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body_util::BodyExt as _;
+use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
 use tower_service::Service;
 
+use super::message_stream::MessageStream;
 use crate::request::respond;
 
 type Handler = dyn Fn(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync;
 
-/// A response extension that replaces the message of a unary reply with an already encoded, streamed message. tonic
-/// itself can only send a message that is completely in memory.
+/// A response extension that replaces the body that tonic has encoded.
 #[derive(Clone)]
-pub(super) struct StreamedReply(Arc<Mutex<Option<respond::Body>>>);
+pub(super) struct StreamedReply(Arc<Mutex<Option<Body>>>);
 
 impl StreamedReply {
+    /// Streams the encoded message of a unary reply, and then the OK status. tonic itself can only send a message that is
+    /// completely in memory.
     pub fn new(message: respond::Body) -> StreamedReply {
-        StreamedReply(Arc::new(Mutex::new(Some(message))))
+        let mut ok = HeaderMap::new();
+        ok.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
+        StreamedReply::of(Body::new(message.with_trailers(ready(Some(Ok(ok))))))
     }
 
-    /// Replaces the body of `response` if it has this extension. The OK status is sent only after the whole message.
+    fn of(body: Body) -> StreamedReply {
+        StreamedReply(Arc::new(Mutex::new(Some(body))))
+    }
+
+    /// Replaces the body of `response` if it has this extension.
     fn apply(mut response: Response<Body>) -> Response<Body> {
         let reply = response.extensions_mut().remove::<StreamedReply>();
-        if let Some(message) = reply.and_then(|reply| reply.0.lock().ok()?.take()) {
-            let mut ok = HeaderMap::new();
-            ok.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
-            *response.body_mut() = Body::new(message.with_trailers(ready(Some(Ok(ok)))));
+        if let Some(body) = reply.and_then(|reply| reply.0.lock().ok()?.take()) {
+            *response.body_mut() = body;
         }
         response
     }
+}
+
+/// The messages of a streaming response.
+type Messages<M> = BoxStream<'static, Result<M, Status>>;
+
+/// Makes a streaming response of one of the [`GrpcServices`] hold no buffer while it is idle.
+pub fn unbuffered<M: Message + 'static>(
+    mut response: tonic::Response<Messages<M>>,
+) -> tonic::Response<Messages<M>> {
+    let messages = std::mem::replace(response.get_mut(), Box::pin(stream::empty()));
+    let body = Body::new(MessageStream::new(messages));
+    response.extensions_mut().insert(StreamedReply::of(body));
+    response
 }
 
 /// A set of gRPC services, keyed by name. Cheap to clone.
