@@ -50,12 +50,12 @@ run_step() {
   return "$status"
 }
 
-# Prints the failed tests and the errors of the last step.
+# Prints the failed tests and the errors of the last step. An error that starts with a cluster's logs has its cause after them.
 repeat_failures() {
-  grep -E '^ *((FAIL|TIMEOUT|SIG[A-Z]+) \[|Error: |error(\[|:)|thread .* panicked at )' "$work/output" |
+  sed -nE '/^ *((FAIL|TIMEOUT|SIG[A-Z]+) \[|Error: |error(\[|:)|thread .* panicked at )/p; /^ *Caused by:$/,+2p' "$work/output" |
     awk -v name="$1" -v max="$MAX_FAILURE_LINES" '
       { sub(/^ +/, "") }
-      !seen[$0]++ && ++count <= max { print name ": " substr($0, 1, 400) }'
+      $0 != "" && !seen[$0]++ && ++count <= max { print name ": " substr($0, 1, 400) }'
 }
 
 # Usage: require NAME COMMAND...

@@ -105,10 +105,10 @@ impl Cluster {
         self.up_printed = String::from_utf8_lossy(&output.stdout).into_owned();
         if !output.status.success() {
             bail!(
-                "{}\ntrireme up failed: {}{}",
-                self.logs(),
+                "trireme up failed: {}{}{}",
+                String::from_utf8_lossy(&output.stderr),
                 self.up_printed,
-                String::from_utf8_lossy(&output.stderr)
+                self.logs()
             );
         }
         Ok(())
