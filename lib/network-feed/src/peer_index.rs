@@ -27,13 +27,13 @@ struct UsedSet {
 /// The pods of one namespace that have an IP.
 #[derive(Default)]
 struct NamespacePods {
-    profile_by_name: BTreeMap<String, Arc<PodProfile>>,
+    profile_by_name: BTreeMap<Arc<str>, Arc<PodProfile>>,
     replicas: BTreeMap<Arc<PodProfile>, Replicas>,
 }
 
 /// The pods that have the same profile.
 struct Replicas {
-    addresses_by_name: BTreeMap<String, Vec<IpAddr>>,
+    addresses_by_name: BTreeMap<Arc<str>, Box<[IpAddr]>>,
     memberships: Vec<Membership>,
 }
 
@@ -179,8 +179,8 @@ impl PeerIndex {
         };
 
         let pods = self.pods.entry(profile.namespace.clone()).or_default();
-        pods.profile_by_name
-            .insert(name.to_owned(), profile.clone());
+        let name = Arc::<str>::from(name);
+        pods.profile_by_name.insert(name.clone(), profile.clone());
         let replicas = pods.replicas.entry(profile).or_insert(Replicas {
             addresses_by_name: BTreeMap::new(),
             memberships: new_memberships,
@@ -190,14 +190,14 @@ impl PeerIndex {
         }
         replicas
             .addresses_by_name
-            .insert(name.to_owned(), addresses);
+            .insert(name, addresses.as_slice().into());
     }
 
     pub fn has_pod(&self, name: &str, profile: &PodProfile, addresses: &[IpAddr]) -> bool {
         let pods = self.pods.get(&profile.namespace);
         let replicas = pods.and_then(|pods| pods.replicas.get(profile));
         let known = replicas.and_then(|replicas| replicas.addresses_by_name.get(name));
-        known.is_some_and(|known| known == addresses)
+        known.is_some_and(|known| **known == *addresses)
     }
 
     pub fn remove_pod(&mut self, table: &mut Table, namespace: &str, name: &str) {

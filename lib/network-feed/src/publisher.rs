@@ -93,7 +93,7 @@ impl Publisher {
     pub(crate) fn shards_for(&self, namespaces: &BTreeSet<String>) -> BTreeSet<ShardId> {
         let mut shards = BTreeSet::new();
         for namespace in namespaces {
-            shards.insert(ShardId::Namespace(namespace.clone()));
+            shards.insert(ShardId::Namespace(namespace.as_str().into()));
             let imports = self.imports.get(namespace).into_iter();
             shards.extend(imports.flat_map(BTreeMap::keys).cloned());
         }
@@ -165,6 +165,7 @@ impl Publisher {
             self.peers.release(&mut self.table, &set_key);
         }
         if !set_keys.is_empty() {
+            set_keys.shrink_to_fit();
             self.policy_sets.insert(key, set_keys);
         }
         Ok(())

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use prost::Message;
@@ -15,11 +15,12 @@ const CLUSTER_SHARDS: u64 = 256;
 const MAX_LOG_BATCHES: usize = 1024;
 const MAX_LOG_BYTES: usize = 16 << 20;
 
+/// Clones share their content, because each subscription has dozens.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ShardId {
     Cluster(u64),
-    Namespace(String),
-    PeerSet(Key),
+    Namespace(Arc<str>),
+    PeerSet(Arc<Key>),
 }
 
 impl ShardId {
@@ -28,8 +29,8 @@ impl ShardId {
             RecordKind::Node | RecordKind::Service | RecordKind::EndpointSlice => {
                 ShardId::Cluster(RecordHasher::new(&encode(key)).key() % CLUSTER_SHARDS)
             }
-            _ if key.namespace.is_empty() => ShardId::PeerSet(key.clone()),
-            _ => ShardId::Namespace(key.namespace.clone()),
+            _ if key.namespace.is_empty() => ShardId::PeerSet(Arc::new(key.clone())),
+            _ => ShardId::Namespace(key.namespace.as_str().into()),
         }
     }
 
@@ -72,7 +73,13 @@ struct Shard {
 struct Record {
     value: Bytes,
     /// How often each member was added. Two pods can have the same IP while the status of the older one is outdated.
-    members: BTreeMap<Bytes, usize>,
+    members: BTreeMap<Box<[u8]>, u32>,
+}
+
+impl Record {
+    fn copy_members(&self) -> Vec<Bytes> {
+        self.members.keys().cloned().map(Bytes::from).collect()
+    }
 }
 
 /// How a record differs from its published state.
@@ -110,7 +117,7 @@ impl RecordEditor<'_> {
     }
 
     pub fn add_member(&mut self, member: Bytes) {
-        let count = self.record.members.entry(member.clone()).or_default();
+        let count = self.record.members.entry(Box::from(&*member)).or_default();
         *count += 1;
         if *count == 1 && !self.unpublished.removed.remove(&member) {
             self.unpublished.added.insert(member);
@@ -118,7 +125,7 @@ impl RecordEditor<'_> {
     }
 
     pub fn remove_member(&mut self, member: Bytes) {
-        match self.record.members.get_mut(&member) {
+        match self.record.members.get_mut(&*member) {
             None => {}
             Some(1) => self.discard_member(member),
             Some(count) => *count -= 1,
@@ -126,8 +133,7 @@ impl RecordEditor<'_> {
     }
 
     pub fn set_members(&mut self, mut members: BTreeSet<Bytes>) {
-        let existing: Vec<Bytes> = self.record.members.keys().cloned().collect();
-        for member in existing {
+        for member in self.record.copy_members() {
             if !members.remove(&member) {
                 self.discard_member(member);
             }
@@ -139,7 +145,7 @@ impl RecordEditor<'_> {
 
     /// Removes a member, however often it was added.
     fn discard_member(&mut self, member: Bytes) {
-        self.record.members.remove(&member);
+        self.record.members.remove(&*member);
         if !self.unpublished.added.remove(&member) {
             self.unpublished.removed.insert(member);
         }
@@ -265,7 +271,7 @@ impl Table {
         let complete = |(key, record): (&Key, &Record)| RecordDifference {
             key: encode(key),
             value: Some(record.value.clone()),
-            added: record.members.keys().cloned().collect(),
+            added: record.copy_members(),
             ..RecordDifference::default()
         };
         let encode = || encode_shard(id, true, shard.records.iter().map(complete).collect());

@@ -32,7 +32,7 @@ use crate::pod::{Pod, node_of};
 pub use apps::{Deployment, DeploymentSpec, ReplicaSet, ReplicaSetSpec};
 pub use certificate::CsrSummary;
 pub use crd::CrdSummary;
-pub use endpoints::CompactEndpoints;
+pub use endpoints::{CompactEndpoints, CompactSlice};
 pub use event::EventSummary;
 pub use group::PodGroup;
 pub(crate) use group::group_of;

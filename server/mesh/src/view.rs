@@ -399,18 +399,20 @@ impl View {
         slice
     }
 
-    /// Replaces a pod's labels with those of an adjacent pod if they are equal. A workload's pods have adjacent keys.
-    fn share_labels(&self, key: &ObjectKey, mut pod: Pod) -> Pod {
+    /// Replaces a pod's labels and ports with those of an adjacent pod if they are equal. A workload's pods have adjacent
+    /// keys.
+    fn share_with_replicas(&self, key: &ObjectKey, mut pod: Pod) -> Pod {
         let adjacent = [
-            self.pods.range::<ObjectKey, _>(key..).next(),
             self.pods.range::<ObjectKey, _>(..key).next_back(),
+            self.pods.range::<ObjectKey, _>(key..).next(),
         ];
-        let mut labels = adjacent
-            .into_iter()
-            .flatten()
-            .map(|(_, other)| &other.labels);
-        if let Some(equal) = labels.find(|labels| **labels == pod.labels) {
-            pod.labels = equal.clone();
+        for (_, other) in adjacent.into_iter().flatten() {
+            if other.labels == pod.labels {
+                pod.labels = other.labels.clone();
+            }
+            if other.ports == pod.ports {
+                pod.ports = other.ports.clone();
+            }
         }
         pod
     }
@@ -421,7 +423,7 @@ impl View {
         pod: Option<core::Pod>,
         endpoints_changed: &mut BTreeSet<ObjectKey>,
     ) -> Invalidation {
-        let after = pod.map(|pod| Arc::new(self.share_labels(key, Pod::read(&pod))));
+        let after = pod.map(|pod| Arc::new(self.share_with_replicas(key, Pod::read(&pod))));
         let before = self.pods.get(key).cloned();
         if before == after {
             return Invalidation::default();

@@ -150,6 +150,8 @@ impl<A: Address> Desired<A> {
         for rule in &rules {
             desired.add(rule, &allocated);
         }
+        // Insertions in key order leave the nodes of a B-tree half empty, whereas collecting fills them.
+        desired.elements = desired.elements.into_iter().collect();
         Desired { rules, ..desired }
     }
 

@@ -22,6 +22,7 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use jiff::fmt::rfc2822::DateTimePrinter;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -37,9 +38,9 @@ use crate::endpoints::grpc::GrpcServices;
 use crate::endpoints::streaming::CloseConnection;
 use crate::endpoints::websocket::Handshake;
 use crate::filters::audit::{self, Impersonator, Peer};
-use crate::request::errors;
 use crate::request::identity::Identity;
 use crate::request::respond::{self, Body};
+use crate::request::{clock, errors};
 use crate::server::api::Api;
 use failover::Failover;
 use token_guard::Ending;
@@ -282,6 +283,8 @@ impl Port {
         builder
             .http2()
             .timer(TokioTimer::new())
+            // gRPC needs no `Date`, whose past values would fill the header table of each node's connection.
+            .auto_date_header(false)
             .max_concurrent_streams(limits.max_concurrent_streams)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(connection_window)
@@ -405,12 +408,19 @@ fn handle_request(
             let response = handle_grpc(&api, &services, identity, request).await;
             token_guard::apply(response, session, &guard, Ending::GrpcStatus)
         }),
-        false => {
-            Box::pin(
-                async move { handle_rest(&api, pages.as_deref(), identity, &guard, request).await },
-            )
-        }
+        false => Box::pin(async move {
+            with_date(handle_rest(&api, pages.as_deref(), identity, &guard, request).await)
+        }),
     }
+}
+
+/// Adds a `Date` header, unless the response is a proxied one that has its own.
+fn with_date(mut response: Response<Body>) -> Response<Body> {
+    let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&clock::now());
+    if let Some(date) = date.ok().and_then(|date| date.try_into().ok()) {
+        response.headers_mut().entry(header::DATE).or_insert(date);
+    }
+    response
 }
 
 fn is_grpc(request: &Request<Incoming>) -> bool {

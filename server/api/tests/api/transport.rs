@@ -160,6 +160,7 @@ impl TestServer {
             sender.send_request(request).await.unwrap()
         };
 
+        assert!(response.headers().contains_key("date"), "{response:?}");
         let code = response.status().as_u16();
         let bytes = response.into_body().collect().await.unwrap().to_bytes();
         (code, serde_json::from_slice(&bytes).unwrap_or(Value::Null))

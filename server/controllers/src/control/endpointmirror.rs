@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
@@ -61,7 +60,7 @@ impl Controller for EndpointSliceMirroringController {
 
     fn reconcile(&self, view: &View, key: &ObjectKey, _seed: u64) -> Plan {
         let mut plan = Plan::default();
-        let mut existing: BTreeMap<String, &Arc<EndpointSlice>> = view
+        let mut existing: BTreeMap<String, EndpointSlice> = view
             .slices_of(key)
             .filter(|slice| {
                 let labels = slice.metadata.labels.as_ref();
@@ -70,7 +69,12 @@ impl Controller for EndpointSliceMirroringController {
                     .map(String::as_str)
                     == Some(MANAGED_BY)
             })
-            .map(|slice| (slice.metadata.name.clone().unwrap_or_default(), slice))
+            .map(|slice| {
+                (
+                    slice.metadata.name.clone().unwrap_or_default(),
+                    slice.decode(),
+                )
+            })
             .collect();
         for desired in desired_slices(view, key) {
             let name = desired.metadata.name.clone().unwrap_or_default();
@@ -94,7 +98,7 @@ impl Controller for EndpointSliceMirroringController {
                     if same || current.metadata.deletion_timestamp.is_some() {
                         continue;
                     }
-                    let mut updated = EndpointSlice::clone(current);
+                    let mut updated = current;
                     updated.endpoints = desired.endpoints;
                     updated.ports = desired.ports;
                     updated.metadata.labels = desired.metadata.labels;

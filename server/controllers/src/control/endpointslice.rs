@@ -6,7 +6,6 @@ mod hints;
 mod trigger_time;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
@@ -71,7 +70,7 @@ impl Controller for EndpointSliceController {
 
     fn reconcile(&self, view: &View, key: &ObjectKey, seed: u64) -> Plan {
         let mut plan = Plan::default();
-        let managed: Vec<&Arc<EndpointSlice>> = view
+        let managed: Vec<EndpointSlice> = view
             .slices_of(key)
             .filter(|slice| {
                 let labels = slice.metadata.labels.as_ref();
@@ -81,19 +80,20 @@ impl Controller for EndpointSliceController {
                     == Some(MANAGED_BY)
             })
             .filter(|slice| slice.metadata.deletion_timestamp.is_none())
+            .map(|slice| slice.decode())
             .collect();
 
         let service = view
             .service(key)
             .filter(|service| service.metadata.deletion_timestamp.is_none());
         let Some(service) = service else {
-            for slice in managed {
+            for slice in &managed {
                 plan.push(delete(slice, "the Service was deleted"));
             }
             return plan;
         };
         if backend::selector(service).is_none() {
-            for slice in managed {
+            for slice in &managed {
                 plan.push(delete(slice, "the Service no longer has a selector"));
             }
             return plan;
@@ -112,9 +112,8 @@ impl Controller for EndpointSliceController {
 
         let backends = backend::backends(view, service);
         for family in families {
-            let existing: Vec<&Arc<EndpointSlice>> = managed
+            let existing: Vec<&EndpointSlice> = managed
                 .iter()
-                .copied()
                 .filter(|slice| slice.address_type == family)
                 .collect();
             reconcile_family(view, service, family, &backends, existing, seed, &mut plan);
@@ -232,7 +231,7 @@ fn reconcile_family(
     service: &Service,
     family: &'static str,
     backends: &[Backend<'_>],
-    existing: Vec<&Arc<EndpointSlice>>,
+    existing: Vec<&EndpointSlice>,
     seed: u64,
     plan: &mut Plan,
 ) {
@@ -261,7 +260,7 @@ fn reconcile_family(
     }
 
     let labels = labels(service);
-    let mut slices: BTreeMap<Vec<Port>, Vec<&Arc<EndpointSlice>>> = BTreeMap::new();
+    let mut slices: BTreeMap<Vec<Port>, Vec<&EndpointSlice>> = BTreeMap::new();
     for slice in existing {
         let mut ports = ports_of(slice);
         // A placeholder takes the first endpoints in place, so that no client sees it beside their slice.
@@ -291,7 +290,7 @@ fn reconcile_family(
     let mut random = mix(seed ^ fnv1a(family.as_bytes()));
     for (ports, mut endpoints) in desired {
         let slices = slices.remove(&ports).unwrap_or_default();
-        let mut contents: Vec<(Option<&Arc<EndpointSlice>>, Vec<Endpoint>)> = slices
+        let mut contents: Vec<(Option<&EndpointSlice>, Vec<Endpoint>)> = slices
             .into_iter()
             .map(|slice| {
                 let mut seen = BTreeSet::new();
@@ -405,7 +404,7 @@ fn create(
 }
 
 fn update(
-    slice: &Arc<EndpointSlice>,
+    slice: &EndpointSlice,
     ports: &[Port],
     endpoints: Vec<Endpoint>,
     labels: &BTreeMap<String, String>,

@@ -102,7 +102,7 @@ fn name_of(node: &Node) -> &str {
 /// Returns the names of the nodes that have ready endpoints of the Service.
 fn endpoint_nodes(view: &View, service: &ObjectKey) -> BTreeSet<String> {
     view.slices_of(service)
-        .flat_map(|slice| slice.endpoints.iter().flatten())
+        .flat_map(|slice| slice.decode().endpoints.unwrap_or_default())
         .filter(|endpoint| {
             let ready = endpoint
                 .conditions
@@ -110,7 +110,7 @@ fn endpoint_nodes(view: &View, service: &ObjectKey) -> BTreeSet<String> {
                 .and_then(|conditions| conditions.ready);
             ready.unwrap_or(true)
         })
-        .filter_map(|endpoint| endpoint.node_name.clone())
+        .filter_map(|endpoint| endpoint.node_name)
         .collect()
 }
 

@@ -8,14 +8,13 @@ use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{
     Namespace, Node, PersistentVolume, PersistentVolumeClaim, ReplicationController, Service,
 };
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAttachment};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::scheduler::{self, Schedulers};
 use trireme_reconcile::ObjectKey;
 
 use super::store::in_namespace;
-use super::{Deployment, NodeUsage, Object, ReplicaSet, SecretSummary, View};
+use super::{CompactSlice, Deployment, NodeUsage, Object, ReplicaSet, SecretSummary, View};
 use crate::pod::Pod;
 
 impl View {
@@ -264,7 +263,7 @@ impl View {
     pub fn slices_of<'a>(
         &'a self,
         service: &ObjectKey,
-    ) -> impl Iterator<Item = &'a Arc<EndpointSlice>> {
+    ) -> impl Iterator<Item = &'a Arc<CompactSlice>> {
         self.index
             .slices_by_service
             .get(service)

@@ -14,7 +14,6 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Namespace, Node, PersistentVolume, PersistentVolumeClaim, ReplicationController,
     ResourceQuota, Service,
 };
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::flowcontrol::v1::{FlowSchema, PriorityLevelConfiguration};
 use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -39,7 +38,7 @@ use super::ViewError;
 use super::apps::{Deployment, ReplicaSet};
 use super::certificate::CsrSummary;
 use super::crd::CrdSummary;
-use super::endpoints::CompactEndpoints;
+use super::endpoints::{CompactEndpoints, CompactSlice};
 use super::event::{EventSummary, Events};
 use super::group::PodGroup;
 use super::resource_slice::Slice;
@@ -181,7 +180,7 @@ typed! {
     Pod(Pod): POD, in pods: DirectStore;
     Service(Service): SERVICE, in services: DirectStore;
     Endpoints(CompactEndpoints): ENDPOINTS, in endpoints: Store;
-    EndpointSlice(EndpointSlice): ENDPOINT_SLICE, in endpoint_slices: Store;
+    EndpointSlice(CompactSlice): ENDPOINT_SLICE, in endpoint_slices: Store;
     /// A ConfigMap named [`ROOT_CA_CONFIG_MAP`], which holds the cluster's CA certificate. Only a few ConfigMap names
     /// have their own variant. All other ConfigMaps are stored as [`Object::Other`].
     RootCa(ConfigMap): CONFIG_MAP named ROOT_CA_CONFIG_MAP, in root_cas: Store;

@@ -1,6 +1,6 @@
 //! The subset of a pod's fields that the mesh uses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
@@ -23,8 +23,8 @@ pub struct Pod {
     pub service_account: String,
     /// The name of the Deployment or other workload that owns the pod.
     pub workload: String,
-    /// The pod's named container ports, as a map from port name to port number.
-    pub ports: BTreeMap<String, u32>,
+    /// The pod's named container ports, as a map from port name to port number. Shared like `labels`.
+    pub ports: Arc<BTreeMap<String, u32>>,
     /// True if the pod has an IP and has not terminated.
     pub live: bool,
     pub ready: bool,
@@ -35,9 +35,9 @@ pub struct Pod {
     /// True if the pod's spec runs the mesh proxy container as a gateway rather than as a sidecar.
     pub gateway: bool,
     /// The inbound ports whose traffic is redirected to the pod's mesh proxy. `None` means all ports.
-    pub intercepted_ports: Option<BTreeSet<u32>>,
+    pub intercepted_ports: Option<Box<[u32]>>,
     /// The inbound ports whose traffic bypasses the pod's mesh proxy, from the `excludeInboundPorts` annotation.
-    pub excluded_ports: BTreeSet<u32>,
+    pub excluded_ports: Box<[u32]>,
     /// Boxed because few pods have any.
     pub overrides: Option<Box<Overrides>>,
 }
@@ -46,7 +46,7 @@ pub struct Pod {
 const INCLUDED_PORTS: &str = "traffic.sidecar.istio.io/includeInboundPorts";
 const EXCLUDED_PORTS: &str = "traffic.sidecar.istio.io/excludeInboundPorts";
 
-fn ports(text: &str) -> BTreeSet<u32> {
+fn ports(text: &str) -> Box<[u32]> {
     let all = text.split(',').filter_map(|port| port.trim().parse().ok());
     all.collect()
 }
@@ -113,11 +113,11 @@ impl Pod {
                 .filter(|text| text.trim() != "*")
                 .map(|text| self::ports(text)),
             excluded_ports: annotation(EXCLUDED_PORTS)
-                .map_or_else(BTreeSet::new, |text| self::ports(text)),
+                .map_or_else(Box::default, |text| self::ports(text)),
             address,
             second_address: status
                 .and_then(|status| Some(status.pod_ips.as_ref()?.get(1)?.ip.clone())),
-            ports,
+            ports: Arc::new(ports),
             labels: Arc::new(labels),
             overrides: annotation(OVERRIDES_ANNOTATION)
                 .and_then(|text| serde_json::from_str(text).ok()),

@@ -460,14 +460,16 @@ impl Resources for Service {
         let result = self.open_watch(&mut call, request, topology_only).await;
         let audit_guard = call.begin_stream(&result);
         let result = result.map(|watch| -> Self::WatchStream {
-            let batches = futures_util::stream::unfold((watch, audit_guard), |state| async move {
-                let (mut watch, audit_guard) = state;
+            // Boxed, because the future would otherwise have room for several copies.
+            let state = Box::new((watch, audit_guard));
+            let batches = futures_util::stream::unfold(state, |mut state| async move {
+                let (watch, _audit_guard) = &mut *state;
                 let items = watch.watcher.next().await?;
                 let events: Vec<Result<v1::WatchEvent, GrpcStatus>> = items
                     .iter()
-                    .map(|item| event(&watch, item).map_err(|error| status(&error)))
+                    .map(|item| event(watch, item).map_err(|error| status(&error)))
                     .collect();
-                Some((futures_util::stream::iter(events), (watch, audit_guard)))
+                Some((futures_util::stream::iter(events), state))
             });
             let offloader = self.handler.registry.store.offloader();
             Box::pin(offloader.stream(batches.boxed()).flatten())

@@ -6,7 +6,6 @@
 //! Hints are omitted if they would overload an endpoint. The safeguards and thresholds are those of Kubernetes.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointHints, EndpointSlice, ForNode, ForZone};
@@ -106,7 +105,7 @@ fn zone_hint(name: &str) -> Option<Vec<ForZone>> {
 pub(super) fn set_hints(
     view: &View,
     service: &Service,
-    existing: &[&Arc<EndpointSlice>],
+    existing: &[&EndpointSlice],
     endpoints_by_ports: &mut DesiredEndpoints,
 ) -> Option<EventRecord> {
     match mode(service) {
@@ -148,7 +147,7 @@ pub(super) fn set_hints(
 }
 
 /// Returns the zone that each endpoint is currently hinted for, keyed by pod UID.
-fn current_hints(existing: &[&Arc<EndpointSlice>]) -> BTreeMap<String, String> {
+fn current_hints(existing: &[&EndpointSlice]) -> BTreeMap<String, String> {
     let endpoints = existing.iter();
     let endpoints = endpoints.flat_map(|slice| slice.endpoints.iter().flatten());
     let zone = |endpoint: &Endpoint| {

@@ -191,8 +191,8 @@ fn addresses_in_use(view: &View, key: &ObjectKey) -> BTreeMap<IpAddr, String> {
     let api = ObjectKey::new("default", "kubernetes");
     let servers = view
         .slices_of(&api)
-        .flat_map(|slice| slice.endpoints.iter().flatten());
-    let servers = servers.flat_map(|endpoint| &endpoint.addresses);
+        .flat_map(|slice| slice.decode().endpoints.unwrap_or_default());
+    let servers = servers.flat_map(|endpoint| endpoint.addresses);
     let servers = servers.filter_map(|address| address.parse::<IpAddr>().ok());
     in_use.extend(servers.map(|address| (address, "an API server".to_owned())));
 
