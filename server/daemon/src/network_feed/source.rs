@@ -30,7 +30,9 @@ use crate::threads;
 /// A write to a socket takes tens of microseconds, so a batch then takes a small part of its interval.
 const INTERVAL_PER_STREAM: Duration = Duration::from_millis(1);
 /// An endpoint must reach all nodes within 2 s, and the controllers can add 500 ms to this interval.
-const MAX_INTERVAL: Duration = Duration::from_millis(500);
+const TARGET_INTERVAL: Duration = Duration::from_millis(500);
+/// Beyond 2,000 streams, the interval grows again. With 5,000, the writes would otherwise take a third of the server's CPU time.
+const MIN_INTERVAL_PER_STREAM: Duration = Duration::from_micros(250);
 
 /// The large parts of objects that the feed does not use.
 const UNUSED_FIELDS: Skip<'static> = Skip(&[
@@ -240,9 +242,9 @@ impl PublishTask {
     }
 
     fn interval(&self) -> Duration {
-        INTERVAL_PER_STREAM
-            .saturating_mul(stream_count(&self.batches))
-            .min(MAX_INTERVAL)
+        let streams = stream_count(&self.batches);
+        let interval = TARGET_INTERVAL.min(INTERVAL_PER_STREAM * streams);
+        interval.max(MIN_INTERVAL_PER_STREAM * streams)
     }
 
     fn unpublished_kinds(&self) -> impl Iterator<Item = &'static Kind> {
