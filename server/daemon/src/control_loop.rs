@@ -223,7 +223,9 @@ impl ControlLoop {
                 }
             }
         }
-        if !is_affected {
+        if self.queue.is_busy() {
+            informer.pause(stored::BUSY_PAUSE);
+        } else if !is_affected {
             informer.pause(stored::UNAFFECTED_PAUSE);
         }
     }

@@ -135,29 +135,32 @@ impl Informer {
             return Ok(InformerUpdate::Listed(kind, all));
         }
 
-        let mut events = Vec::new();
         if self.required_revision.is_none() {
             self.required_revision = Some(self.replica.read_barrier().await?);
             // The watch may already have reached that revision, in which case no event would wake the caller.
-            return Ok(InformerUpdate::Events(events));
+            return Ok(InformerUpdate::Events(Vec::new()));
         }
 
         if self.paused_until > Instant::now() {
             tokio::time::sleep_until(self.paused_until).await;
         }
+        let mut events = Vec::new();
         let mut next = Poll::Ready(watch.next().await);
         while let Poll::Ready(batch) = next {
             let batch = stored::require_batch(batch)?;
             self.revision = self.revision.max(batch.revision);
-            let known = |event: Arc<Event>| Some((kind_of(&self.kinds, &event.kv.key)?, event));
-            events.extend(batch.events.into_iter().filter_map(known));
+            events.extend(batch.events);
             self.is_behind = events.len() >= MAX_BATCH_EVENTS;
             next = match self.is_behind {
                 true => Poll::Pending,
                 false => watch.try_next(),
             };
         }
-        Ok(InformerUpdate::Events(events))
+
+        stored::remove_superseded(&mut events);
+        let known = |event: Arc<Event>| Some((kind_of(&self.kinds, &event.kv.key)?, event));
+        let events = events.into_iter().filter_map(known);
+        Ok(InformerUpdate::Events(events.collect()))
     }
 }
 
@@ -297,14 +300,17 @@ mod tests {
             view.update(CONFIG_MAP, change).unwrap();
         }
 
-        let written = [LEASE, CONFIG_MAP, LEASE];
-        for kind in written {
-            put(&replica, kind, "changed").await;
-        }
+        // The second write of the Lease supersedes the first, but the deleted ConfigMap's writes are both delivered.
+        put(&replica, LEASE, "changed").await;
+        put(&replica, CONFIG_MAP, "changed").await;
+        delete(&replica, "changed").await;
+        put(&replica, LEASE, "changed").await;
+        put(&replica, CONFIG_MAP, "changed").await;
         let InformerUpdate::Events(events) = informer.next().await else {
             panic!("expected events");
         };
-        assert!(events.iter().map(|(kind, _)| kind).eq(written));
+        let delivered = [CONFIG_MAP, CONFIG_MAP, LEASE, CONFIG_MAP];
+        assert!(events.iter().map(|(kind, _)| kind).eq(delivered));
         assert_eq!(informer.synced_revision(), Some(replica.revision()));
 
         // Drop the informer's watch, as happens when the watch falls behind a compaction. The informer must then list
@@ -319,7 +325,7 @@ mod tests {
         let all = read(&mut informer).await;
         let (deleted, changed) = diff(&view, CONFIG_MAP, &all);
         let deleted = deleted.into_iter().map(|key| key.name.clone());
-        assert_eq!(Vec::from_iter(deleted), ["deleted", "replaced"]);
+        assert_eq!(Vec::from_iter(deleted), ["changed", "deleted", "replaced"]);
         let changed = changed
             .iter()
             .map(|kv| stored::key(CONFIG_MAP, kv).unwrap().name.clone());

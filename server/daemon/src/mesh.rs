@@ -17,10 +17,10 @@ use trireme_model::meta::Skip;
 use trireme_model::{Value, meta};
 use trireme_proxy_xds::NodeId;
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
-use trireme_raft::Replica;
+use trireme_raft::{Replica, Watch, WatchBatch};
 use trireme_server_xds::mesh::{IdentifyFn, Principal};
 use trireme_server_xds::{Admit, MeshSource};
-use trireme_state::{EventKind, KeyValue, RangeError, Revision};
+use trireme_state::{Event, EventKind, KeyValue, RangeError, Revision};
 
 use crate::execute::TimeSlice;
 use crate::stored::{self, InformerError, object};
@@ -28,6 +28,10 @@ use crate::threads;
 
 /// Delay before relisting after the watch has ended, or while no leader confirms that this replica is up to date.
 const RELIST_DELAY: Duration = Duration::from_millis(100);
+/// Size of the objects that are applied at once. That takes a few milliseconds, without yielding.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+/// The cluster is busy if this many events have accumulated while the previous ones were applied or during a pause.
+const MIN_BUSY_EVENTS: usize = 16;
 /// Minimum interval between two checks of all xDS streams. It batches the webhook responses for many new streams.
 const MIN_REAUTHORIZE_INTERVAL: Duration = Duration::from_millis(500);
 /// The key in a user's `extra` attributes whose value names the pod that the service account token is bound to.
@@ -158,20 +162,27 @@ async fn list_and_watch(
     drop(guard);
     conditions.send_modify(|round| *round += 1);
     let mut is_affected = true;
+    let mut events_since_pause = 0;
     loop {
         let batch = match watch.try_next() {
             Poll::Ready(batch) => batch,
             Poll::Pending => {
-                if !std::mem::take(&mut is_affected) {
+                let was_affected = std::mem::take(&mut is_affected);
+                if std::mem::take(&mut events_since_pause) >= MIN_BUSY_EVENTS {
+                    tokio::time::sleep(stored::BUSY_PAUSE).await;
+                } else if !was_affected {
                     tokio::time::sleep(stored::UNAFFECTED_PAUSE).await;
                 }
                 watch.next().await
             }
         };
-        let batch = batch.ok_or(InformerError::ReplicaStopped)?;
         slice.yield_if_exhausted().await;
 
-        let batch = batch?;
+        let mut batch = stored::require_batch(batch)?;
+        extend_with_ready_events(&mut batch, &mut watch)?;
+        events_since_pause += batch.events.len();
+        stored::remove_superseded(&mut batch.events);
+
         if batch
             .events
             .iter()
@@ -186,17 +197,11 @@ async fn list_and_watch(
             source.reauthorize();
         }
 
-        let changes = batch.events.iter().filter_map(|event| {
-            let key = std::str::from_utf8(&event.kv.key).ok()?;
-            let kind = kinds.iter().find(|kind| kind.parse_key(key).is_some());
-            let kind = kind.filter(|kind| is_watched(kind, key))?;
-            let change = match event.kind {
-                EventKind::Put => Change::Upsert(read(kind, &event.kv)?),
-                EventKind::Delete => Change::Delete(stored::key(kind, &event.kv)?),
-            };
-            Some((*kind, change))
-        });
-        let changes: Vec<(&'static Kind, Change)> = changes.collect();
+        let mut changes = Vec::new();
+        for event in &batch.events {
+            slice.yield_if_exhausted().await;
+            changes.extend(change(&kinds, event));
+        }
         if changes.is_empty() {
             continue;
         }
@@ -207,6 +212,39 @@ async fn list_and_watch(
             conditions.send_modify(|round| *round += 1);
         }
     }
+}
+
+/// Appends the events that are ready, up to `MAX_BATCH_BYTES`.
+fn extend_with_ready_events(
+    batch: &mut WatchBatch,
+    watch: &mut Watch,
+) -> Result<(), InformerError> {
+    let mut bytes = 0;
+    while bytes < MAX_BATCH_BYTES
+        && let Poll::Ready(next) = watch.try_next()
+    {
+        let next = stored::require_batch(next)?;
+        bytes += next
+            .events
+            .iter()
+            .map(|event| event.kv.value.len())
+            .sum::<usize>();
+        batch.revision = next.revision;
+        batch.events.extend(next.events);
+    }
+    Ok(())
+}
+
+/// Decodes an event, or returns `None` if the mesh does not need it.
+fn change(kinds: &[&'static Kind], event: &Event) -> Option<(&'static Kind, Change)> {
+    let key = std::str::from_utf8(&event.kv.key).ok()?;
+    let kind = kinds.iter().find(|kind| kind.parse_key(key).is_some());
+    let kind = kind.filter(|kind| is_watched(kind, key))?;
+    let change = match event.kind {
+        EventKind::Put => Change::Upsert(read(kind, &event.kv)?),
+        EventKind::Delete => Change::Delete(stored::key(kind, &event.kv)?),
+    };
+    Some((*kind, change))
 }
 
 /// Feeds the objects of one kind to the mesh, page by page. Decoded objects are much larger than what the mesh keeps of

@@ -1,5 +1,6 @@
 //! Reads and watches objects directly in the local replica, for the server's own informers.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,13 +10,15 @@ use trireme_controllers::ObjectKey;
 use trireme_model::kinds::Kind;
 use trireme_model::meta::{self, Skip};
 use trireme_raft::{ReadError, Replica, Watch, WatchBatch, WatchError};
-use trireme_state::{EventKind, KeyValue, RangeError, RangeReply, RangeRequest, Revision};
+use trireme_state::{Event, EventKind, KeyValue, RangeError, RangeReply, RangeRequest, Revision};
 
 /// Storage key prefix of all objects.
 const REGISTRY: &str = "/registry/";
 /// An informer pauses this long after events that required no work. A stream of unrelated writes then wakes its thread
 /// once per pause instead of once per write.
 pub const UNAFFECTED_PAUSE: Duration = Duration::from_millis(10);
+/// In a busy cluster, an informer lets events accumulate for this long, so that it can skip more superseded ones.
+pub const BUSY_PAUSE: Duration = Duration::from_millis(50);
 /// Delay before a failed read of the local replica is repeated.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Bounds the memory of a list that is read page by page.
@@ -44,6 +47,21 @@ pub fn require_batch(
         Some(batch) => Ok(batch?),
         None => Err(InformerError::ReplicaStopped),
     }
+}
+
+/// Removes each write that a later one replaces, so that the object is decoded once. Deletions stay, and so does the last
+/// write before each.
+pub fn remove_superseded(events: &mut Vec<Arc<Event>>) {
+    let mut written_later = HashSet::new();
+    events.reverse();
+    events.retain(|event| match event.kind {
+        EventKind::Put => written_later.insert(event.kv.key.clone()),
+        EventKind::Delete => {
+            written_later.remove(&event.kv.key);
+            true
+        }
+    });
+    events.reverse();
 }
 
 /// Returns the key range for a prefix that ends with a slash. `0` is the byte after `/`.
