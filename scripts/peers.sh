@@ -191,7 +191,7 @@ spark_distribution() {
   rm jars/{breeze,derby,hive,rocksdbjni,scala-compiler,spark-connect,spark-mllib,spire}*
 }
 
-# The JavaScript client needs Node.js 22.19 or later, and Debian 12 has version 18.
+# The tests of the JavaScript client need Node.js 26, and Debian 12 has version 18.
 javascript_client() {
   local sources="$checkout/tests/e2e/tests/e2e/client_libraries"
   local sum package
