@@ -35,7 +35,7 @@ export CARGO_TARGET_DIR="$CARGO_TARGET_DIR/arm64"
 export ROCKSDB_LIB_DIR="$libraries" PKG_CONFIG_LIBDIR="$libraries/pkgconfig"
 export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUSTFLAGS="-L $libraries -C link-arg=-Wl,-rpath-link,$libraries"
 export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="${runner[*]}"
-options=(--locked --ignore-rust-version --target "$target" --package trireme --package 'trireme-*')
+options=(--locked --target "$target" --package trireme --package 'trireme-*')
 cargo build "${options[@]}" --bin trireme --bin trireme-shim --bin trireme-proxy
 "${runner[@]}" "$CARGO_TARGET_DIR/$target/debug/trireme" --version
 skips=()

@@ -50,12 +50,12 @@ if [ -n "$last" ] && [ "$last" != "$here" ]; then
   workspace_crates=$(find . -name Cargo.toml -not -path './target/*' -not -path ./Cargo.toml -exec sed -n 's/^name = "\(.*\)"$/\1/p;/^\[dep/q' {} \; | sort -u)
   manual_build=yes
   if [ -e "$built" ] && [ -e "$sources" ]; then
-    manual_build=$(find "$target"/*/.fingerprint -mindepth 2 -newer "$built" -printf '%h\n' 2>/dev/null \
-      | sed 's|.*/||; s/-[0-9a-f]*$//' | sort -u | grep -Fx -m 1 -f <(echo "$workspace_crates") || true)
+    manual_build=$(find "$target"/*/build -mindepth 4 -maxdepth 4 -path '*/fingerprint/*' -newer "$built" -printf '%P\n' 2>/dev/null \
+      | cut -d / -f 1 | sort -u | grep -Fx -m 1 -f <(echo "$workspace_crates") || true)
   fi
   if [ -n "$manual_build" ]; then
     echo "build: the target directory was last used by ${last%% *}; rebuilding the workspace crates"
-    for package in $workspace_crates; do rm -rf "$target"/*/.fingerprint/"$package"-*; done
+    for package in $workspace_crates; do rm -rf "$target"/*/build/"$package"/*/fingerprint; done
   else
     echo "build: the target directory was last used by ${last%% *}; reusing artifacts of unchanged files"
     list | awk 'NR == FNR { mtime[$1 " " $3] = $2; next } { print (($1 " " $3) in mtime ? "@" mtime[$1 " " $3] : "now"), $3 }' "$sources" - \
@@ -66,10 +66,9 @@ if [ -n "$last" ] && [ "$last" != "$here" ]; then
 fi
 # The commit recorded by cli/build.rs may belong to another checkout, regardless of the mtimes in .git.
 commit=$(git --git-dir=.git rev-parse --verify --quiet HEAD 2>/dev/null || true)
-for output in "$target"/*/build/trireme-*/output; do
+for output in "$target"/*/build/trireme/*/run/stdout; do
   if grep -qs '^cargo:rustc-env=TRIREME_COMMIT=' "$output" && ! grep -qx "cargo:rustc-env=TRIREME_COMMIT=${commit:0:12}" "$output"; then
-    run=${output%/output}
-    rm -rf "${run%/build/*}/.fingerprint/${run##*/}"
+    rm -rf "${output%/run/stdout}/fingerprint"
   fi
 done
 rm -f "$built"

@@ -22,3 +22,11 @@ as_root() {
   variables=$(compgen -e | grep -iE '^(TRIREME_|CARGO_TARGET_DIR$|NEXTEST_|RUST_|UPDATE_GOLDEN$)|_proxy$' | paste -sd ,)
   sudo --set-home --preserve-env="$variables" env PATH="$PATH" "$@"
 }
+
+# Puts the LLVM tools that can read rustc's profiles on the PATH. Debian 12's are too old.
+use_llvm_tools() {
+  local version
+  version=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+  PATH="$(rustc --print target-libdir)/../bin:$PATH"
+  [[ $(llvm-profdata --version 2> /dev/null) == *"version $version."* ]] || rustup component add llvm-tools
+}

@@ -12,7 +12,7 @@ cd "$(dirname "$0")/.."
 source scripts/peers/groups.sh
 export PATH="$HOME/.cargo/bin:$PATH:/usr/local/sbin:/usr/sbin:/sbin"
 
-MINIMUM_RUST_VERSION=1.95
+MINIMUM_RUST_VERSION=1.100
 PROXY_VARIABLES=(http_proxy https_proxy no_proxy all_proxy HTTP_PROXY HTTPS_PROXY NO_PROXY ALL_PROXY)
 
 missing_apt_packages=()
@@ -190,7 +190,6 @@ group_release() {
   group_package
   need_busybox
   need g++-aarch64-linux-gnu gcc-c++-aarch64-linux-gnu 'cross-compiles for arm64' has_program aarch64-linux-gnu-g++
-  need llvm-22 llvm 'merges the profiles for profile-guided optimization' has_program llvm-profdata-22
   need git git-core 'lists the files of the source archive' has_program git
   need rpm rpm-build 'builds the RPM packages' has_program rpmbuild
   need jq jq 'writes the SBOM and the metadata of the simulator image' has_program jq

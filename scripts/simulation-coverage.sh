@@ -1,12 +1,10 @@
 #!/usr/bin/env bash
 # Prints the line coverage of the I/O crates under simulation, without and with the `cluster` mode.
-# Needs Debian's llvm-N, where N is the LLVM version of `rustc -vV`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/environment.sh
 export CARGO_TARGET_DIR="$CARGO_TARGET_DIR/coverage"
-llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
-command -v "llvm-cov-$llvm" > /dev/null || { echo "coverage: install the package llvm-$llvm" >&2; exit 1; }
+use_llvm_tools
 profiles="$CARGO_TARGET_DIR/profiles" simulation="$CARGO_TARGET_DIR/debug/simulation"
 rm -rf "$profiles" && mkdir -p "$profiles"
 
@@ -19,8 +17,8 @@ cargo build --locked --workspace --bin simulation
 
 report() {
   echo "$1"
-  "llvm-profdata-$llvm" merge -sparse "$profiles"/run-* -o "$profiles/merged"
-  "llvm-cov-$llvm" export -summary-only -instr-profile "$profiles/merged" "$simulation" | jq -r --arg root "$PWD" '
+  llvm-profdata merge -sparse "$profiles"/run-* -o "$profiles/merged"
+  llvm-cov export -summary-only -instr-profile "$profiles/merged" "$simulation" | jq -r --arg root "$PWD" '
     .data[0].files as $files
     | ("server/raft", "server/api", "server/xds", "server/daemon", "lib/client", "node/agent", "node/agent/src/pod/dispatcher.rs",
        "node/agent/src/pod/worker.rs", "node/agent/src/pod/adopt.rs", "node/lifecycle", "proxy/runtime|lib/http-codec") as $crate

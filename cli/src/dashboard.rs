@@ -5,7 +5,6 @@
 //! request only if the request carries a secret. The dashboard page reads the secret from the link that this command
 //! prints, and sends the secret as a bearer token.
 
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -152,10 +151,7 @@ impl Relay {
         )
     }
 
-    async fn handle(
-        self: Arc<Self>,
-        mut request: Request<Incoming>,
-    ) -> Result<Response<Body>, Infallible> {
+    async fn handle(self: Arc<Self>, mut request: Request<Incoming>) -> Result<Response<Body>, !> {
         if let Some(file) = trireme_dashboard::file(request.uri().path()) {
             return Ok(file.map(|bytes| Either::Right(Full::new(bytes))));
         }

@@ -157,7 +157,7 @@ impl Options {
 
 pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()> {
     // Ignore the error, which only means that this rustls crypto provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = trireme_identity::crypto_provider().install_default();
 
     let labels = options.parse_labels()?;
     let runtime_handlers = options.runtimes.handlers()?;

@@ -142,15 +142,9 @@ create_venv() {
   ) 9> "$1.lock"
 }
 
-# Puts conda-forge's newest Rust that has a standard library for arm64 on the PATH. It is older than the workspace's
-# `rust-version`, so cargo needs --ignore-rust-version.
 use_arm64_toolchain() {
-  create_once "$PEERS/rust-1.94-arm64" unpack_conda_packages <<'PACKAGES'
-be1a6c99d1b9b03d6154a1de8580c8368753c8cd857f90f92298447bc206cff3 linux-64/rust-1.94.0-h53717f1_1
-d8a988a8d49c4f3c769ef9871e500512c3a8103003e632b683a35031da5d7e36 noarch/rust-std-x86_64-unknown-linux-gnu-1.94.0-h2c6d0dc_1
-b3b9f6624c01d34377742a44db9b8a2edbb849ea8285dd50361f76d6ef979203 noarch/rust-std-aarch64-unknown-linux-gnu-1.94.0-hbe8e118_0
-PACKAGES
-  export PATH="$PEERS/rust-1.94-arm64/bin:$PATH"
+  local target=aarch64-unknown-linux-gnu
+  [ -d "$(rustc --print target-libdir --target "$target")" ] || rustup target add "$target"
   export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
   export PKG_CONFIG_ALLOW_CROSS=1
 }

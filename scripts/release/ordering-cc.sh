@@ -6,7 +6,7 @@ set -euo pipefail
 objects=()
 for argument in "$@"; do
   [[ $argument != *.o ]] || objects+=("$argument")
-  [[ ! $argument =~ /deps/trireme-[0-9a-f]+$ ]] || export LLD_REPRODUCE=$LINK_INPUTS
+  [[ ! $argument =~ /out/trireme$ ]] || export LLD_REPRODUCE=$LINK_INPUTS
 done
 
 symbols=$(mktemp)

@@ -20,5 +20,5 @@ use_toolchain() {
 build_workspace() {
   local options=(--locked --profile dist --target "$target" --target-dir "$1")
   [ "${RESUME:-}" = 1 ] || cargo clean --quiet --workspace "${options[@]}"
-  cargo build --ignore-rust-version "${options[@]}" -p trireme -p trireme-proxy -p simulation -p bench "${@:2}"
+  cargo build "${options[@]}" -p trireme -p trireme-proxy -p simulation -p bench "${@:2}"
 }

@@ -7,8 +7,7 @@ profile=$(realpath "${1:?usage: train.sh PROFILE}")
 cd "$(dirname "$0")/../.."
 source scripts/release/common.sh
 source scripts/release/toolchain.sh
-profdata="llvm-profdata-$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')"
-command -v "$profdata" > /dev/null || fail "$profdata, which matches rustc's LLVM, is not installed"
+use_llvm_tools
 
 use_toolchain "$HOST_ARCHITECTURE"
 build="$CARGO_TARGET_DIR/dist-instrumented"
@@ -35,7 +34,7 @@ export LLVM_PROFILE_FILE=/dev/null
 ./bench store --alone --spread --rounds 1 --seconds 2 --clients 1,64
 
 # A sparse profile omits the functions that never ran, so that they are optimized as usual and not for size.
-"$profdata" merge --sparse --output "$profile" ./*.profraw
+llvm-profdata merge --sparse --output "$profile" ./*.profraw
 
 # The most frequently run functions come first. The name of a local function starts with its module and a semicolon.
-"$profdata" show --topn=1000000 "$profile" | sed -n 's/.*[ ;]\([^ ;]*\), max count = .*/\1/p' > "$profile.order"
+llvm-profdata show --topn=1000000 "$profile" | sed -n 's/.*[ ;]\([^ ;]*\), max count = .*/\1/p' > "$profile.order"

@@ -38,7 +38,7 @@ use std::collections::BTreeSet;
 use std::fmt::{Display, Write as _};
 
 use bytes::Bytes;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -166,7 +166,7 @@ impl Results {
         for ((kind, key), object) in &world.objects {
             hash.update(format!("{} {key:?} {object}\n", kind.storage()));
         }
-        let hash = format!("{:.16x}", hash.finalize());
+        let hash = hex::encode(&hash.finalize()[..8]);
         self.log(&format!(
             "{description}: {} decisions, {} writes, {} rejected, state {hash}",
             world.decisions, world.writes, world.rejected

@@ -37,7 +37,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::watch;
 use trireme_check::configuration::{self, ControlPlaneOutage};

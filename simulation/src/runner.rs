@@ -151,7 +151,7 @@ impl Report {
     /// Returns the first 16 hexadecimal digits of the trace's SHA-256 hash.
     pub fn trace_hash(&self) -> String {
         let hash = Sha256::digest(&self.trace);
-        hash[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(&hash[..8])
     }
 
     /// Adds the simulated time and the counters of another seed.

@@ -63,7 +63,7 @@ impl Dial for SimulatedDial {
 }
 
 fn no_node_tls() -> Result<Arc<rustls::ClientConfig>, rustls::Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(trireme_identity::crypto_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_root_certificates(rustls::RootCertStore::empty())
@@ -290,9 +290,7 @@ pub async fn serve_clients(api: Arc<Api>, replica: Arc<Replica>, listener: TcpLi
         let service = hyper::service::service_fn(move |request| {
             let api = api.clone();
             let replica = replica.clone();
-            async move {
-                Ok::<_, std::convert::Infallible>(handle_request(&api, &replica, request).await)
-            }
+            async move { Ok::<_, !>(handle_request(&api, &replica, request).await) }
         });
         let connection = hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())

@@ -1,7 +1,7 @@
 //! Upgrades and rollbacks under load. A server may be rolled back only as far as the finalized cluster version allows.
 
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use trireme_raft::Release;
 

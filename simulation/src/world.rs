@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use trireme_raft::{Release, ReplicaStatus};
 
@@ -348,7 +348,8 @@ pub fn run(seed: u64, bug: Option<&str>, reduction: &Reduction) -> anyhow::Resul
 
     let mut sim = Sim::new(random.random(), Duration::from_millis(plan.latency_ms));
     let machines = Machines::default();
-    let token_key_pem = rcgen::KeyPair::generate()?.serialize_pem();
+    let token_key_pem =
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem();
     for machine in 1..=plan.servers {
         machines.install(machine, machine, Disk::new(random.random(), plan.disk));
         if plan.upgrade_ms > 0 {

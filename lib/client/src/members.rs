@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, select_all};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::Value;
 use tokio::sync::watch;
 use tonic::{Code, Streaming};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
@@ -58,10 +58,11 @@ fn config(
     trust: Arc<TrustStore>,
     identity: Option<Arc<ReloadableCertificate>>,
 ) -> Result<ClientConfig, TlsError> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(trust);
+    let builder =
+        ClientConfig::builder_with_provider(Arc::new(trireme_identity::crypto_provider()))
+            .with_safe_default_protocol_versions()?
+            .dangerous()
+            .with_custom_certificate_verifier(trust);
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some(identity) => builder.with_client_cert_resolver(identity),
@@ -78,7 +79,7 @@ fn config(
 pub fn pinned_config(
     ca_sha256: [u8; 32],
 ) -> Result<(ClientConfig, watch::Receiver<Vec<ServerName<'static>>>), TlsError> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(trireme_identity::crypto_provider());
     let (foreign_servers, receiver) = watch::channel(Vec::new());
     let verifier = PinnedVerifier {
         ca_sha256,

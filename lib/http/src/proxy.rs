@@ -44,7 +44,7 @@ pub async fn connect_through_proxy(url: &Uri) -> Option<io::Result<TcpStream>> {
     let proxy = Matcher::builder()
         .https(variable("HTTPS_PROXY")?)
         .no(exclusions())
-        .build()
+        .build_lossy()
         .intercept(url)?;
     let mut tunnel = Tunnel::new(proxy.uri().clone(), HttpConnector::new());
     if let Some(credentials) = proxy.basic_auth() {

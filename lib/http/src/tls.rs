@@ -71,6 +71,10 @@ fn builder(
     trusted: Vec<CertificateDer<'static>>,
     accepts_any: bool,
 ) -> io::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
+    #[expect(
+        deprecated,
+        reason = "ring has no post-quantum key exchange; see ARCHITECTURE.md"
+    )]
     let provider = crypto::ring::default_provider();
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(trusted.iter().cloned());

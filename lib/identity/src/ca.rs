@@ -71,7 +71,7 @@ pub struct Subject {
 impl CertificateAuthority {
     /// Generates a new self-signed root CA.
     pub fn generate(common_name: &str) -> Result<Self, AuthorityError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate_pem = root(common_name).self_signed(&key)?.pem();
         Self::from_pem(&certificate_pem, &key.serialize_pem())
     }
@@ -170,7 +170,7 @@ impl CertificateAuthority {
         subject: &Subject,
         now: SystemTime,
     ) -> Result<Credential, AuthorityError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut parameters = leaf(subject, self.lifetime)?;
         parameters.serial_number = Some(self.serial_number(&subject.common_name)?);
         set_validity_at(&mut parameters, self.lifetime, now);
@@ -184,7 +184,7 @@ impl CertificateAuthority {
     /// Generates a key and issues a SPIFFE workload certificate for it. The certificate has an empty subject and `uri`
     /// as its only SAN. It is valid for both client and server authentication.
     pub fn issue_spiffe(&self, uri: &str) -> Result<Credential, AuthorityError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = self.certify(&self.spiffe_params(uri)?, &key, None)?;
         Ok(Credential {
             certificate_pem: self.chain(&certificate),
@@ -254,7 +254,7 @@ impl CertificateAuthority {
 /// Generates a private key and a CSR for it, and returns them in that order as PEM. The CSR carries no identity,
 /// because the CA that signs it chooses the subject.
 pub fn certificate_request() -> Result<(String, String), AuthorityError> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let parameters = CertificateParams::default();
     let request = parameters.serialize_request(&key)?;
     Ok((key.serialize_pem(), request.pem()?))
@@ -262,7 +262,7 @@ pub fn certificate_request() -> Result<(String, String), AuthorityError> {
 
 /// Generates a private key for signing service account tokens (ES256).
 pub fn signing_key_pem() -> Result<String, AuthorityError> {
-    Ok(KeyPair::generate()?.serialize_pem())
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem())
 }
 
 fn name(common_name: &str, organization: Option<&str>) -> DistinguishedName {

@@ -191,7 +191,7 @@ pub fn user_request(user: &str, groups: &[String]) -> Result<(String, String), A
         &[&organizations, &attribute(COMMON_NAME, user)],
     );
 
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let request = CertificateParams::default().serialize_request(&key)?;
     let request = der::with_fields(request.der(), &[(SUBJECT, &subject)], &key)?;
     Ok((
@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     fn sans_are_parsed_and_only_one_common_name_is_allowed() {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut parameters = CertificateParams::new(vec!["a.example".to_owned()]).unwrap();
         let address = IpAddr::from([10, 0, 0, 7]);
         let names = &mut parameters.subject_alt_names;

@@ -35,7 +35,7 @@ pub fn server_config(
     certificate: Arc<dyn ResolvesServerCert>,
     protocols: &[&str],
 ) -> Result<Arc<ServerConfig>, Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crate::crypto_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_client_cert_verifier(verifier)

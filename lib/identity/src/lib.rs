@@ -69,3 +69,12 @@ pub use untrusted_clients::OptionalClientAuth;
 #[allow(deprecated)]
 pub use validity::Span;
 pub use validity::Validity;
+
+/// Returns the cryptography for TLS.
+pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    #[expect(
+        deprecated,
+        reason = "ring has no post-quantum key exchange; see ARCHITECTURE.md"
+    )]
+    rustls::crypto::ring::default_provider()
+}

@@ -5,7 +5,6 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
-use rustls::crypto::ring::default_provider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
@@ -31,7 +30,7 @@ fn read(credential: &Credential) -> Result<(Arc<CertifiedKey>, Validity), Author
     let chain = certificates(&credential.certificate_pem)?;
     let key = private_key(&credential.key_pem)?;
     let validity = Validity::of(&credential.certificate_pem)?;
-    let key = CertifiedKey::from_der(chain, key, &default_provider())?;
+    let key = CertifiedKey::from_der(chain, key, &crate::crypto_provider())?;
     Ok((Arc::new(key), validity))
 }
 

@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn rustls_reads_the_converted_key() {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let converted = to_sec1(&key.serialize_pem());
         assert_eq!(to_sec1(&converted), converted);
 

@@ -4,7 +4,6 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring::default_provider;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
@@ -37,7 +36,7 @@ impl Verifiers {
         let bundle = certificates(ca_bundle_pem)?;
         let client_roots = root_store(without_ancestors(&bundle))?;
         let server_roots = root_store(bundle)?;
-        let provider = Arc::new(default_provider());
+        let provider = Arc::new(crate::crypto_provider());
         let to_error =
             |error: rustls::server::VerifierBuilderError| Error::General(error.to_string());
         Ok(Verifiers {

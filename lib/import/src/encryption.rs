@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use aes::cipher::{BlockDecryptMut, KeyInit, KeyIvInit, StreamCipher};
+use aes::cipher::{Block, BlockModeDecrypt, KeyInit, KeyIvInit, StreamCipher};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::aead;
@@ -142,14 +142,13 @@ fn looks_like_object(plaintext: &[u8]) -> bool {
 }
 
 /// Decrypts AES-CBC. `data` is the initialization vector, followed by the ciphertext.
-fn decrypt_cbc<C: KeyIvInit + BlockDecryptMut>(key: &[u8], data: &[u8]) -> Option<Vec<u8>> {
+fn decrypt_cbc<C: KeyIvInit + BlockModeDecrypt>(key: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     let (iv, ciphertext) = data.split_at_checked(AES_BLOCK_BYTES)?;
     let mut cipher = C::new_from_slices(key, iv).ok()?;
 
     let mut plaintext = ciphertext.to_vec();
-    for block in plaintext.chunks_exact_mut(AES_BLOCK_BYTES) {
-        cipher.decrypt_block_mut(block.into());
-    }
+    let (blocks, _) = Block::<C>::slice_as_chunks_mut(&mut plaintext);
+    cipher.decrypt_blocks(blocks);
     remove_pkcs7_padding(plaintext)
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom};
 
+use digest_io::IoWrapper;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -116,12 +117,12 @@ pub(crate) fn verify_hash(mut file: impl Read + Seek, length: u64) -> Result<(),
     }
 
     file.rewind()?;
-    let mut hash = Sha256::new();
+    let mut hash = IoWrapper(Sha256::new());
     io::copy(&mut file.by_ref().take(length - SHA256_BYTES), &mut hash)?;
 
     let mut expected = [0; SHA256_BYTES as usize];
     file.read_exact(&mut expected)?;
-    if hash.finalize()[..] != expected {
+    if hash.0.finalize()[..] != expected {
         return Err(Damage::ChecksumMismatch.into());
     }
     Ok(())

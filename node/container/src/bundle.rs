@@ -43,18 +43,32 @@ const READONLY_PATHS: &[&str] = &[
     "/proc/sysrq-trigger",
 ];
 
-/// Returns true if the container mounts a volume at `/dev` that already contains device nodes, such as the host's
-/// `/dev`. libcontainer fails if a device node that it wants to create already exists. The shim therefore hides such a
-/// volume under a temporary mount while libcontainer creates the nodes. The temporary mount is removed before the
-/// entrypoint starts.
-pub(crate) fn dev_volume_has_nodes(spec: &ContainerSpec, binds: &[Option<PathBuf>]) -> bool {
+/// The devices that programs expect. libcontainer itself needs `/dev/null`.
+const STANDARD_DEVICES: [&str; 6] = [
+    "/dev/full",
+    "/dev/null",
+    "/dev/random",
+    "/dev/tty",
+    "/dev/urandom",
+    "/dev/zero",
+];
+
+/// Returns true if the container mounts a volume at `/dev` that, unlike the host's `/dev`, has no device nodes.
+/// libcontainer creates none in a volume.
+fn has_empty_dev_volume(spec: &ContainerSpec, binds: &[Option<PathBuf>]) -> bool {
+    let has_nodes = |source: &Path| {
+        let null = source.join("null").metadata();
+        null.is_ok_and(|null| null.file_type().is_char_device())
+    };
     let mut volumes = spec.mounts.iter().zip(binds);
-    spec.handler.is_none()
-        && volumes.any(|(mount, bind)| {
-            let source = bind.as_ref();
-            mount.destination == Path::new("/dev")
-                && source.is_some_and(|source| source.join("null").exists())
-        })
+    volumes.any(|(mount, bind)| {
+        mount.destination == Path::new("/dev")
+            && bind.as_deref().is_some_and(|source| !has_nodes(source))
+    })
+}
+
+fn device_bind(host_path: &Path, container_path: &Path) -> Value {
+    json!({"destination": container_path, "type": "bind", "source": host_path, "options": ["bind"]})
 }
 
 /// Builds `config.json`. `binds` holds the bind mount source for each entry of `spec.mounts`, with `subPath` resolved.
@@ -64,25 +78,22 @@ pub(crate) fn config(
     binds: &[Option<PathBuf>],
 ) -> Result<Value, ContainerError> {
     let devices = devices(spec)?;
-    let is_covered = dev_volume_has_nodes(spec, binds);
-    let is_cover = |mount: &Value| {
-        let destination = mount["destination"].as_str().unwrap_or_default();
-        is_covered && destination.starts_with("/dev")
-    };
-    let standard = standard_mounts(spec.privileged).into_iter();
-    let (cover, mut mounts): (Vec<Value>, Vec<Value>) = standard.partition(is_cover);
+    let has_empty_dev = has_empty_dev_volume(spec, binds);
+    let mut mounts = standard_mounts(spec.privileged);
     mounts.extend(cgroup_v1_mounts(spec));
 
-    // A device needs an explicit bind mount in two cases:
+    // A device needs an explicit bind mount in three cases:
     //
     // 1. The container has a user namespace, and the device's path in the container differs from its host path. `mknod`
     //    is not permitted in a user namespace. libcontainer falls back to a bind mount, but only if the two paths are
     //    the same.
-    // 2. The device's path is outside `/dev`. libcontainer creates device nodes only in `/dev`.
+    // 2. The device's path is outside `/dev`. Its directory can be a volume, in which no node may be left.
+    // 3. `/dev` is a volume without device nodes.
     let needs_bind = |device: &&Device| {
         let has_userns = spec.namespaces.users.is_some();
         (has_userns && device.host_path != device.container_path)
             || !device.container_path.starts_with("/dev")
+            || has_empty_dev
     };
     let bound: Vec<&Device> = spec.devices.iter().filter(needs_bind).collect();
     let is_created = |node: &Value| {
@@ -97,15 +108,20 @@ pub(crate) fn config(
     }
 
     // Mount the devices after the volumes, because a volume that is mounted later would hide the devices below it.
-    let is_free = |device: &&&Device| {
-        let mut volume_mounts = spec.mounts.iter();
-        !volume_mounts.any(|mount| mount.destination == device.container_path)
-    };
-    mounts.extend(bound.iter().filter(is_free).map(|device| {
-        json!({"destination": device.container_path, "type": "bind",
-               "source": device.host_path, "options": ["bind"]})
-    }));
-    mounts.extend(cover);
+    let standard = STANDARD_DEVICES.iter().filter(|_| has_empty_dev);
+    let standard = standard.map(|path| (Path::new(path), Path::new(path)));
+    let requested = bound
+        .iter()
+        .map(|device| (&*device.host_path, &*device.container_path));
+    for (host_path, container_path) in standard.chain(requested) {
+        if spec
+            .mounts
+            .iter()
+            .all(|mount| mount.destination != container_path)
+        {
+            mounts.push(device_bind(host_path, container_path));
+        }
+    }
     if let Some(label) = &spec.selinux.files {
         let needs_label =
             |mount: &&mut Value| mount["type"] == "tmpfs" || mount["type"] == "devpts";

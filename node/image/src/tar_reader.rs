@@ -205,7 +205,7 @@ impl<R: Read> TarReader<R> {
         self.begin_data(size);
 
         let mut sparse_map = None;
-        if let Some(gnu) = header.as_gnu().filter(|_| old.linkflag == [b'S']) {
+        if let Some(gnu) = header.as_gnu().filter(|_| old.linkflag == *b"S") {
             size = numeric(&gnu.realsize)?;
             sparse_map = Some(self.gnu_sparse_map(gnu)?);
         } else if let Some(real_size) = pax("GNU.sparse.realsize").or(pax("GNU.sparse.size")) {

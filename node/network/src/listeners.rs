@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
+use libc::NETLINK_SOCK_DIAG;
 use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 
 use crate::netlink::{attributes, split_message};
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use libc::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::Socket;
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -76,7 +76,7 @@ impl Monitor {
             Ok(Monitor {
                 nftables: subscribe(NETLINK_NETFILTER, &[libc::NFNLGRP_NFTABLES as u32])?,
                 routing: subscribe(NETLINK_ROUTE, route_groups)?,
-                buffer: Vec::with_capacity(DATAGRAM_BYTES),
+                buffer: vec![0; DATAGRAM_BYTES],
             })
         };
         open().map_err(NetworkError::netlink("subscribe to network changes"))
@@ -98,13 +98,12 @@ impl Monitor {
                 return std::future::pending().await;
             };
 
-            self.buffer.clear();
-            match ready.try_io(|socket| socket.get_ref().recv(&mut self.buffer, 0)) {
+            let length = match ready.try_io(|socket| socket.get_ref().recv(&mut self.buffer, 0)) {
                 Err(_would_block) => continue,
                 Ok(Err(_overflow)) => return BTreeSet::from([Change::Unknown]),
-                Ok(Ok(_)) => {}
-            }
-            let mut rest = self.buffer.as_slice();
+                Ok(Ok(length)) => length,
+            };
+            let mut rest = &self.buffer[..length];
             while let Some((header, body, next)) = split_message(rest) {
                 changes.extend(classify(&header, body));
                 rest = next;
@@ -114,10 +113,10 @@ impl Monitor {
     }
 }
 
-fn subscribe(protocol: isize, groups: &[u32]) -> io::Result<AsyncFd<Socket>> {
-    let mut socket = Socket::new(protocol)?;
+fn subscribe(protocol: i32, groups: &[u32]) -> io::Result<AsyncFd<Socket>> {
+    let socket = Socket::new(protocol)?;
     socket.bind_auto()?;
-    socket.set_non_blocking(true)?;
+    socket.set_nonblocking(true)?;
     // In a user namespace, the system's limit applies instead.
     if setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES).is_err() {
         setsockopt(&socket, sockopt::RcvBuf, &SOCKET_BUFFER_BYTES)?;

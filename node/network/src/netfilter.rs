@@ -2,7 +2,7 @@
 
 use std::io;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
 
 use crate::netlink::split_message;
@@ -91,7 +91,7 @@ pub(crate) struct Netfilter {
 
 impl Netfilter {
     pub fn open() -> io::Result<Netfilter> {
-        let mut socket = Socket::new(NETLINK_NETFILTER)?;
+        let socket = Socket::new(NETLINK_NETFILTER)?;
         let port = OwnPort::register(socket.bind_auto()?.port_number());
         socket.connect(&SocketAddr::new(0, 0))?;
         Ok(Netfilter {
@@ -113,11 +113,10 @@ impl Netfilter {
 
         self.socket.send(&messages.bytes, 0)?;
         let mut first_error = None;
-        let mut buffer = Vec::with_capacity(RECEIVE_BYTES);
+        let mut buffer = vec![0; RECEIVE_BYTES];
         loop {
-            buffer.clear();
-            self.socket.recv(&mut buffer, 0)?;
-            let mut rest = buffer.as_slice();
+            let length = self.socket.recv(&mut buffer, 0)?;
+            let mut rest = &buffer[..length];
             while let Some((header, body, next)) = split_message(rest) {
                 rest = next;
                 if i32::from(header.kind) != libc::NLMSG_ERROR {
@@ -144,11 +143,10 @@ impl Netfilter {
     /// Sends a dump request and passes the body of each reply to `each`.
     pub fn dump(&mut self, messages: &Messages, mut each: impl FnMut(&[u8])) -> io::Result<()> {
         self.socket.send(&messages.bytes, 0)?;
-        let mut buffer = Vec::with_capacity(RECEIVE_BYTES);
+        let mut buffer = vec![0; RECEIVE_BYTES];
         loop {
-            buffer.clear();
-            self.socket.recv(&mut buffer, 0)?;
-            let mut rest = buffer.as_slice();
+            let length = self.socket.recv(&mut buffer, 0)?;
+            let mut rest = &buffer[..length];
             while let Some((header, body, next)) = split_message(rest) {
                 rest = next;
                 match i32::from(header.kind) {

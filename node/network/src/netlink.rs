@@ -10,12 +10,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
 
+use libc::NETLINK_ROUTE;
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkHeader,
-    NetlinkMessage, NetlinkPayload,
+    Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST,
+    NetlinkHeader, NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::address::{
-    AddressAttribute, AddressFlags, AddressMessage, AddressScope, CacheInfo,
+    AddressAttribute, AddressCacheInfo, AddressFlags, AddressMessage, AddressScope,
 };
 use netlink_packet_route::link::{
     InfoData, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
@@ -28,7 +29,6 @@ use netlink_packet_route::route::{
     RouteType,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 
 use crate::namespace::run_in;
@@ -99,7 +99,7 @@ impl Netlink {
     /// Opens a socket in the calling thread's network namespace. It stays bound to that namespace.
     pub fn open() -> Result<Netlink, NetworkError> {
         let open = || -> io::Result<Socket> {
-            let mut socket = Socket::new(NETLINK_ROUTE)?;
+            let socket = Socket::new(NETLINK_ROUTE)?;
             socket.bind_auto()?;
             socket.connect(&SocketAddr::new(0, 0))?;
             Ok(socket)
@@ -108,7 +108,7 @@ impl Netlink {
         Ok(Netlink {
             socket,
             sequence: 0,
-            buffer: Vec::with_capacity(RECEIVE_BYTES),
+            buffer: vec![0; RECEIVE_BYTES],
         })
     }
 
@@ -122,16 +122,14 @@ impl Netlink {
             NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::from(message));
         packet.header.flags = NLM_F_REQUEST | flags;
         packet.header.sequence_number = self.sequence;
-        packet.finalize();
 
-        let mut bytes = vec![0; packet.buffer_len()];
-        packet.serialize(&mut bytes);
+        let mut bytes = Vec::new();
+        packet.emit(&mut bytes).map_err(io::Error::other)?;
         self.socket.send(&bytes, 0)?;
         let mut replies = Vec::new();
         loop {
-            self.buffer.clear();
-            self.socket.recv(&mut self.buffer, 0)?;
-            let mut rest = self.buffer.as_slice();
+            let length = self.socket.recv(&mut self.buffer, 0)?;
+            let mut rest = &self.buffer[..length];
             while let Some((header, body, next)) = split_message(rest) {
                 rest = next;
                 if header.sequence != self.sequence {
@@ -233,7 +231,7 @@ impl Netlink {
         message.header.change_mask = LinkFlags::Up;
         message.attributes.push(LinkAttribute::LinkInfo(vec![
             LinkInfo::Kind(InfoKind::Veth),
-            LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer_message))),
+            LinkInfo::Data(InfoData::Veth(vec![InfoVeth::Peer(peer_message)])),
         ]));
         self.change(
             format!("create the veth pair {} and {}", end.name, peer.name),
@@ -414,12 +412,12 @@ impl Netlink {
             IpAddr::V4(_) => {}
             // The address is known to be unique, so skip duplicate address detection.
             IpAddr::V6(_) => {
-                let flags = AddressAttribute::Flags(AddressFlags::Nodad);
+                let flags = AddressAttribute::Flags(AddressFlags::NoDad);
                 message.attributes.push(flags);
                 // IPv6 has no host scope. Mark the address as deprecated instead, so that the kernel does not choose it
                 // as the source address of outgoing packets.
                 if scope == AddressScope::Host {
-                    let mut lifetimes = CacheInfo::default();
+                    let mut lifetimes = AddressCacheInfo::default();
                     lifetimes.ifa_valid = u32::MAX;
                     message
                         .attributes
@@ -521,7 +519,7 @@ impl Netlink {
             message.header.protocol = RouteProtocol::Static;
         }
         if detail.onlink {
-            message.header.flags |= RouteFlags::Onlink;
+            message.header.flags |= RouteFlags::OnLink;
         }
         self.change(
             format!("add the route to {}", route.destination),
@@ -554,7 +552,7 @@ impl Netlink {
     pub fn delete_any_route<A: Address>(&mut self, route: &Route<A>) -> Result<(), NetworkError> {
         let mut message = route_message(RouteHeader::RT_TABLE_MAIN, route);
         message.header.protocol = RouteProtocol::Unspec;
-        message.header.scope = RouteScope::NoWhere;
+        message.header.scope = RouteScope::Nowhere;
         let operation = format!("delete the route to {}", route.destination);
         let deleted = self.change(operation, RouteNetlinkMessage::DelRoute(message), 0);
         tolerate(deleted, &[libc::ESRCH])
@@ -579,7 +577,7 @@ impl Netlink {
         let mut any_default = RouteMessage::default();
         any_default.header.address_family = AddressFamily::from(A::FAMILY_NUMBER);
         any_default.header.table = RouteHeader::RT_TABLE_MAIN;
-        any_default.header.scope = RouteScope::NoWhere;
+        any_default.header.scope = RouteScope::Nowhere;
 
         // Each request deletes one route.
         loop {

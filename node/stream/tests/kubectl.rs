@@ -186,7 +186,7 @@ impl Api {
                 tokio::spawn(async move {
                     let service = service_fn(move |request| {
                         let response = handle(request, &owner, &seen);
-                        async move { Ok::<_, std::convert::Infallible>(response) }
+                        async move { Ok::<_, !>(response) }
                     });
                     let _ = hyper::server::conn::http1::Builder::new()
                         .serve_connection(TokioIo::new(stream), service)

@@ -154,7 +154,7 @@ impl CircuitBreaker {
             }
         };
         counter
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |current| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |current| {
                 admits(current).then(|| current.saturating_add(1))
             })
             .ok()?;

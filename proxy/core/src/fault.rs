@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use crate::config::{FaultAbort, FaultDelay, FaultPolicy, Fraction, matches_header};
 use crate::decimal::parse_number;
@@ -85,7 +85,7 @@ pub fn applies(
 
 /// Returns the delay to inject, or `None` if the request is not delayed.
 #[must_use]
-pub fn delay(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn RngCore) -> Option<Duration> {
+pub fn delay(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn Rng) -> Option<Duration> {
     let delay = match policy.delay.as_ref()? {
         FaultDelay::Fixed { delay, share } => share.covers(rng.next_u64()).then_some(*delay)?,
         FaultDelay::Header { share } => {
@@ -101,7 +101,7 @@ pub fn delay(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn RngCore) ->
 
 /// Returns the abort to inject, or `None` if the request is not aborted.
 #[must_use]
-pub fn abort(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn RngCore) -> Option<Abort> {
+pub fn abort(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn Rng) -> Option<Abort> {
     match policy.abort.as_ref()? {
         FaultAbort::Http { status, share } => {
             share.covers(rng.next_u64()).then_some(Abort::Http(*status))

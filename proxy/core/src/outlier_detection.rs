@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rand_core::RngCore;
+use rand_core::Rng;
 
 pub use monitor::Monitor;
 
@@ -258,7 +258,7 @@ impl Detector {
         host: &Arc<Host>,
         outcome: Outcome,
         now: Nanos,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Option<EjectionEvent> {
         let mut change = None;
         if planted::is_enabled(planted::Bug::UnejectBetweenSweeps) {
@@ -319,7 +319,7 @@ impl Detector {
         host: &Arc<Host>,
         reason: Reason,
         now: Nanos,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Option<EjectionEvent> {
         let mut state = self.lock();
         if host.is_ejected() || !state.hosts.iter().any(|other| Arc::ptr_eq(other, host)) {
@@ -340,7 +340,7 @@ impl Detector {
         host: &Host,
         reason: Reason,
         now: Nanos,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> bool {
         Counters::add(&self.counters.detected, reason);
         let cap = u64::from(self.config.max_ejection_percent.min(100));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderName;
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use crate::circuit_breaker::{CircuitBreaker, Permit, Resource};
 use crate::config::{
@@ -176,7 +176,7 @@ impl RetryState {
         headers: &Headers,
         unix_nanos: u64,
         limits: Limits<'_>,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Decision {
         if !self.is_retriable_response(status, headers) {
             return self.no_retry(limits);
@@ -192,7 +192,7 @@ impl RetryState {
         reason: ResetReason,
         started: bool,
         limits: Limits<'_>,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Decision {
         if !self.on.matches_reset(reason, started) {
             return self.no_retry(limits);
@@ -211,7 +211,7 @@ impl RetryState {
         &mut self,
         requested: Option<Duration>,
         limits: Limits<'_>,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Decision {
         self.permit = None;
         if self.remaining == 0 {

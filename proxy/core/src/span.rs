@@ -5,7 +5,7 @@
 //! W3C takes precedence.
 
 use http::{HeaderName, HeaderValue};
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use crate::config::Tracing;
 use crate::headers::Headers;
@@ -40,7 +40,7 @@ struct IncomingContext {
 
 /// Starts a span and writes its IDs to the request headers, so that the next hop uses this span as its parent span.
 /// Returns `None` if the trace is not sampled.
-pub fn begin(tracing: &Tracing, headers: &mut Headers, rng: &mut dyn RngCore) -> Option<SpanIds> {
+pub fn begin(tracing: &Tracing, headers: &mut Headers, rng: &mut dyn Rng) -> Option<SpanIds> {
     let incoming = w3c(headers).unwrap_or_else(|| b3(headers));
     if incoming.sampled == Some(false) {
         return None;
@@ -81,7 +81,7 @@ pub fn begin(tracing: &Tracing, headers: &mut Headers, rng: &mut dyn RngCore) ->
     })
 }
 
-fn should_sample(tracing: &Tracing, headers: &Headers, rng: &mut dyn RngCore) -> bool {
+fn should_sample(tracing: &Tracing, headers: &Headers, rng: &mut dyn Rng) -> bool {
     let selected = tracing.sampling.covers(rng.next_u64())
         || headers.contains_key(&FORCE_TRACE)
         || (headers.contains_key(&CLIENT_TRACE) && tracing.client_sampling.covers(rng.next_u64()));

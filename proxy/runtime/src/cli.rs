@@ -404,7 +404,7 @@ pub fn main(args: impl IntoIterator<Item = String>) -> ExitCode {
     without_huge_pages();
     start_logging();
     raise_fd_limit();
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = crate::tls::crypto_provider().install_default();
     let arguments: Vec<String> = args.into_iter().collect();
     let argument_refs: Vec<&str> = arguments.iter().map(String::as_str).collect();
     if let ["node", directory] | ["proxy", "node", directory] = argument_refs[..] {

@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     fn rustls_client_hello(name: &str, protocols: &[&str]) -> Vec<u8> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crate::tls::crypto_provider());
         let mut config = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("the default TLS versions should be supported")

@@ -37,7 +37,7 @@ pub(crate) struct PendingKey {
 
 impl PendingKey {
     pub fn generate() -> Result<PendingKey, rcgen::Error> {
-        let pair = rcgen::KeyPair::generate()?;
+        let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
         let csr = params.serialize_request(&pair)?.pem()?;

@@ -195,9 +195,17 @@ fn trust(context: &ValidationContext, secrets: &Secrets) -> Result<Option<Trust>
     Trust::new(chain(&bundle)?, revocations).map(Some)
 }
 
+/// Returns the cryptography for TLS.
+pub(crate) fn crypto_provider() -> CryptoProvider {
+    #[expect(
+        deprecated,
+        reason = "ring has no post-quantum key exchange; see ARCHITECTURE.md"
+    )]
+    rustls::crypto::ring::default_provider()
+}
+
 fn provider() -> &'static Arc<CryptoProvider> {
-    static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-        LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
+    static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(crypto_provider()));
     &PROVIDER
 }
 
@@ -264,7 +272,7 @@ fn provider_with_suites(names: &[Arc<str>]) -> Arc<CryptoProvider> {
     if names.is_empty() {
         return provider().clone();
     }
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = crypto_provider();
     let is_enabled = |suite: CipherSuite| {
         let mut all = names.iter().flat_map(|name| {
             let name = name.trim_start_matches('[').trim_end_matches(']');

@@ -38,17 +38,20 @@ async fn main() -> Result<(), Failure> {
     params
         .distinguished_name
         .push(DnType::CommonName, "example CA");
-    let authority = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+    let authority = CertifiedIssuer::self_signed(
+        params,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+    )?;
     let issue = |user: &str, group: &str| -> Result<(rcgen::Certificate, KeyPair), Failure> {
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()])?;
         params.distinguished_name.push(DnType::CommonName, user);
         params
             .distinguished_name
             .push(DnType::OrganizationName, group);
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         Ok((params.signed_by(&key, &authority)?, key))
     };
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(trireme_identity::crypto_provider());
     let mut roots = rustls::RootCertStore::empty();
     roots.add(authority.der().clone())?;
     let roots = Arc::new(roots);
@@ -81,7 +84,8 @@ async fn main() -> Result<(), Failure> {
         cluster_domain: "cluster.local".into(),
         node_tls: Arc::new(node_tls),
         node_dialer: trireme_client::tcp_dialer(),
-        service_account_key_pem: KeyPair::generate()?.serialize_pem(),
+        service_account_key_pem: KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?
+            .serialize_pem(),
         server_addresses: vec![address],
         add_ons: false,
         trim: None,

@@ -1,7 +1,6 @@
 //! Runs the experiment and schedule controllers of `trireme-chaos` on the leader.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,10 +39,7 @@ fn reconciled_kinds() -> impl Iterator<Item = &'static Kind> {
 }
 
 /// Reconciles each experiment and schedule when it changes, and periodically until it is finished.
-async fn list_and_watch(
-    replica: &Arc<Replica>,
-    executor: &Executor,
-) -> Result<Infallible, InformerError> {
+async fn list_and_watch(replica: &Arc<Replica>, executor: &Executor) -> Result<!, InformerError> {
     let revision = replica.read_barrier().await?;
     let (start, end) = stored::prefix_range(&format!("/registry/{}/", POD_CHAOS.group()));
     let mut watch = replica.watch(start, end, revision)?;

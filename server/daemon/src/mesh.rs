@@ -1,6 +1,5 @@
 //! Mesh support on every server: feeds the mesh with objects from the local replica, and authorizes xDS clients.
 
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
@@ -132,7 +131,7 @@ async fn list_and_watch(
     conditions: &watch::Sender<u64>,
     is_relist: bool,
     slice: &TimeSlice,
-) -> Result<Infallible, InformerError> {
+) -> Result<!, InformerError> {
     // Catch up with the leader first. A server that has just joined has no objects yet, and must not send an empty
     // configuration to proxies.
     replica.read_barrier().await?;

@@ -81,7 +81,7 @@ pub async fn run(
     shutdown: CancellationToken,
 ) -> Result<()> {
     // Ignore the result: installation only fails if this crypto provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = trireme_identity::crypto_provider().install_default();
     let stop = CancellationToken::new();
 
     // Start auditing first, so that an invalid policy is rejected before anything else happens.

@@ -55,7 +55,7 @@ pub fn peer_subject(identity: &Identity) -> Subject {
 /// its API address and its Raft peer address.
 pub fn own_addresses(identity: &Identity) -> Vec<String> {
     let mut addresses = vec![identity.name.clone()];
-    let api_address = Some(&identity.api_address).filter(|_| !identity.is_witness());
+    let api_address = (!identity.is_witness()).then_some(&identity.api_address);
     for address in api_address.into_iter().chain([&identity.peer_address]) {
         let host = address
             .rsplit_once(':')

@@ -3,7 +3,6 @@
 //! HTTP/2 uses the same implementation as the mesh proxy. It needs no task per request, and unlike hyper it can accept the
 //! invalid `:authority` that etcd's Go client 3.5.0 sends.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -103,7 +102,7 @@ async fn respond_http1(
     server: &Arc<Server>,
     identity: Option<&Identity>,
     request: http::Request<Incoming>,
-) -> Result<http::Response<Body>, Infallible> {
+) -> Result<http::Response<Body>, !> {
     let (head, body) = request.into_parts();
     let target = head.uri.into_parts().path_and_query;
     let target = target.unwrap_or(PathAndQuery::from_static("/"));

@@ -1,7 +1,6 @@
 //! The model of an application. It speaks real HTTP.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -136,11 +135,7 @@ impl Server {
     }
 
     /// Applies the pod's HTTPChaos, as the node does in front of a real application.
-    async fn respond(
-        self: Rc<Self>,
-        port: u16,
-        work: Work,
-    ) -> Result<Response<Empty<Bytes>>, Infallible> {
+    async fn respond(self: Rc<Self>, port: u16, work: Work) -> Result<Response<Empty<Bytes>>, !> {
         let faults = Fault::active(
             self.sandbox.pod().metadata.annotations.as_ref(),
             trireme_client::now(),

@@ -1,6 +1,5 @@
 //! A node's kubelet API: its statistics, and the tunnels through which the real API server calls admission webhooks.
 
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::rc::Rc;
 
@@ -31,8 +30,7 @@ pub async fn serve(node: Rc<Node>) -> std::io::Result<()> {
         let node = node.clone();
         spawn_local(async move {
             let stream = node.world.credentials.acceptor.accept(stream).await.ok()?;
-            let service =
-                service_fn(|request| async { Ok::<_, Infallible>(respond(&node, request)) });
+            let service = service_fn(|request| async { Ok::<_, !>(respond(&node, request)) });
             http1::Builder::new()
                 .serve_connection(TokioIo::new(stream), service)
                 .with_upgrades()

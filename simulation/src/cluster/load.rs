@@ -1,7 +1,6 @@
 //! The model of a load generator, and the check of a workload's dependencies.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -61,7 +60,7 @@ pub fn groups(job: &Job) -> Result<Vec<Vec<LoadGenerator<'_>>>> {
 }
 
 /// Runs the generators of the load pod whose first entry has this index.
-pub async fn run(sandbox: Rc<Sandbox>, first_index: usize) -> Option<Infallible> {
+pub async fn run(sandbox: Rc<Sandbox>, first_index: usize) -> Option<!> {
     let mut groups = groups(&sandbox.node.world.job).ok()?.into_iter();
     for generator in groups.find(|group| group[0].index == first_index)? {
         spawn_local(generate(sandbox.clone(), generator.index, generator.target));
@@ -89,7 +88,7 @@ async fn generate(sandbox: Rc<Sandbox>, index: usize, target: Target) {
     }
 
     let mut ticks = tokio::time::interval(Duration::from_secs_f64(1.0 / load.rate));
-    for number in 0_u64.. {
+    for number in 0..u64::MAX {
         ticks.tick().await;
         let may_repeat =
             world.recorder.borrow().is_sampling() && !number.is_multiple_of(SAMPLING_FACTOR);

@@ -96,9 +96,12 @@ impl Credentials {
 
         let serving = rcgen::generate_simple_self_signed(names)?;
         let key = trireme_identity::private_key(&serving.signing_key.serialize_pem())?;
-        let mut tls = rustls::ServerConfig::builder()
-            .with_no_client_auth()
-            .with_single_cert(vec![serving.cert.der().clone()], key)?;
+        let mut tls =
+            rustls::ServerConfig::builder_with_provider(trireme_identity::crypto_provider().into())
+                .with_safe_default_protocol_versions()
+                .expect("ring supports the default TLS versions")
+                .with_no_client_auth()
+                .with_single_cert(vec![serving.cert.der().clone()], key)?;
         tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         Ok(Credentials {
             ca: CertificateAuthority::generate("simulation")?.into(),

@@ -244,8 +244,9 @@ impl User<'_> {
             meta::clear_namespace(&mut object);
         }
         if kind == *kinds::CERTIFICATE_SIGNING_REQUEST {
-            let request = rcgen::CertificateParams::default()
-                .serialize_request(&rcgen::KeyPair::generate()?)?;
+            let request = rcgen::CertificateParams::default().serialize_request(
+                &rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+            )?;
             object["spec"]["request"] = json!(k8s_openapi::ByteString(request.pem()?.into_bytes()));
         }
         // Admission accepts a priority only with its class.

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::{Rng, RngExt};
 use trireme_raft::damage::damaged;
 use trireme_raft::engine::Column;
 use trireme_state::layout::{Record, live_key};

@@ -1,6 +1,6 @@
 //! DaemonSet workloads: rolling updates within their bounds, and nodes that are added, removed and tainted.
 
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_check::daemonset::{Bounds, one_pod_per_node, within_rollout_bounds};

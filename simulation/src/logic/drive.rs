@@ -5,7 +5,7 @@
 
 use std::error::Error;
 
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
 use trireme_model::kinds::Kind;

@@ -2,7 +2,7 @@
 //! each Ingress. The leader may act on a stale cache, or crash partway through its writes. Eventually every status must
 //! be correct, and the writes must stop.
 
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_controllers::Change;

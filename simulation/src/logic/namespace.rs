@@ -3,7 +3,7 @@
 //! conflicts, and the expiry of old objects.
 
 use jiff::{SignedDuration, Timestamp};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_model::json::items;

@@ -2,7 +2,7 @@
 //! has no backends until its pod is created. One Service's cluster IP is reused by another Service, and the ServiceCIDR
 //! that contains that IP is deleted.
 
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_model::{kinds, meta, metallb};

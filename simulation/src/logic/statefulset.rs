@@ -1,6 +1,6 @@
 //! StatefulSet workloads: ordered updates, partitioned rollouts, lost nodes, and deleted PersistentVolumeClaims.
 
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_check::statefulset::{at_most_one, in_order, unchanged_below_partition};

@@ -10,7 +10,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use anyhow::{Result, anyhow, ensure};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_mesh::{CA_IN_USE_ANNOTATION, SELF_SIGNED_CA_SECRET};
@@ -66,7 +66,7 @@ fn mesh_object(kind: &str, name: &str, fields: Value) -> Value {
 }
 
 fn ca_secret(name: &str) -> Result<Value> {
-    let key = rcgen::KeyPair::generate()?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let mut params = rcgen::CertificateParams::default();
     params
         .distinguished_name

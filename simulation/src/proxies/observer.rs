@@ -3,7 +3,6 @@
 
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -143,7 +142,7 @@ fn name_in(kind: Kind, any: &Any) -> Option<String> {
 }
 
 impl Session {
-    async fn stream_delta(&mut self, server: u64) -> Result<Infallible, Disconnect> {
+    async fn stream_delta(&mut self, server: u64) -> Result<!, Disconnect> {
         let mut client = AggregatedDiscoveryServiceClient::new(dial(server).await?);
         let (sender, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
         // Resubscribe on the new stream, and report the current versions as `initial_resource_versions`.
@@ -184,7 +183,7 @@ impl Session {
         Err(Disconnect::StreamEnded)
     }
 
-    async fn stream_state_of_the_world(&mut self, server: u64) -> Result<Infallible, Disconnect> {
+    async fn stream_state_of_the_world(&mut self, server: u64) -> Result<!, Disconnect> {
         let mut client = AggregatedDiscoveryServiceClient::new(dial(server).await?);
         let (sender, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
         // State-of-the-world xDS cannot report existing versions, so start from scratch.

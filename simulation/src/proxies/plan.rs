@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use trireme_check::traffic::{Bounds, BreakerCounts};
 use trireme_proxy_xds::NodeType;

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use tokio_util::sync::CancellationToken;
 use trireme_api::{Identity, MASTERS, Port};
@@ -53,7 +53,8 @@ impl ControlPlane {
             let disk = Disk::new(random.random(), plan.disk);
             self.machines.install(machine, machine, disk);
         }
-        let token_key_pem = rcgen::KeyPair::generate()?.serialize_pem();
+        let token_key_pem =
+            rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem();
         for machine in 1..=SERVERS {
             let server = Server {
                 machine,

@@ -1,7 +1,6 @@
 //! A client that runs in a server's process, and reads and swaps keys directly on that server's replica.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +23,7 @@ const KEY_ROTATION_NS: u64 = 5_000_000_000;
 type Version = (Option<u64>, u64);
 
 /// Runs operations until the process ends. The checkers treat an operation that is pending at that time as unknown.
-pub async fn run(cluster: &Cluster, replica: &Replica) -> Infallible {
+pub async fn run(cluster: &Cluster, replica: &Replica) -> ! {
     cluster.client_ids.update(|used| used + 1);
     let id = cluster.client_ids.get();
     let record = &cluster.record;

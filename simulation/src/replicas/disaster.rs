@@ -5,7 +5,7 @@
 
 use anyhow::{Result, bail, ensure};
 use clap::ValueEnum;
-use rand::Rng;
+use rand::RngExt;
 use trireme_daemon::decision::recovery::Decision;
 
 use super::cluster::Directory;

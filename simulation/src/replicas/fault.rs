@@ -4,7 +4,7 @@
 //! quorum of intact copies, and a server counts as damaged until its new ID has replaced the old one.
 
 use anyhow::Result;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use super::plan::Fault;

@@ -6,7 +6,7 @@
 
 use anyhow::Result;
 use clap::ValueEnum;
-use rand::Rng;
+use rand::RngExt;
 use tokio::task::JoinHandle;
 
 use super::membership::CHANGE_MS;

@@ -12,7 +12,7 @@
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use trireme_raft::repair::new_server_id;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::ValueEnum;
 use futures_util::FutureExt;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IteratorRandom, SliceRandom};
 use tokio::task::JoinHandle;
 use trireme_check::history::Outcome;

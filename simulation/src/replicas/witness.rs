@@ -4,7 +4,7 @@
 //! both before and after random faults. No acknowledged write may be lost. The witness runs no client.
 
 use anyhow::{Context, Result};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::world::{Remedy, World};

@@ -177,12 +177,12 @@ pub fn free_ports() -> anyhow::Result<Vec<Ports>> {
         .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
         .collect::<Result<_, _>>()?;
     let port = |listener: &TcpListener| anyhow::Ok(listener.local_addr()?.port());
-    let pair = |pair: &[TcpListener]| {
+    let pair = |pair: &[TcpListener; 2]| {
         Ok(Ports {
             etcd: None,
             api: port(&pair[0])?,
             peer: port(&pair[1])?,
         })
     };
-    listeners.chunks_exact(2).map(pair).collect()
+    listeners.as_chunks().0.iter().map(pair).collect()
 }

@@ -15,7 +15,6 @@
 mod disk;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -83,7 +82,7 @@ impl Listener {
         S: Service<
                 http::Request<Incoming>,
                 Response = http::Response<tonic::body::Body>,
-                Error = Infallible,
+                Error = !,
             > + Clone
             + Send
             + 'static,

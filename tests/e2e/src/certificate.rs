@@ -20,7 +20,7 @@ pub struct TestCa {
 impl TestCa {
     /// Creates a CA that no cluster trusts.
     pub fn untrusted() -> Result<Self> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut parameters = CertificateParams::default();
         parameters.distinguished_name = common_name("unrelated CA");
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -53,7 +53,7 @@ impl TestCa {
     /// Issues a client certificate for `user`, and writes the certificate and its key to files in the directory
     /// `scratch`. If `expired` is true, the certificate's validity period is already over.
     pub fn issue(&self, user: &str, expired: bool, scratch: &Path) -> Result<Credential> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut parameters = CertificateParams::default();
         parameters.distinguished_name = common_name(user);
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];

@@ -23,21 +23,14 @@ pub struct Cluster {
     ended: bool,
 }
 
-/// Returns the path of the `trireme` binary under test. The environment variable `TRIREME_BINARY` takes precedence if
-/// it is set. Otherwise, the binary is looked up in the directory of the running executable and then in its parent. The
-/// parent is needed because Cargo puts test executables in `target/PROFILE/deps`.
+/// Returns the path of the `trireme` binary under test. The environment variable `TRIREME_BINARY` takes precedence.
 pub fn trireme() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("TRIREME_BINARY") {
         return Ok(PathBuf::from(path));
     }
-    let current_exe = std::env::current_exe()?;
-    let mut directories = current_exe.ancestors().skip(1).take(2);
-    let found = directories
-        .find_map(|directory| Some(directory.join("trireme")).filter(|path| path.is_file()));
-    found.with_context(|| {
-        let current_exe = current_exe.display();
-        format!("no trireme binary found next to {current_exe}; build it with make build PROFILE=dev, or set TRIREME_BINARY")
-    })
+    trireme_testing::built_program("trireme").context(
+        "no trireme binary found; build it with make build PROFILE=dev, or set TRIREME_BINARY",
+    )
 }
 
 impl Cluster {

@@ -54,18 +54,8 @@ pub fn trireme_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("TRIREME_PROXY") {
         return Ok(PathBuf::from(path));
     }
-    let own = std::env::current_exe()?;
-    let path = own
-        .parent()
-        .and_then(Path::parent)
-        .context("the test binary should be in target/PROFILE/deps")?
-        .join("trireme-proxy");
-    ensure!(
-        path.exists(),
-        "{} is missing; build it first (scripts/build.sh)",
-        path.display()
-    );
-    Ok(path)
+    trireme_testing::built_program("trireme-proxy")
+        .context("trireme-proxy is missing; build it first (scripts/build.sh)")
 }
 
 /// Returns the path of a proxy's access log, which all cases share.

@@ -31,9 +31,7 @@ pub struct Identity {
 
 /// Generates a new CA and certificate.
 pub fn generate() -> Result<Identity> {
-    // Install the rustls crypto provider. Ignore the error that occurs if another thread has already installed it.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let ca_key = rcgen::KeyPair::generate()?;
+    let ca_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     // Give the CA its own distinguished name. If the CA had the same name as the certificate that it issues, that
     // certificate would look self-signed.
     let mut parameters = rcgen::CertificateParams::new(Vec::new())?;
@@ -42,7 +40,7 @@ pub fn generate() -> Result<Identity> {
     parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let ca = parameters.self_signed(&ca_key)?;
     let issuer = rcgen::Issuer::new(parameters, ca_key);
-    let key = rcgen::KeyPair::generate()?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let names: Vec<String> = NAMES.iter().map(ToString::to_string).collect();
     let certificate = rcgen::CertificateParams::new(names)?.signed_by(&key, &issuer)?;
     Ok(Identity {
@@ -84,10 +82,17 @@ pub fn acceptor(alpn: &[&str]) -> Result<TlsAcceptor> {
     let key = PrivateKeyDer::try_from(identity.key.clone()).map_err(anyhow::Error::msg)?;
     let mut roots = rustls::RootCertStore::empty();
     roots.add(identity.ca.clone())?;
-    let clients = WebPkiClientVerifier::builder(Arc::new(roots)).allow_unauthenticated();
-    let mut config = rustls::ServerConfig::builder()
-        .with_client_cert_verifier(clients.build()?)
-        .with_single_cert(vec![identity.certificate.clone()], key)?;
+    let clients = WebPkiClientVerifier::builder_with_provider(
+        Arc::new(roots),
+        trireme_identity::crypto_provider().into(),
+    )
+    .allow_unauthenticated();
+    let mut config =
+        rustls::ServerConfig::builder_with_provider(trireme_identity::crypto_provider().into())
+            .with_safe_default_protocol_versions()
+            .expect("ring supports the default TLS versions")
+            .with_client_cert_verifier(clients.build()?)
+            .with_single_cert(vec![identity.certificate.clone()], key)?;
     config.alpn_protocols = protocols(alpn);
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
@@ -117,7 +122,11 @@ pub async fn connect_as(
 ) -> Result<TlsStream<TcpStream>> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(identity().ca.clone())?;
-    let config = rustls::ClientConfig::builder().with_root_certificates(roots);
+    let config =
+        rustls::ClientConfig::builder_with_provider(trireme_identity::crypto_provider().into())
+            .with_safe_default_protocol_versions()
+            .expect("ring supports the default TLS versions")
+            .with_root_certificates(roots);
     let mut config = match present_cert {
         false => config.with_no_client_auth(),
         true => {

@@ -61,6 +61,18 @@ pub fn peers() -> PathBuf {
     )
 }
 
+/// Returns a program that Cargo has built in the same profile as the running executable.
+pub fn built_program(name: &str) -> Option<PathBuf> {
+    // A program is in `target/PROFILE`, and a test in `target/PROFILE/build/PACKAGE/HASH/out`.
+    const MAX_DEPTH: usize = 5;
+
+    let own = std::env::current_exe().ok()?;
+    let directories = own.ancestors().skip(1).take(MAX_DEPTH);
+    directories
+        .map(|directory| directory.join(name))
+        .find(|path| path.is_file())
+}
+
 /// Returns the directory for the data of test clusters and containers. Unlike `/tmp`, it is on a disk, which overlay
 /// mounts require. `scripts/run-tests.sh` gives each run its own directory.
 pub fn test_directory() -> PathBuf {
@@ -126,7 +138,7 @@ mod tests {
         assert_eq!(
             format_report(
                 "SKIPPED",
-                "/target/deps/e2e-0a1b",
+                "/target/debug/build/e2e/0a1b/out/e2e-0a1b",
                 Some("hostpath::mounts"),
                 "no\ndriver"
             ),

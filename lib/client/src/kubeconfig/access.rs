@@ -7,7 +7,6 @@ use std::sync::Arc;
 use http::Uri;
 use rustls::RootCertStore;
 use rustls::client::Resumption;
-use rustls::crypto::ring;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
 
@@ -230,8 +229,9 @@ fn server_verification(
         return Err(entry.invalid(if_empty));
     }
 
-    let builder = rustls::ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| entry.invalid(error))?;
+    let builder =
+        rustls::ClientConfig::builder_with_provider(Arc::new(trireme_identity::crypto_provider()))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| entry.invalid(error))?;
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }

@@ -10,7 +10,6 @@ use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
-use rustls::crypto::ring;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -189,7 +188,7 @@ impl Credentials {
         let chain = chain.ok_or_else(|| self.invalid("the client certificate is not PEM"))?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
             .map_err(|_| self.invalid("the client key is not an unencrypted PEM private key"))?;
-        CertifiedKey::from_der(chain, key, &ring::default_provider()).map_err(|error| {
+        CertifiedKey::from_der(chain, key, &trireme_identity::crypto_provider()).map_err(|error| {
             self.invalid(format!(
                 "failed to load the client certificate and its key: {error}"
             ))

@@ -164,7 +164,7 @@ fn is_hidden(path: &Path) -> bool {
 
 fn directory_of(file: &Path) -> &Path {
     match file.parent() {
-        Some(directory) if directory != "" => directory,
+        Some(directory) if !directory.is_empty() => directory,
         _ => Path::new("."),
     }
 }

@@ -20,10 +20,8 @@ const MAX_DUPLICATES: usize = 100;
 /// Decodes UTF-8 text, or UTF-16 text that starts with a byte order mark. Some text editors save files as UTF-16.
 pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, Status> {
     let units = |pair: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes[2..]
-            .chunks_exact(2)
-            .map(|two| pair([two[0], two[1]]))
-            .collect();
+        let (pairs, _) = bytes[2..].as_chunks();
+        let units: Vec<u16> = pairs.iter().copied().map(pair).collect();
         String::from_utf16(&units).map(Cow::Owned)
     };
     let invalid =

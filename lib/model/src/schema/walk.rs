@@ -312,7 +312,7 @@ impl Walk {
             Ok(_) => return Ok(()),
             Err(
                 base64::DecodeError::InvalidByte(at, _)
-                | base64::DecodeError::InvalidLastSymbol(at, _),
+                | base64::DecodeError::InvalidLastSymbol { offset: at, .. },
             ) => at,
             Err(base64::DecodeError::InvalidLength(_) | base64::DecodeError::InvalidPadding) => {
                 text.len()

@@ -1,7 +1,6 @@
 //! The escape sequence `\'`, which Go's YAML parser accepts in double-quoted strings, and libyaml rejects.
 
 use std::borrow::Cow;
-use std::convert::Infallible;
 
 use crate::libyaml::{EventKind, Parser, Style};
 use crate::{LimitError, Usage};
@@ -27,7 +26,7 @@ pub(super) fn unescape_apostrophes(text: &str) -> Result<Cow<'_, str>, LimitErro
             let end = backslashes.partition_point(|offset| *offset < event.span.end);
             in_strings.extend_from_slice(&backslashes[first..end]);
         }
-        Ok::<(), Infallible>(())
+        Ok::<(), !>(())
     });
     Ok(Cow::Owned(replace_at(text, &in_strings, "")))
 }

@@ -1,7 +1,5 @@
 //! Writes JSON as YAML that has the same meaning for kubectl and for a YAML 1.2 parser.
 
-use std::convert::Infallible;
-
 use serde_json::Value;
 
 use super::scalar::Scalar;
@@ -54,7 +52,7 @@ fn add_quotes(yaml: &str, needs_quotes: &[bool]) -> String {
             copied = event.span.end;
             quoted.extend(["'", &yaml[event.span], "'"]);
         }
-        Ok::<(), Infallible>(())
+        Ok::<(), !>(())
     });
     quoted + &yaml[copied..]
 }

@@ -1,8 +1,10 @@
 //! Downward API: renders a pod's fields and container resources as strings.
 
 use k8s_openapi::api::core::v1::{ObjectFieldSelector, Pod, ResourceFieldSelector};
+use regex::Regex;
 use std::collections::BTreeMap;
 use std::iter;
+use std::sync::LazyLock;
 use trireme_model::quantity::{Quantity, QuantityError};
 
 /// The reason that a Downward API selector cannot be resolved.
@@ -35,12 +37,13 @@ pub(crate) struct DownwardValues {
 
 /// Go's `unicode.IsPrint`: false for the Unicode categories C and Z, except for the ASCII space.
 fn is_printable(character: char) -> bool {
+    static UNPRINTABLE: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"[\p{C}\p{Z}]").expect("the pattern is valid"));
+
     if character.is_ascii() {
         return !character.is_ascii_control();
     }
-    // `escape_debug` escapes the same categories. At the start of a string, it also escapes combining marks.
-    let text = format!(" {character}");
-    text.escape_debug().eq(text.chars())
+    !UNPRINTABLE.is_match(character.encode_utf8(&mut [0; 4]))
 }
 
 /// Quotes a string like Go's `%q`, the format of labels in downward API files.

@@ -12,7 +12,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -122,7 +121,7 @@ impl Streams {
             return Err(Status::resource_exhausted("too many exec URLs are unused"));
         }
         let mut token = [0; TOKEN_BYTES];
-        rustls::crypto::ring::default_provider()
+        trireme_identity::crypto_provider()
             .secure_random
             .fill(&mut token)
             .map_err(|_| failed("failed to generate a token"))?;
@@ -192,7 +191,7 @@ impl PendingExec {
         {
             let _ = stream.set_nodelay(true);
             let service = hyper::service::service_fn(|request| {
-                std::future::ready(Ok::<_, Infallible>(respond(request)))
+                std::future::ready(Ok::<_, !>(respond(request)))
             });
             let connection = hyper::server::conn::http1::Builder::new()
                 .serve_connection(TokioIo::new(stream), service);

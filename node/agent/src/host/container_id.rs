@@ -13,7 +13,7 @@ pub(crate) fn container_id(uid: &str, container: &str, attempt: u32) -> String {
 /// Returns the ID that appears in pod statuses, cgroup paths, log links and CRI. Log shippers and security agents
 /// recognize only IDs of 64 hexadecimal digits.
 pub(crate) fn public_id(id: &str) -> String {
-    format!("{:x}", Sha256::digest(id))
+    hex::encode(Sha256::digest(id))
 }
 
 /// Splits a container ID into pod UID, container name and attempt.

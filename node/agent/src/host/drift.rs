@@ -228,7 +228,7 @@ pub(crate) async fn watch_directories(
             trigger.notify_one();
         }
     };
-    let Err::<std::convert::Infallible, io::Error>(error) = watch.await;
+    let Err::<!, io::Error>(error) = watch.await;
     error
 }
 

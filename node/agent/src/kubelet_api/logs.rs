@@ -13,7 +13,6 @@ use http_body_util::{BodyExt, StreamBody};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ContainerStatus;
 use rustix::fs::inotify;
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
@@ -216,7 +215,7 @@ pub(crate) fn serve<B>(
     let frames = futures_util::stream::poll_fn(move |context| {
         chunks
             .poll_recv(context)
-            .map(|chunk| chunk.map(|bytes| Ok::<_, Infallible>(Frame::data(bytes))))
+            .map(|chunk| chunk.map(|bytes| Ok::<_, !>(Frame::data(bytes))))
     });
     let mut response = Response::new(StreamBody::new(frames).boxed_unsync());
     let kind = http::HeaderValue::from_static("text/plain");

@@ -26,7 +26,6 @@ use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
@@ -159,7 +158,7 @@ async fn connection(server: Arc<Server>, acceptor: TlsAcceptor, stream: TcpStrea
     let stream = GuardedStream::new(stream, verified);
     let service = hyper::service::service_fn(move |request| {
         let handling = handle_request(server.clone(), request, certificate.clone());
-        async move { Ok::<_, Infallible>(handling.await) }
+        async move { Ok::<_, !>(handling.await) }
     });
 
     let served = hyper::server::conn::http1::Builder::new()

@@ -116,7 +116,7 @@ impl Prober {
     async fn run(mut self) {
         let nonces = RandomState::new();
         let mut far = Ipv4Addr::UNSPECIFIED;
-        for round in 0u64.. {
+        for round in 0..u64::MAX {
             let targets = self.targets(&mut far);
             let samples = self
                 .probe(targets, nonces.hash_one(round).to_be_bytes())

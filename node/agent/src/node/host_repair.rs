@@ -111,7 +111,7 @@ async fn watch_mounts(trigger: &Notify) -> io::Error {
             trigger.notify_one();
         }
     };
-    let Err::<std::convert::Infallible, io::Error>(error) = watch.await;
+    let Err::<!, io::Error>(error) = watch.await;
     error
 }
 

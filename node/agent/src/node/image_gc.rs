@@ -57,9 +57,6 @@ fn in_use(gc: &ImageGc) -> (BTreeSet<String>, BTreeSet<PathBuf>) {
             }
         }
     }
-    for image in &gc.context.config.builtin_images {
-        names.insert(image.reference.clone());
-    }
     for container in gc.runtime.list().unwrap_or_default() {
         layers.extend(container.spec.layers);
     }

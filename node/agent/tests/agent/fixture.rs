@@ -30,7 +30,7 @@ pub struct Fixture {
 }
 
 fn issue(issuer: &CertifiedIssuer<'_, KeyPair>, name: &str, group: &str) -> (String, String) {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params
@@ -143,7 +143,7 @@ pub fn agent(directory: &Path) {
 impl Fixture {
     pub async fn new() -> Fixture {
         let directory = tempfile::tempdir_in(trireme_testing::test_directory()).unwrap();
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params
@@ -426,7 +426,7 @@ pub mod https {
     use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 
     pub fn server_config(certificate: &str, key: &str) -> Arc<rustls::ServerConfig> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(trireme_identity::crypto_provider());
         let certificate = CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap();
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
         let mut config = rustls::ServerConfig::builder_with_provider(provider)

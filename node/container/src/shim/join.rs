@@ -152,7 +152,7 @@ fn enter(
         Streams::Terminal(socket) => {
             use std::os::fd::IntoRawFd;
             // Give up ownership of the socket descriptor, because `setup_console` closes it.
-            tty::setup_console(&*system, socket.into_raw_fd(), false)?;
+            tty::setup_console(&*system, Some(socket.into_raw_fd()), false, None)?;
         }
     }
 

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::error::LibcontainerError;
 use libcontainer::syscall::syscall::SyscallType;
-use nix::mount::{MntFlags, MsFlags, umount2};
+use nix::mount::MsFlags;
 use nix::sched::{CloneFlags, setns, unshare};
 
 use crate::bundle;
@@ -83,10 +83,9 @@ pub(crate) fn start(
     }
     write_json(&directory.join(CONFIG_FILE), &config, false)?;
 
-    let is_covered = bundle::dev_volume_has_nodes(spec, &binds);
     let result = match OciRuntime::of(directory, spec) {
         Some(runtime) => launch_with(&runtime, spec, &cgroup).inspect_err(|_| runtime.delete()),
-        None => launch(directory, spec, &cgroup, is_covered, diagnosis),
+        None => launch(directory, spec, &cgroup, diagnosis),
     };
     own_mounts.leave()?;
     // Restore the shim's OOM score. libcontainer overwrites it with the container's score before it starts the
@@ -311,7 +310,6 @@ fn launch(
     directory: &Path,
     spec: &ContainerSpec,
     cgroup: &Cgroup,
-    is_covered: bool,
     diagnosis: &mut Diagnosis,
 ) -> Result<(u32, ContainerIo), ContainerError> {
     let failed =
@@ -338,17 +336,15 @@ fn launch(
         .with_root_path(directory)
         .and_then(|b| b.as_init(directory).with_systemd(false).build());
     let mut container = match created {
-        Ok(container) => container,
+        // A terminal is sent to the console socket instead.
+        Ok((container, _terminal)) => container,
         Err(error) => return Err(best_error(error, report, diagnosis, pipes.as_ref())),
     };
     let pid = container
         .pid()
         .map(|p| p.as_raw())
         .ok_or_else(|| ContainerError::create("libcontainer did not create a process"))?;
-    let prepared = match is_covered {
-        true => unmount_dev_cover(pid),
-        false => selinux::label_mqueue(spec, pid),
-    };
+    let prepared = selinux::label_mqueue(spec, pid);
     if let Err(error) = prepared.and_then(|()| finish_cgroup(spec, cgroup, pid as u32)) {
         // SAFETY: plain system call; the process is our unreaped child.
         unsafe { libc::kill(pid, libc::SIGKILL) };
@@ -374,23 +370,6 @@ fn launch(
         }
     };
     Ok((pid as u32, io))
-}
-
-/// Unmounts the temporary mount that hides a container's `/dev` volume during container setup (see
-/// [`bundle::dev_volume_has_nodes`]). This exposes the volume. It runs while the container's init process waits to be
-/// started.
-fn unmount_dev_cover(pid: i32) -> Result<(), ContainerError> {
-    let failed = |e: &dyn std::fmt::Display| {
-        ContainerError::create(format!("failed to expose the volume at /dev: {e}"))
-    };
-    let own = fs::File::open("/proc/self/ns/mnt").map_err(|e| failed(&e))?;
-    let inside = fs::File::open(format!("/proc/{pid}/ns/mnt")).map_err(|e| failed(&e))?;
-    setns(&inside, CloneFlags::CLONE_NEWNS).map_err(|e| failed(&e))?;
-    let uncovered = umount2("/dev", MntFlags::MNT_DETACH);
-    setns(&own, CloneFlags::CLONE_NEWNS)
-        .and_then(|()| nix::unistd::chdir("/"))
-        .and(uncovered)
-        .map_err(|e| failed(&e))
 }
 
 pub(crate) fn start_error(text: String) -> ContainerError {

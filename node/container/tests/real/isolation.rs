@@ -400,6 +400,26 @@ async fn only_requested_devices_are_accessible() {
     let after = std::fs::symlink_metadata("/dev/ptmx").expect("ptmx").ino();
     assert_eq!(before, after);
 
+    // An empty volume at `/dev` gets the standard devices, also when the container restarts.
+    let empty = fixture.directory.join("empty");
+    std::fs::create_dir(&empty).expect("directory");
+    for id in ["empty", "empty-again"] {
+        let mut spec = fixture.spec(id, "head -c 2 /dev/zero | wc -c");
+        let volume = Mount {
+            destination: "/dev".into(),
+            source: MountSource::Bind {
+                path: empty.clone(),
+                sub_path: None,
+            },
+            read_only: false,
+            recursive_read_only: false,
+            propagation: Propagation::None,
+        };
+        spec.mounts.insert(0, volume);
+        let (_, text) = fixture.run(&spec).await;
+        assert_eq!(text, ["2"]);
+    }
+
     // Specifying a directory as a device exposes all device nodes in that directory. A node whose path is listed more
     // than once is created only once, even in a privileged container.
     let nodes = fixture.directory.join("nodes");

@@ -98,12 +98,12 @@ impl Registry {
 }
 
 fn make_certificates(root: &Path) {
-    let key = rcgen::KeyPair::generate().expect("key");
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("key");
     let mut parameters = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
     parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let authority = parameters.self_signed(&key).expect("authority");
     let issuer = rcgen::Issuer::new(parameters, key);
-    let server_key = rcgen::KeyPair::generate().expect("key");
+    let server_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("key");
     let server = rcgen::CertificateParams::new(vec![HOST.to_string()])
         .expect("parameters")
         .signed_by(&server_key, &issuer)

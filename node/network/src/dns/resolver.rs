@@ -251,11 +251,10 @@ fn records(
             }
         }
         Lookup::Version => {
-            if is_requested(RecordType::TXT) {
-                answers.push(record(
-                    name,
-                    RData::TXT(TXT::new(vec![SPEC_VERSION.to_owned()])),
-                ));
+            if is_requested(RecordType::TXT)
+                && let Ok(version) = TXT::try_from(SPEC_VERSION.to_owned())
+            {
+                answers.push(record(name, RData::TXT(version)));
             }
         }
         Lookup::Addresses(addresses) => {

@@ -446,7 +446,7 @@ impl FrameReader {
                 self.update_window(stream, bytes).await?;
             }
             SETTINGS => {
-                for entry in body.get(4..).unwrap_or_default().chunks_exact(8) {
+                for entry in body.get(4..).unwrap_or_default().as_chunks::<8>().0 {
                     let id = u32::from_be_bytes([0, entry[1], entry[2], entry[3]]);
                     let value =
                         i64::from(u32::from_be_bytes([entry[4], entry[5], entry[6], entry[7]]));

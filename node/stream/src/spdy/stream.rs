@@ -79,7 +79,7 @@ impl Window {
             let subtract = |available: i64| (available > 0).then(|| (available - wanted).max(0));
             match self
                 .available
-                .fetch_update(Ordering::AcqRel, Ordering::Acquire, subtract)
+                .try_update(Ordering::AcqRel, Ordering::Acquire, subtract)
             {
                 Ok(available) => return available.min(wanted) as usize,
                 Err(_) => changed.await,

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use super::LbContext;
 use super::edf::Edf;
@@ -95,7 +95,7 @@ impl Balancer {
         generation: &AtomicU64,
         stats: &ClusterStats,
         now: Nanos,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Option<Arc<Host>> {
         let generation = generation.load(Ordering::Acquire);
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -141,7 +141,7 @@ impl Balancer {
         context: &LbContext<'_>,
         stats: &ClusterStats,
         now: Nanos,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Option<Arc<Host>> {
         let (priority, degraded) = state.priority(context, |_| rng.next_u64())?;
         let priority_state = state.priorities.get_mut(priority)?;
@@ -209,7 +209,7 @@ impl Balancer {
         &self,
         state: &State,
         context: &LbContext<'_>,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Option<Arc<Host>> {
         for (priority, priority_state) in state.priorities.iter().enumerate() {
             let hosts = if state.view.panic[priority] {
@@ -236,7 +236,7 @@ impl Balancer {
         generation: u64,
         previous: Option<&State>,
         now: Nanos,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> State {
         let view = PriorityHealth::new(&self.members, &self.common);
         let seed = match previous {

@@ -103,16 +103,12 @@ fn murmur2(bytes: &[u8], seed: u64) -> u64 {
     const MULTIPLIER: u64 = 0xc6a4_a793_5bd1_e995;
     let mix = |value: u64| value ^ (value >> 47);
     let mut hash = seed ^ (bytes.len() as u64).wrapping_mul(MULTIPLIER);
-    let mut chunks = bytes.chunks_exact(8);
-    for chunk in &mut chunks {
-        let word = chunk
-            .iter()
-            .rev()
-            .fold(0u64, |word, byte| (word << 8) | u64::from(*byte));
+    let (words, rest) = bytes.as_chunks();
+    for word in words {
+        let word = u64::from_le_bytes(*word);
         let data = mix(word.wrapping_mul(MULTIPLIER)).wrapping_mul(MULTIPLIER);
         hash = (hash ^ data).wrapping_mul(MULTIPLIER);
     }
-    let rest = chunks.remainder();
     if !rest.is_empty() {
         let word = rest
             .iter()

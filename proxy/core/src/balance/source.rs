@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use super::edf::Edf;
 use super::slow_start;
@@ -68,7 +68,7 @@ impl Source {
         &mut self,
         policy: &LbPolicy,
         now: Nanos,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Option<&Arc<Host>> {
         if self.hosts.len() <= 1 {
             return self.hosts.first();
@@ -90,14 +90,14 @@ impl Source {
         }
     }
 
-    fn random_host(&self, rng: &mut dyn RngCore) -> Option<&Arc<Host>> {
+    fn random_host(&self, rng: &mut dyn Rng) -> Option<&Arc<Host>> {
         let at = rng.next_u64() % self.hosts.len() as u64;
         self.hosts.get(usize::try_from(at).unwrap_or(0))
     }
 
     /// Returns the host with the fewest active requests among `choice_count` random picks (with replacement). The first
     /// pick wins ties.
-    fn least_request(&self, least: &LeastRequest, rng: &mut dyn RngCore) -> Option<&Arc<Host>> {
+    fn least_request(&self, least: &LeastRequest, rng: &mut dyn Rng) -> Option<&Arc<Host>> {
         if least.full_scan {
             let fewest = self.hosts.iter().map(|host| host.active()).min()?;
             let ties = self

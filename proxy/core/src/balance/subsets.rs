@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use super::LbContext;
 use super::balancer::Balancer;
@@ -53,7 +53,7 @@ impl Subsets {
         generation: &AtomicU64,
         stats: &ClusterStats,
         now: Nanos,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Option<Arc<Host>> {
         let Some(settings) = &self.settings else {
             return self.all_hosts.choose(context, generation, stats, now, rng);

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use crate::config::{HttpConnectionManager, LimitState};
 use crate::fault::ActiveFaults;
@@ -118,7 +118,7 @@ pub struct Context<'a> {
     /// The wall-clock time in nanoseconds since the Unix epoch.
     pub unix_nanos: u64,
     /// The random number generator.
-    pub rng: &'a mut dyn RngCore,
+    pub rng: &'a mut dyn Rng,
     /// The service cluster of this proxy's workload (`--service-cluster`), for rate limit descriptors.
     pub service_cluster: &'a str,
     /// The count of active injected faults in this proxy.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use http::header::{CONNECTION, SERVER, TE, TRANSFER_ENCODING, UPGRADE, VIA};
 use http::{HeaderName, HeaderValue};
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use super::connection::{Connection, Protocol};
 use crate::config::{ForwardClientCert, Scheme, ServerHeader, StripPort};
@@ -123,7 +123,7 @@ pub(super) fn mutate_request_headers(
     connection: &Connection,
     head: &mut RequestHead,
     internal_only: &[HeaderName],
-    rng: &mut dyn RngCore,
+    rng: &mut dyn Rng,
 ) -> RequestProperties {
     let hcm = &*connection.hcm;
     let headers = &mut head.headers;
@@ -441,7 +441,7 @@ fn strip_authority(connection: &Connection, head: &mut RequestHead) {
 }
 
 /// Generates a random version 4 UUID (RFC 9562).
-fn request_id(rng: &mut dyn RngCore) -> HeaderValue {
+fn request_id(rng: &mut dyn Rng) -> HeaderValue {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     /// Offset of each byte's two hex digits in the UUID string.
     const OFFSETS: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];

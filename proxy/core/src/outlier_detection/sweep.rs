@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use super::{Detector, EjectionEvent, Reason, State};
 use crate::time::Nanos;
@@ -18,7 +18,7 @@ struct Rate {
 impl Detector {
     /// Runs a sweep if one is due, and returns the resulting ejections and un-ejections. The next sweep is due one
     /// interval later.
-    pub fn sweep(&self, now: Nanos, rng: &mut dyn RngCore) -> Vec<EjectionEvent> {
+    pub fn sweep(&self, now: Nanos, rng: &mut dyn Rng) -> Vec<EjectionEvent> {
         let mut changes = Vec::new();
         let mut state = self.lock();
         if now < state.next_sweep {
@@ -71,7 +71,7 @@ impl Detector {
         rates: &[Rate],
         [by_rate, by_percentage]: [Reason; 2],
         now: Nanos,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
         changes: &mut Vec<EjectionEvent>,
     ) {
         let config = &self.config;

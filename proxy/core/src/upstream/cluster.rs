@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use super::host::Host;
 use super::host_set::HostSet;
@@ -120,7 +120,7 @@ impl ClusterState {
         &self,
         context: &LbContext<'_>,
         now: Nanos,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Option<Arc<Host>> {
         let host = if self.config.kind == ClusterKind::OriginalDst {
             self.destination(context.destination?, now)
@@ -140,7 +140,7 @@ impl ClusterState {
         host: &Arc<Host>,
         outcome: Outcome,
         now: Nanos,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Option<EjectionEvent> {
         self.detector.as_ref()?.report(host, outcome, now, rng)
     }

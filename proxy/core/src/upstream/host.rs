@@ -183,7 +183,7 @@ impl OpenConnection {
     /// Registers a connection to `host`. Returns `None` if the host already has `max` connections.
     pub fn new(host: &Arc<Host>, max: Option<u32>) -> Option<OpenConnection> {
         host.connections
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |current| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |current| {
                 max.is_none_or(|max| current < max)
                     .then(|| current.saturating_add(1))
             })

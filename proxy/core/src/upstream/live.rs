@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use super::cluster::ClusterState;
 use crate::config::{Cluster, ClusterSpecifier, Endpoints, RouteAction, Snapshot};
@@ -166,7 +166,7 @@ impl LiveConfig {
     }
 
     /// Runs the outlier detection sweeps that are due, and returns the ejections and un-ejections.
-    pub fn sweep(&self, now: Nanos, rng: &mut dyn RngCore) -> Vec<EjectionEvent> {
+    pub fn sweep(&self, now: Nanos, rng: &mut dyn Rng) -> Vec<EjectionEvent> {
         self.in_use()
             .filter_map(|cluster| cluster.detector())
             .flat_map(|detector| detector.sweep(now, rng))

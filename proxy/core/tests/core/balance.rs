@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use rand_chacha::rand_core::RngCore;
+use rand_chacha::rand_core::Rng;
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::balance::{Edf, LbContext, PriorityHealth, PriorityLoads};
 use trireme_proxy_core::config::{

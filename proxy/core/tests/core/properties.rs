@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use rand_chacha::rand_core::RngCore;
+use rand_chacha::rand_core::Rng;
 use trireme_proxy_core::config::{
     Cluster, Endpoint, FaultAbort, FaultDelay, FaultPolicy, Fraction, HttpFilter, LbPolicy,
     LeastRequest, OutlierDetection, RetryBudget, RetryOn, RetryPolicy, RouteAction, RouterFilter,

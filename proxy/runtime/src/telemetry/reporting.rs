@@ -4,7 +4,6 @@
 //! reports its request totals, which it takes from the metrics that it keeps anyway.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -267,7 +266,7 @@ fn deltas(before: &BTreeMap<FlowKey, Counts>, now: &BTreeMap<FlowKey, Counts>) -
     changed.collect()
 }
 
-async fn send_reports(shared: &Shared, requests: &Requests) -> Result<Infallible, StreamError> {
+async fn send_reports(shared: &Shared, requests: &Requests) -> Result<!, StreamError> {
     let reports = &shared.reports;
     let mut last_totals = None;
     loop {
@@ -314,7 +313,7 @@ async fn send_reports(shared: &Shared, requests: &Requests) -> Result<Infallible
 struct SubscriptionGuard<'a>(&'a Reports);
 
 impl SubscriptionGuard<'_> {
-    async fn receive(self, mut subscriptions: Responses) -> Result<Infallible, StreamError> {
+    async fn receive(self, mut subscriptions: Responses) -> Result<!, StreamError> {
         loop {
             self.0.set_subscription(subscriptions.next().await?);
         }
@@ -335,24 +334,24 @@ pub async fn serve(
     server: &str,
     token: Option<&str>,
     node: Node,
-) -> Infallible {
+) -> ! {
     let first = Report {
         node: Some(node),
         ..Report::default()
     };
     loop {
-        let Err(error) = match grpc::open(sender, https, server, PATH, token, &first).await {
+        let error = match grpc::open(sender, https, server, PATH, token, &first).await {
             Ok((requests, subscriptions)) => tokio::select! {
                 biased;
-                ended = SubscriptionGuard(&shared.reports).receive(subscriptions) => ended,
-                ended = send_reports(shared, &requests) => ended,
-                ended = send_totals(shared, &requests) => ended,
+                Err(error) = SubscriptionGuard(&shared.reports).receive(subscriptions) => error,
+                Err(error) = send_reports(shared, &requests) => error,
+                Err(error) = send_totals(shared, &requests) => error,
             },
-            Err(error) => Err(error),
+            Err(error) => error,
         };
         tracing::debug!(%server, %error, "the telemetry report stream ended");
         if matches!(&error, StreamError::Grpc { code, .. } if code == UNIMPLEMENTED) {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
@@ -378,7 +377,7 @@ fn totals(shared: &Shared) -> [Totals; 2] {
     totals
 }
 
-async fn send_totals(shared: &Shared, requests: &Requests) -> Result<Infallible, StreamError> {
+async fn send_totals(shared: &Shared, requests: &Requests) -> Result<!, StreamError> {
     let mut before = totals(shared);
     loop {
         tokio::time::sleep(TOTALS_INTERVAL).await;

@@ -47,7 +47,7 @@ macro_rules! statistics {
 
             /// Decrements a gauge.
             pub fn remove(&self, which: $kind) {
-                let _ = self.values[which as usize].fetch_update(
+                let _ = self.values[which as usize].try_update(
                     Ordering::Relaxed, Ordering::Relaxed, |value| Some(value.saturating_sub(1)));
             }
 

@@ -63,13 +63,7 @@ impl ControlPlane {
         self,
         request: Request<hyper::body::Incoming>,
     ) -> Result<
-        Response<
-            StreamBody<
-                impl futures_util::Stream<
-                    Item = Result<http_body::Frame<Bytes>, std::convert::Infallible>,
-                >,
-            >,
-        >,
+        Response<StreamBody<impl futures_util::Stream<Item = Result<http_body::Frame<Bytes>, !>>>>,
         &'static str,
     > {
         if !request.uri().path().ends_with("/DeltaAggregatedResources") {

@@ -57,13 +57,13 @@ async fn upstream() -> std::net::SocketAddr {
                     let mut trailers = HeaderMap::new();
                     trailers.insert("grpc-status", "0".parse().expect("value"));
                     let frames = [
-                        Ok::<_, std::convert::Infallible>(http_body::Frame::data(body)),
+                        Ok::<_, !>(http_body::Frame::data(body)),
                         Ok(http_body::Frame::data(Bytes::from(authority))),
                         Ok(http_body::Frame::trailers(trailers)),
                     ];
                     let response =
                         Response::new(StreamBody::new(futures_util::stream::iter(frames)));
-                    Ok::<_, std::convert::Infallible>(response)
+                    Ok::<_, !>(response)
                 });
             tokio::task::spawn_local(
                 hyper::server::conn::http2::Builder::new(LocalExecutor)

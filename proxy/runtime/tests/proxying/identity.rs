@@ -40,7 +40,7 @@ impl Mesh {
         let proxy = start_proxy(vec![plane.listen().await.0.to_string()], None);
         let ca = CertifiedIssuer::self_signed(
             CertificateParams::default(),
-            KeyPair::generate().expect("key"),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("key"),
         );
         Mesh {
             plane,

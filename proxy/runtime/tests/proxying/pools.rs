@@ -1,6 +1,5 @@
 //! Tests for the per-connection settings of a DestinationRule's `connectionPool`.
 
-use std::convert::Infallible;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -65,7 +64,7 @@ fn streams_over_connection_limit_open_another_connection() {
             let barrier = barrier.clone();
             async move {
                 barrier.wait().await;
-                Ok::<_, Infallible>(http::Response::new(Empty::<Bytes>::new()))
+                Ok::<_, !>(http::Response::new(Empty::<Bytes>::new()))
             }
         });
         tokio::task::spawn_local(async move {

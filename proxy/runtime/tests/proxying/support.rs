@@ -25,7 +25,7 @@ pub use trireme_testing::reserve_address;
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn run<F: Future>(test: F) -> F::Output {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = trireme_identity::crypto_provider().install_default();
     let runtime = Builder::new_current_thread()
         .enable_all()
         .build_local(LocalOptions::default())

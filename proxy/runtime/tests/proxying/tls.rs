@@ -23,7 +23,7 @@ struct TestCa {
 
 impl TestCa {
     fn new() -> Self {
-        let key = rcgen::KeyPair::generate().expect("key");
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("key");
         let mut parameters = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
         parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let certificate = parameters.self_signed(&key).expect("create the CA");
@@ -38,7 +38,7 @@ impl TestCa {
     }
 
     fn issue(&self, name: &str) -> (SecretSource, SecretSource) {
-        let key = rcgen::KeyPair::generate().expect("key");
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("key");
         let parameters = rcgen::CertificateParams::new(vec![name.to_owned()]).expect("parameters");
         let certificate = parameters
             .signed_by(&key, &self.issuer)
@@ -50,9 +50,12 @@ impl TestCa {
     fn client(&self) -> tokio_rustls::TlsConnector {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(self.certificate.der().clone()).expect("root");
-        let config = rustls::ClientConfig::builder()
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let config =
+            rustls::ClientConfig::builder_with_provider(trireme_identity::crypto_provider().into())
+                .with_safe_default_protocol_versions()
+                .expect("ring supports the default TLS versions")
+                .with_root_certificates(roots)
+                .with_no_client_auth();
         tokio_rustls::TlsConnector::from(Arc::new(config))
     }
 }

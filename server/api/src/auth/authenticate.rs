@@ -281,7 +281,7 @@ mod tests {
             let oid = vec![1, 3, 6, 1, 4, 1, 57683, 2];
             subject.push(rcgen::DnType::CustomDnType(oid), uid);
         }
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         from_certificate(parameters.self_signed(&key).unwrap().der())
     }
 

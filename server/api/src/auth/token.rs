@@ -311,7 +311,9 @@ mod tests {
 
     #[test]
     fn token_is_valid_despite_clock_skew() {
-        let pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let pem = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .unwrap()
+            .serialize_pem();
         let key = TokenKey::from_pem(&pem, "issuer".to_owned()).unwrap();
         let at = |minutes: i64| Timestamp::UNIX_EPOCH + SignedDuration::from_mins(1000 + minutes);
         let grant = Grant {

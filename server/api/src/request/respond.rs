@@ -2,8 +2,6 @@
 
 pub(crate) mod field_order;
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full};
@@ -154,7 +152,7 @@ pub(crate) fn not_acceptable() -> Status {
 
 pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into())
-        .map_err(|never: Infallible| match never {})
+        .map_err(|never: !| match never {})
         .boxed_unsync()
 }
 

@@ -7,7 +7,6 @@ mod failover;
 mod token_guard;
 mod unauthenticated;
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -345,7 +344,7 @@ impl Port {
                     if close_policy.closes_after(&response, &budget) {
                         failover.close.cancel();
                     }
-                    Ok::<_, Infallible>(failover.apply(xds, response))
+                    Ok::<_, !>(failover.apply(xds, response))
                 }
             })
         };

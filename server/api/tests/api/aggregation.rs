@@ -1,6 +1,5 @@
 //! Tests for API aggregation, using a mock extension API server behind a mock node agent.
 
-use std::convert::Infallible;
 use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -40,15 +39,15 @@ const CONFIGURATION: &str =
 /// The mock removes the object on the second request.
 static DELETIONS: AtomicUsize = AtomicUsize::new(0);
 
-type MockResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
+type MockResponse = Response<UnsyncBoxBody<Bytes, !>>;
 
 /// Returns a TLS acceptor with a self-signed certificate for `name`, and that certificate. `clients` is the PEM of the
 /// CA for client certificates.
 fn tls(name: &str, clients: Option<&str>) -> (TlsAcceptor, String) {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let params = CertificateParams::new(vec![name.to_owned()]).unwrap();
     let certificate = params.self_signed(&key).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(trireme_identity::crypto_provider());
     let builder = rustls::ServerConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .unwrap();
@@ -132,8 +131,7 @@ fn tunnel(mut request: Request<Incoming>, server: TlsAcceptor) -> MockResponse {
         let Ok(stream) = server.accept(stream).await else {
             return;
         };
-        let service =
-            service_fn(|request: Request<Incoming>| ready(Ok::<_, Infallible>(tabs(&request))));
+        let service = service_fn(|request: Request<Incoming>| ready(Ok::<_, !>(tabs(&request))));
         // Ignore connection errors, because the API server closes the connection as soon as it has received the
         // response.
         let _ = http1::Builder::new()
@@ -162,9 +160,8 @@ async fn node(server: TlsAcceptor) -> (u16, AbortOnDropHandle<()>) {
                 let Ok(stream) = node_tls.accept(stream).await else {
                     return;
                 };
-                let service = service_fn(move |request| {
-                    ready(Ok::<_, Infallible>(tunnel(request, server.clone())))
-                });
+                let service =
+                    service_fn(move |request| ready(Ok::<_, !>(tunnel(request, server.clone()))));
                 let _ = http1::Builder::new()
                     .serve_connection(TokioIo::new(stream), service)
                     .with_upgrades()

@@ -1,6 +1,5 @@
 //! Tests for authentication: CertificateSigningRequests, bootstrap tokens, OIDC, impersonation and anonymous requests.
 
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 
 use base64::Engine;
@@ -33,7 +32,7 @@ pub fn request(name: &str, group: &str) -> Value {
     let subject = &mut parameters.distinguished_name;
     subject.push(DnType::CommonName, name);
     subject.push(DnType::OrganizationName, group);
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let pem = parameters.serialize_request(&key).unwrap().pem().unwrap();
     json!({"metadata": {"name": name}, "spec": {
         "request": STANDARD.encode(pem), "signerName": "kubernetes.io/kube-apiserver-client",
@@ -247,10 +246,10 @@ impl Signer {
 }
 
 async fn issuer() -> Issuer {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let parameters = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     let certificate = parameters.self_signed(&key).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(trireme_identity::crypto_provider());
     let private = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -275,7 +274,7 @@ async fn issuer() -> Issuer {
                     _ => json!({"issuer": denied, "jwks_uri": format!("{denied}/keys")}),
                 };
                 let body = Full::new(Bytes::from(document.to_string()));
-                async move { Ok::<_, Infallible>(Response::new(body)) }
+                async move { Ok::<_, !>(Response::new(body)) }
             });
             let connection = hyper::server::conn::http1::Builder::new();
             let served = connection.serve_connection(TokioIo::new(stream), service);

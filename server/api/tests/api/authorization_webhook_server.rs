@@ -1,6 +1,5 @@
 //! A mock authorization webhook. It requires a client certificate and records what it receives.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -49,13 +48,13 @@ pub struct MockWebhook {
 }
 
 fn issue(ca: &CertifiedIssuer<'_, KeyPair>) -> (rcgen::Certificate, KeyPair) {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     (params.signed_by(&key, ca).unwrap(), key)
 }
 
 fn acceptor(ca: &CertifiedIssuer<'_, KeyPair>) -> tokio_rustls::TlsAcceptor {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(trireme_identity::crypto_provider());
     let mut roots = rustls::RootCertStore::empty();
     roots.add(ca.der().clone()).unwrap();
     let verifier =
@@ -75,7 +74,11 @@ pub fn new_ca() -> CertifiedIssuer<'static, KeyPair> {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, "CA");
-    CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+    CertifiedIssuer::self_signed(
+        params,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    )
+    .unwrap()
 }
 
 async fn serve(state: Arc<State>, request: Request<Incoming>) -> Response<Full<Bytes>> {
@@ -189,7 +192,7 @@ async fn accept(
             };
             let service = hyper::service::service_fn(move |request| {
                 let response = serve(state.clone(), request);
-                async move { Ok::<_, Infallible>(response.await) }
+                async move { Ok::<_, !>(response.await) }
             });
             // The API server may close the connection at any time.
             let _ = hyper::server::conn::http1::Builder::new()

@@ -1,7 +1,7 @@
 //! The lists and watches that every node uses: they equal a scan, and cost only what they return.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use trireme_proto::v1;
 use trireme_proto::v1::resources_client::ResourcesClient;

@@ -33,7 +33,11 @@ impl TestCa {
             .distinguished_name
             .push(DnType::CommonName, "test CA");
         TestCa {
-            issuer: CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap(),
+            issuer: CertifiedIssuer::self_signed(
+                params,
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            )
+            .unwrap(),
         }
     }
 
@@ -48,7 +52,7 @@ impl TestCa {
         params
             .distinguished_name
             .push(DnType::OrganizationName, group);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         Pair { certificate, key }
     }
@@ -61,7 +65,7 @@ impl TestCa {
 }
 
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(trireme_identity::crypto_provider())
 }
 
 fn chain(pair: &Pair) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
@@ -685,7 +689,7 @@ impl tonic::server::NamedService for Stalled {
 
 impl tower::Service<http::Request<tonic::body::Body>> for Stalled {
     type Response = http::Response<tonic::body::Body>;
-    type Error = std::convert::Infallible;
+    type Error = !;
     type Future = futures_util::future::BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
     fn poll_ready(
@@ -730,7 +734,7 @@ async fn unread_request_bodies_do_not_block_their_http2_connection() {
             let chunks = futures_util::stream::repeat(Bytes::from_static(&[0; 16 * 1024]));
             let frames = chunks.map(move |chunk| {
                 progress.send_modify(|count| *count += 1);
-                Ok::<_, std::convert::Infallible>(http_body::Frame::data(chunk))
+                Ok::<_, !>(http_body::Frame::data(chunk))
             });
             let body = http_body_util::StreamBody::new(frames).boxed_unsync();
             let request = post("/test.Stalled/Call", "application/grpc").body(body);

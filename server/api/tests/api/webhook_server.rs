@@ -1,6 +1,5 @@
 //! A mock webhook server. Like many real webhooks, it uses a self-signed certificate.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use base64::Engine;
@@ -24,10 +23,10 @@ pub struct Server {
 impl Server {
     /// Starts a server that responds with the result of `respond`, or hangs if that returns `None`.
     pub async fn start(respond: impl Fn(Value) -> Option<Value> + Send + Sync + 'static) -> Server {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
         let certificate = params.self_signed(&key).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(trireme_identity::crypto_provider());
         let tls = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
@@ -59,7 +58,7 @@ impl Server {
                                 return std::future::pending().await;
                             };
                             let body = Full::new(Bytes::from(reply.to_string()));
-                            Ok::<_, Infallible>(Response::new(body))
+                            Ok::<_, !>(Response::new(body))
                         }
                     });
                     // Ignore connection errors, because the API server closes the connection as soon as it has received

@@ -1,7 +1,6 @@
 //! Filter plugins: decide whether a node is feasible for a pod, with kube-scheduler's order and messages.
 
 use std::borrow::Cow;
-use std::convert::Infallible;
 use std::ops::ControlFlow;
 
 use super::cycle_state::CycleState;
@@ -107,7 +106,7 @@ pub(super) fn all_rejections<'a>(
     let mut rejections = Vec::new();
     let _ = run_filters(profile, state, node, |rejection| {
         rejections.push(rejection);
-        ControlFlow::<Infallible>::Continue(())
+        ControlFlow::<!>::Continue(())
     });
     rejections
 }

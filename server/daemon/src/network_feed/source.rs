@@ -5,7 +5,6 @@
 //! an interval is decoded once.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -209,7 +208,7 @@ struct PublishTask {
 }
 
 impl PublishTask {
-    async fn run(mut self) -> Result<Infallible, InformerError> {
+    async fn run(mut self) -> Result<!, InformerError> {
         // A server that has just joined has no objects yet.
         self.replica.read_barrier().await?;
         self.publish().await?;

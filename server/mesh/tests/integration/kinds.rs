@@ -10,8 +10,6 @@ mod scripts;
 mod statuses;
 mod telemetry;
 
-use std::convert::Infallible;
-
 use serde_json::{Value, json};
 use trireme_mesh::Mesh;
 use trireme_mesh::policy_gap::{self, Gap, Objects};
@@ -46,9 +44,9 @@ enum AdmissionError {
 struct Admitted<'a>(&'a [Value]);
 
 impl Objects for Admitted<'_> {
-    type Error = Infallible;
+    type Error = !;
 
-    fn list(&self, kind: &Kind, namespace: Option<&str>) -> Result<Vec<Value>, Infallible> {
+    fn list(&self, kind: &Kind, namespace: Option<&str>) -> Result<Vec<Value>, !> {
         let matches = |object: &&Value| {
             support::kind_of(object) == kind
                 && namespace.is_none_or(|namespace| meta::namespace(object) == namespace)

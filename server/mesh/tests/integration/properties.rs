@@ -122,7 +122,7 @@ fn other(index: u32, namespace: &str, age: u32, name: &str) -> Value {
             json!({"kind": "ServiceEntry", "metadata": metadata("entry", namespace, age), "spec": {"hosts": ["x.example.com"], "ports": [{"number": 80, "name": "http", "protocol": "HTTP"}, {"number": 443, "name": "tls", "protocol": "TLS"}], "resolution": "DNS"}})
         }
         1 => {
-            json!({"kind": "Sidecar", "metadata": metadata("default", namespace, age), "spec": {"egress": [{"hosts": [format!("./*"), format!("other/{}", host(name, "other"))]}]}})
+            json!({"kind": "Sidecar", "metadata": metadata("default", namespace, age), "spec": {"egress": [{"hosts": ["./*", format!("other/{}", host(name, "other"))]}]}})
         }
         2 => {
             json!({"kind": "Gateway", "metadata": metadata("gate", namespace, age), "spec": {"selector": {"app": "gate"}, "servers": [{"port": {"number": 80, "name": "http", "protocol": "HTTP"}, "hosts": ["*"]}]}})

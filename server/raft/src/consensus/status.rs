@@ -78,7 +78,7 @@ impl StatusReporter {
             membership_index: index(metrics.membership_config.log_id()),
             voters: membership.voter_ids().collect(),
             in_joint_consensus: membership.get_joint_config().len() > 1,
-            learners: membership.learner_ids().collect(),
+            learners: membership.non_write_voter_ids().collect(),
             watchers: self.applied.watchers(),
             disk_full: self.space.low(),
             alarms: self.alarms.raised(),

@@ -60,14 +60,16 @@ impl LeaderLease {
     /// Responds to a vote or pre-vote request.
     pub async fn handle_vote(
         &self,
-        message: VoteMessage,
+        mut message: VoteMessage,
     ) -> Result<VoteResponse<Types>, RaftError<Types>> {
-        let (VoteMessage::Vote(request) | VoteMessage::PreVote(request)) = &message;
+        let (VoteMessage::Vote(request) | VoteMessage::PreVote(request)) = &mut message;
         let own = self.current_vote().await?;
         let silence = self.observer.leader_silence(own.leader_id.term);
-        if !request.leadership_transfer
-            && silence.is_some_and(|silence| silence <= self.node.timing.lease())
-        {
+        if let Some(from) = &mut request.leadership_transfer_from {
+            // The message does not name the leader that authorized the transfer. Any transfer may end the lease, because no
+            // read relies on it.
+            *from = own;
+        } else if silence.is_some_and(|silence| silence <= self.node.timing.lease()) {
             return Ok(VoteResponse::new(own, None, false));
         }
 

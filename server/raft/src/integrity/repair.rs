@@ -13,7 +13,6 @@
 //! voters are a quorum of every intermediate configuration, so a failure of the new server cannot block the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -161,10 +160,10 @@ impl PeerService for RejectionService {}
 
 impl<B> tower_service::Service<http::Request<B>> for RejectionService {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Ready<Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = Ready<Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -57,7 +57,7 @@ pub async fn wait_until_caught_up(node: &RaftNode, id: u64) -> Result<(), Change
         let start = Instant::now();
         let target = as_leader(node, |metrics| metrics.last_log_index)?;
         let is_finished = |metrics: &RaftMetrics<Types>| {
-            let mut learners = metrics.membership_config.membership().learner_ids();
+            let mut learners = metrics.membership_config.membership().non_write_voter_ids();
             let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
             // Do not wait if `id` is not a learner: a voter needs no promotion, and openraft rejects an unknown ID.
             !learners.any(|learner| learner == id)

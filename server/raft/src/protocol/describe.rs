@@ -58,9 +58,8 @@ pub fn write(error: &ClientWriteError<Types>) -> String {
         ClientWriteError::ChangeMembershipError(
             ChangeMembershipError::UnsupportedMembershipTransition(change),
         ) => format!(
-            "cannot change the voters from {} to {} in one step",
-            list(change.previous.iter().flatten()),
-            list(change.proposed.iter().flatten())
+            "cannot change the members from {} to {} in one step",
+            change.previous, change.proposed
         ),
         ClientWriteError::ChangeMembershipError(error) => error.to_string(),
         ClientWriteError::PreconditionFailed(error) => error.to_string(),
@@ -87,6 +86,7 @@ pub fn initialize(error: &InitializeError<Types>) -> String {
         InitializeError::NotInMembers(error) => {
             format!("server {} is not among the initial members", error.node_id)
         }
+        InitializeError::InvalidMembership(error) => error.to_string(),
     }
 }
 

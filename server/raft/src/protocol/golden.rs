@@ -13,8 +13,8 @@ use std::fmt::Write;
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
 use prost::Message;
@@ -174,7 +174,7 @@ fn consensus() -> Vec<Sample> {
     let request = VoteRequest::<Types> {
         vote: vote(false),
         last_log_id: Some(log_id(299, 1002)),
-        leadership_transfer: true,
+        leadership_transfer_from: Some(vote(false)),
     };
     let response = VoteResponse::<Types> {
         vote: vote(true),
@@ -190,7 +190,7 @@ fn consensus() -> Vec<Sample> {
 
     let transfer = TransferLeaderRequest::<Types>::new(vote(true), 2, Some(log_id(300, 1002)));
     let transferred = |response: TransferLeaderResponse<Types>| response;
-    let appended = |response: StreamAppendResult<Types>| response;
+    let appended = |response: AppendResult<Types>| response;
     let (last_log_id, last_membership) = applied(1002);
     let meta = SnapshotMeta {
         last_log_id,
@@ -206,11 +206,14 @@ fn consensus() -> Vec<Sample> {
         sample("append done to nothing", appended(Ok(None))),
         sample(
             "append conflict",
-            appended(Err(StreamAppendError::Conflict(log_id(299, 999)))),
+            appended(Err(AppendError::Conflict {
+                log_id: log_id(299, 999),
+                hint: None,
+            })),
         ),
         sample(
             "append higher vote",
-            appended(Err(StreamAppendError::HigherVote(vote(true)))),
+            appended(Err(AppendError::HigherVote(vote(true)))),
         ),
         sample("transfer", transfer),
         sample("transfer done", transferred(Ok(()))),

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::TryFutureExt;
 use futures_util::stream::{BoxStream, StreamExt};
-use openraft::raft::StreamAppendResult;
+use openraft::raft::AppendResult;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -55,10 +55,7 @@ impl Heartbeats {
     }
 
     /// Sends a heartbeat and returns the peer's response. Cancel-safe.
-    pub async fn send(
-        &mut self,
-        mut request: Payload,
-    ) -> Result<StreamAppendResult<Types>, Status> {
+    pub async fn send(&mut self, mut request: Payload) -> Result<AppendResult<Types>, Status> {
         // An error means that the replica has stopped.
         let _ = self.paused.wait_for(|is_paused| !is_paused).await;
         request.round_trip_us = self.link.round_trip().map_or(0, to_micros);
@@ -109,7 +106,7 @@ impl Stream {
         request: Payload,
         link: &Link,
         interval: Duration,
-    ) -> Result<StreamAppendResult<Types>, Status> {
+    ) -> Result<AppendResult<Types>, Status> {
         let closed = || Status::unavailable("the peer closed the heartbeat stream");
         let mut late = self.unanswered;
         let sent = Instant::now();
@@ -129,7 +126,7 @@ impl Stream {
             };
             self.unanswered = self.unanswered.saturating_sub(1);
             link.record_peer_report(&response);
-            match (late, parse::<StreamAppendResult<Types>>(&response)?) {
+            match (late, parse::<AppendResult<Types>>(&response)?) {
                 (0, result) => {
                     link.record_round_trip(sent.elapsed());
                     return Ok(result);

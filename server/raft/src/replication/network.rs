@@ -10,8 +10,8 @@ use futures_util::{FutureExt, Stream, future::BoxFuture};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, EntryPayload, OptionalSend};
 use tokio::time::Instant;
@@ -189,12 +189,7 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RpcError> {
-        let sent = rpc
-            .entries
-            .last()
-            .map(|entry| entry.log_id)
-            .or(rpc.prev_log_id);
+    ) -> Result<AppendResult<Types>, RpcError> {
         let results = self
             .stream_append(stream::iter([rpc]), option)
             .await?
@@ -205,23 +200,14 @@ impl RaftNetworkV2<Types> for PeerNetwork {
                 "the peer closed the stream without a response",
             )))
         };
-        match results.ok_or_else(closed)?? {
-            Ok(matched) if matched == sent => Ok(AppendEntriesResponse::Success),
-            Ok(matched) => Ok(AppendEntriesResponse::PartialSuccess(matched)),
-            Err(openraft::raft::StreamAppendError::Conflict(_)) => {
-                Ok(AppendEntriesResponse::Conflict)
-            }
-            Err(openraft::raft::StreamAppendError::HigherVote(vote)) => {
-                Ok(AppendEntriesResponse::HigherVote(vote))
-            }
-        }
+        results.ok_or_else(closed)?
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types>, RpcError>>, RpcError>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RpcError>>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {

@@ -26,7 +26,7 @@ pub trait PeerService:
     tower_service::Service<
         http::Request<hyper::body::Incoming>,
         Response = http::Response<tonic::body::Body>,
-        Error = std::convert::Infallible,
+        Error = !,
         Future: Send + 'static,
     > + Clone
     + Send

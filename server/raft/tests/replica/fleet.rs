@@ -325,7 +325,7 @@ fn certificates() -> (Arc<rustls::ClientConfig>, PeerTls) {
     let certificate = ReloadableCertificate::new(&ca.issue(&subject).unwrap()).unwrap();
     let trust = TrustStore::of(ca.certificate_pem()).unwrap();
 
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(trireme_identity::crypto_provider());
     let client = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

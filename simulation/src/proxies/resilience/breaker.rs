@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 use tokio::task::JoinHandle;
 use trireme_check::circuit_breaker::{self, Decision, Limit};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use rand::Rng;
+use rand::RngExt;
 use trireme_proxy::Shared;
 use trireme_proxy::net::Net;
 use trireme_proxy_core::config::{

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 use trireme_check::ejection::{

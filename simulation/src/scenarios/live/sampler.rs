@@ -3,7 +3,6 @@
 //! Both are optional, because the user may lack the permissions. Errors are therefore ignored.
 
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -34,7 +33,7 @@ pub struct Sampler<'a> {
 
 impl Sampler<'_> {
     /// Takes a sample in each interval, until the future is dropped.
-    pub async fn run(&self) -> Infallible {
+    pub async fn run(&self) -> ! {
         loop {
             tokio::join!(self.sample(), sleep(SAMPLE_INTERVAL));
         }

@@ -1,6 +1,5 @@
 //! HTTP client and upstream for requests through the proxies.
 
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -52,7 +51,7 @@ async fn accept(listener: std::net::TcpListener, served: Arc<AtomicU64>) {
         let served = served.clone();
         let handler = hyper::service::service_fn(move |_| {
             served.fetch_add(1, Ordering::Relaxed);
-            async { Ok::<_, Infallible>(Response::new(Full::new(Bytes::from_static(b"served\n")))) }
+            async { Ok::<_, !>(Response::new(Full::new(Bytes::from_static(b"served\n")))) }
         });
         tokio::spawn(async move {
             let _ = hyper::server::conn::http1::Builder::new()

@@ -35,9 +35,12 @@ pub fn write_certificates(directory: &Path) -> anyhow::Result<()> {
         .distinguished_name
         .push(rcgen::DnType::CommonName, "authority");
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let ca = rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate()?)?;
+    let ca = rcgen::CertifiedIssuer::self_signed(
+        params,
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+    )?;
     let mut params = rcgen::CertificateParams::default();
-    let key = rcgen::KeyPair::generate()?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     params
         .subject_alt_names
         .push(rcgen::SanType::URI(IDENTITY.try_into()?));

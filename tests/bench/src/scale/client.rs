@@ -1,6 +1,5 @@
 //! A Kubernetes client with one HTTP/2 connection. It retries temporary failures, on another server if necessary.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
@@ -23,7 +22,7 @@ use crate::release::client::JSON;
 /// Delay before a retry. It equals the `Retry-After` of an overloaded API server.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub type Body = UnsyncBoxBody<Bytes, Infallible>;
+pub type Body = UnsyncBoxBody<Bytes, !>;
 type Sender = SendRequest<Body>;
 
 pub struct Client {

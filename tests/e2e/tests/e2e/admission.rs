@@ -41,11 +41,11 @@ impl Webhook {
         let gateway: IpAddr = gateway.context("up.json has no gateway address")?.parse()?;
         let listener = TcpListener::bind((gateway, 0))?;
         let address = listener.local_addr()?;
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let names = vec![gateway.to_string(), SERVICE.to_owned()];
         let certificate = CertificateParams::new(names)?.self_signed(&key)?;
         let private = PrivateKeyDer::try_from(key.serialize_der()).map_err(anyhow::Error::msg)?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(trireme_identity::crypto_provider());
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()

@@ -260,7 +260,7 @@ fn a_server_serves_or_exits_unchanged_whatever_has_happened_to_its_files() -> Re
 
         let mut random = ChaCha8Rng::seed_from_u64(1);
         for _ in 0..PAIRS {
-            sets.push(changes.choose_multiple(&mut random, 2).cloned().collect());
+            sets.push(changes.sample(&mut random, 2).cloned().collect());
         }
         fixture.check_each(&sets)
     })

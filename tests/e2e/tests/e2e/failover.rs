@@ -287,7 +287,7 @@ impl<'a> Fixture<'a> {
             let client = healthy.clone();
             let server = server.to_owned();
             self.runtime.spawn(async move {
-                for number in 0_u64.. {
+                for number in 0..u64::MAX {
                     let name = format!("load-{server}-{writer}-{number}");
                     let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
                     let _ = client.create(CONFIG_MAP, "default", &object).await;

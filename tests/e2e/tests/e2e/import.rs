@@ -44,7 +44,10 @@ fn start_source(programs: &Path, directory: &Path) -> Result<Vec<ChildGuard>> {
     for (name, text) in [
         ("source", &*kubeconfig.to_string()),
         ("tokens", "test,admin,1,system:masters"),
-        ("key", &rcgen::KeyPair::generate()?.serialize_pem()),
+        (
+            "key",
+            &rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem(),
+        ),
         ("encryption.yaml", include_str!("import/encryption.yaml")),
     ] {
         std::fs::write(directory.join(name), text)?;

@@ -232,7 +232,7 @@ fn cancelled_in_the_log() -> Case {
 /// Returns an SDS secret with a new client certificate from the test CA. Also returns the same certificate in the
 /// format in which the upstreams record it.
 fn client_secret(name: &str) -> Result<(Value, String)> {
-    let key = rcgen::KeyPair::generate()?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let params = rcgen::CertificateParams::new(vec!["client.oracle.test".to_owned()])?;
     let certificate = params.signed_by(&key, &tls::identity().issuer)?;
     let secret = json!({ "name": name, "tls_certificate": {

@@ -36,7 +36,7 @@ fn credential(identity: &str, signer: Signer, minutes: [i64; 2]) -> Result<Strin
         rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(now_s.saturating_add_signed(it * 60))
     });
     params.subject_alt_names = vec![SanType::URI(identity.try_into()?)];
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = match signer {
         Signer::TrustedCa => params.signed_by(&key, &tls::identity().issuer)?,
         Signer::UntrustedCa => params.signed_by(&key, &tls::generate()?.issuer)?,

@@ -34,7 +34,7 @@ const RATE_LIMIT: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRat
 /// Size of the prefix of a gRPC message: the compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
-pub type BoxedResponse = Response<BoxBody<Bytes, std::convert::Infallible>>;
+pub type BoxedResponse = Response<BoxBody<Bytes, !>>;
 
 /// Terminates TLS and serves the connection. Its SNI, ALPN and client certificate are recorded with each request.
 pub async fn serve_tls(upstreams: &Upstreams, stream: TcpStream, host: usize) -> Result<()> {

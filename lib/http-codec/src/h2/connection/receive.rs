@@ -438,7 +438,7 @@ impl Connection {
         }
 
         self.settings_received = true;
-        for one in payload.chunks_exact(6) {
+        for one in payload.as_chunks::<6>().0 {
             let (name, value) = one.split_at(2);
             let name = u16::from_be_bytes([name[0], name[1]]);
             let value = read_u32(value).unwrap_or(0);

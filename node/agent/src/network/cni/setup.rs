@@ -93,10 +93,9 @@ impl NodeNetwork {
         let metadata = &pod.metadata;
         // Retries share an ID, and therefore one record. A corrected configuration gets another ID, so that a late DEL for
         // the earlier one cannot release its address.
-        let id = format!(
-            "{:x}",
-            Sha256::digest(json!([metadata.uid, plan.attachments]).to_string())
-        );
+        let id = hex::encode(Sha256::digest(
+            json!([metadata.uid, plan.attachments]).to_string(),
+        ));
         Record {
             netns: Some(public_netns(&id)),
             id,

@@ -104,7 +104,7 @@ async fn accept(listener: &UnixListener) -> io::Result<UnixStream> {
 }
 
 /// Exits when the process must end without a handover.
-async fn exit_when_superseded(data: &Path) -> std::convert::Infallible {
+async fn exit_when_superseded(data: &Path) -> ! {
     let reason = successor::wait_until_superseded(data).await;
     tracing::info!("{reason}; exiting");
     // The checkpoints would be outdated by the time that an agent of this release starts again.
@@ -114,7 +114,7 @@ async fn exit_when_superseded(data: &Path) -> std::convert::Infallible {
 }
 
 /// After a delay, keeps this node's addresses and routes only for the case that no other node announces them.
-async fn demote(inputs: &Inputs) -> std::convert::Infallible {
+async fn demote(inputs: &Inputs) -> ! {
     tokio::time::sleep(DEMOTION_DELAY).await;
     inputs.assignments.send_modify(|assignments| {
         for assignment in Arc::make_mut(assignments).values_mut() {
@@ -129,10 +129,7 @@ async fn demote(inputs: &Inputs) -> std::convert::Infallible {
     std::future::pending().await
 }
 
-async fn collect_repairs(
-    outcomes: &mut mpsc::Receiver<Outcome>,
-    repairs: &mut Vec<Repair>,
-) -> std::convert::Infallible {
+async fn collect_repairs(outcomes: &mut mpsc::Receiver<Outcome>, repairs: &mut Vec<Repair>) -> ! {
     while let Some(outcome) = outcomes.recv().await {
         repairs.extend(outcome.repairs);
         repairs.truncate(MAX_REPAIRS);

@@ -246,9 +246,9 @@ async fn keep_standby(
     data: &Path,
     cgroup: Option<&Cgroup>,
     mailbox: &UnixStream,
-) -> std::convert::Infallible {
+) -> ! {
     let Some(cgroup) = cgroup else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await
     };
     let mut delay = RESPAWN_DELAY;
     loop {

@@ -8,7 +8,6 @@ use http::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,7 +93,7 @@ async fn serve_port(network: Arc<NodeNetwork>, port: u16, key: Key) {
 async fn listen(
     addresses: &[SocketAddr],
     respond: impl Fn(&str) -> Response<Body> + Clone + Send + 'static,
-) -> std::io::Result<Infallible> {
+) -> std::io::Result<!> {
     let listener = TcpListener::bind(addresses).await?;
     let mut connections = JoinSet::new();
     loop {
@@ -104,7 +103,7 @@ async fn listen(
         let (stream, _) = listener.accept().await?;
         let respond = respond.clone();
         let service = hyper::service::service_fn(move |request: http::Request<_>| {
-            std::future::ready(Ok::<_, Infallible>(respond(request.uri().path())))
+            std::future::ready(Ok::<_, !>(respond(request.uri().path())))
         });
         let served = hyper::server::conn::http1::Builder::new()
             .keep_alive(false)

@@ -1,7 +1,7 @@
 //! Adds the projected `kube-api-access` volume to pods. The volume holds an automatically renewed service account
 //! token, the cluster's CA certificate and the name of the pod's namespace.
 
-use rand::Rng;
+use rand::{Rng, RngExt};
 use serde_json::json;
 use trireme_model::Value;
 

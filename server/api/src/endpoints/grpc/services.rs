@@ -2,7 +2,6 @@
 //! dependency.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::future::{poll_fn, ready};
 use std::sync::{Arc, LazyLock, Mutex};
 
@@ -70,7 +69,7 @@ impl GrpcServices {
     #[must_use]
     pub fn with<S>(mut self, service: S) -> GrpcServices
     where
-        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
+        S: Service<Request<Body>, Response = Response<Body>, Error = !>
             + NamedService
             + Clone
             + Send
@@ -96,7 +95,7 @@ impl GrpcServices {
         build: impl FnOnce() -> Result<S, E> + Send + 'static,
     ) -> GrpcServices
     where
-        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
+        S: Service<Request<Body>, Response = Response<Body>, Error = !>
             + NamedService
             + Clone
             + Send

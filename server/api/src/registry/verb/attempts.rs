@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use trireme_model::status::Status;
 
 use crate::admission::{AdmissionContext, Decisions, Halt, Write};

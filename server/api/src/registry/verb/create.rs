@@ -1,6 +1,6 @@
 //! The create verb.
 
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;

@@ -14,7 +14,7 @@ use source::Source;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::Instant;
 use trireme_model::kinds::Kind;
 use trireme_model::status::{FieldError, Status};

@@ -17,6 +17,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use digest_io::IoWrapper;
 use sha2::{Digest, Sha256};
 
 use crate::contents::NOT_IN_STORE;
@@ -247,11 +248,11 @@ fn create_directory(path: &Path) -> Result<()> {
 }
 
 fn hash(path: &Path) -> Result<String> {
-    let mut hash = Sha256::new();
+    let mut hash = IoWrapper(Sha256::new());
     File::open(path)
         .and_then(|mut file| io::copy(&mut file, &mut hash))
         .with_context(|| failed("read", path))?;
-    Ok(hex::encode(hash.finalize()))
+    Ok(hex::encode(hash.0.finalize()))
 }
 
 fn sync(path: &Path) -> Result<()> {

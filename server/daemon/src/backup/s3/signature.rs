@@ -61,8 +61,8 @@ impl Signer {
         headers.sort_by_key(|header| header.name);
 
         let scope = format!("{date}/{}/s3/aws4_request", self.region);
-        let request_hash = Sha256::digest(canonical_request(request, &headers));
-        let string_to_sign = format!("{ALGORITHM}\n{time}\n{scope}\n{request_hash:x}");
+        let request_hash = hex::encode(Sha256::digest(canonical_request(request, &headers)));
+        let string_to_sign = format!("{ALGORITHM}\n{time}\n{scope}\n{request_hash}");
         let signature = hex::encode(hmac_sha256(&self.signing_key(&scope), &string_to_sign));
 
         let authorization = format!(

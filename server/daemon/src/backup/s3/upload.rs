@@ -6,6 +6,7 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use digest_io::IoWrapper;
 use reqwest::{Method, StatusCode};
 use sha2::{Digest, Sha256};
 use trireme_http::Upload;
@@ -127,13 +128,13 @@ impl<'a> Uploader<'a> {
     /// shows only what the responder received, and not that the object can be restored.
     pub async fn verify(&self) -> Result<(), S3Error> {
         let key = self.key.clone();
-        let new_hash = || Ok(Sha256::new());
+        let new_hash = || Ok(IoWrapper(Sha256::new()));
         let downloaded = self
             .transport
             .download(&self.key, self.content.size_bytes, new_hash)
             .await;
 
-        match downloaded.map(|hash| Sha256Digest::from(hash.finalize())) {
+        match downloaded.map(|hash| Sha256Digest::from(hash.0.finalize())) {
             Ok(digest) if digest == self.digest => Ok(()),
             Ok(_) | Err(S3Error::ResponseTooLarge { .. }) => Err(S3Error::Mismatch { key }),
             Err(S3Error::Rejected {
@@ -310,9 +311,9 @@ fn part_ranges(file_bytes: u64, part_bytes: u64) -> Vec<Range<u64>> {
 async fn hash(content: &Upload) -> Result<Sha256Digest, S3Error> {
     let content = content.clone();
     let hashing = tokio::task::spawn_blocking(move || {
-        let mut hash = Sha256::new();
+        let mut hash = IoWrapper(Sha256::new());
         content.copy_to(&mut hash)?;
-        Ok(hash.finalize().into())
+        Ok(hash.0.finalize().into())
     });
     let hashed = hashing
         .await

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use trireme_model::daemon::{Maintenance, RebootProgress, RebootStep};
 use trireme_model::selector::LabelSelector;
 

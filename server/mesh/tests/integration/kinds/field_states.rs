@@ -145,7 +145,7 @@ fn revocation_lists_reach_the_gateway_from_every_place() {
 
 #[test]
 fn an_unusable_private_key_is_reported_with_the_fix() {
-    let usable = rcgen::KeyPair::generate().unwrap();
+    let usable = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let certificate = rcgen::CertificateParams::default()
         .self_signed(&usable)
         .unwrap()
@@ -154,7 +154,9 @@ fn an_unusable_private_key_is_reported_with_the_fix() {
         mesh_fields::private_key_problem(certificate.as_bytes(), usable.serialize_pem().as_bytes()),
         None
     );
-    let other = rcgen::KeyPair::generate().unwrap().serialize_pem();
+    let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+        .unwrap()
+        .serialize_pem();
     assert!(mesh_fields::private_key_problem(certificate.as_bytes(), other.as_bytes()).is_some());
     assert!(mesh_fields::revocation_list_problem(b"").is_some());
     for label in ["ENCRYPTED PRIVATE KEY", "EC PRIVATE KEY"] {
@@ -271,7 +273,7 @@ fn a_sidecar_that_may_not_use_a_secret_still_encrypts_http() {
 fn an_inconsistent_mesh_ca_is_rejected() {
     use base64::Engine;
     let ca = |name: &str, parent: Option<&rcgen::Issuer<'_, rcgen::KeyPair>>| {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut parameters = rcgen::CertificateParams::default();
         parameters
             .distinguished_name

@@ -10,7 +10,7 @@ use crate::protocol::entry::{
 use crate::types::member::Member;
 
 type Candidate = LeaderId<u64, u64>;
-type Payload = EntryPayload<Proposal, u64, Member>;
+type Payload = EntryPayload<Proposal, Membership>;
 
 fields!(Vote {
     leader_id,

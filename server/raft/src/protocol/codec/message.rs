@@ -1,7 +1,7 @@
 //! Encodings of the RPC messages between servers.
 
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendError, TransferLeaderError,
+    AppendEntriesRequest, AppendError, SnapshotResponse, StreamAppendError, TransferLeaderError,
     TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use trireme_state::etcd::Reply as EtcdReply;
@@ -17,16 +17,33 @@ use crate::protocol::message::{
 type RequestVote = VoteRequest<Types>;
 type RequestVoteResponse = VoteResponse<Types>;
 type Append = AppendEntriesRequest<Types>;
-type AppendError = StreamAppendError<Types>;
+type AppendErrorWithoutHint = StreamAppendError<Types>;
 type Transfer = TransferLeaderRequest<Types>;
 type TransferError = TransferLeaderError<Types>;
 type InstallSnapshotResponse = SnapshotResponse<Types>;
 
-fields!(RequestVote {
-    vote,
-    last_log_id,
-    leadership_transfer
-});
+/// The encoding says only whether a leader has authorized the election, and not which one. A decoded request has the
+/// candidate's vote in place of that leader's.
+impl Codec for RequestVote {
+    fn size_hint(&self) -> usize {
+        self.vote.size_hint() + self.last_log_id.size_hint() + 1
+    }
+
+    fn put(&self, out: &mut Vec<u8>) {
+        self.vote.put(out);
+        self.last_log_id.put(out);
+        self.leadership_transfer_from.is_some().put(out);
+    }
+
+    fn take(from: &mut &[u8]) -> Result<RequestVote, DecodeError> {
+        let vote = Codec::take(from)?;
+        Ok(RequestVote {
+            vote,
+            last_log_id: Codec::take(from)?,
+            leadership_transfer_from: bool::take(from)?.then_some(vote),
+        })
+    }
+}
 fields!(RequestVoteResponse {
     vote,
     vote_granted,
@@ -43,10 +60,25 @@ fields!(Append {
     entries,
     leader_commit
 });
-variants!(AppendError {
+variants!(AppendErrorWithoutHint {
     0: Conflict(log_id),
     1: HigherVote(vote),
 });
+
+/// The encoding has no hint for a conflict, so the leader searches for the last matching entry.
+impl Codec for AppendError<Types> {
+    fn size_hint(&self) -> usize {
+        AppendErrorWithoutHint::from(self.clone()).size_hint()
+    }
+
+    fn put(&self, out: &mut Vec<u8>) {
+        AppendErrorWithoutHint::from(self.clone()).put(out);
+    }
+
+    fn take(from: &mut &[u8]) -> Result<Self, DecodeError> {
+        AppendErrorWithoutHint::take(from).map(Self::from)
+    }
+}
 
 impl Codec for Transfer {
     fn size_hint(&self) -> usize {

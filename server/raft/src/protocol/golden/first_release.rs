@@ -184,7 +184,7 @@ enum ChangeAnswer {
 
 fn reencode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Vec<u8> {
     let value: T = postcard::from_bytes(bytes).unwrap();
-    postcard::to_stdvec(&value).unwrap()
+    postcard::to_vec(&value).unwrap()
 }
 
 /// Decodes and re-encodes the bytes of a sample as the first release would.

@@ -163,9 +163,11 @@ fn is_zero(bytes: &[u8]) -> bool {
 /// a previous write.
 fn has_unwritten_sector(wal: &[u8], start: usize, end: usize) -> bool {
     let boundary = (start + 1).next_multiple_of(SECTOR_BYTES);
-    boundary <= end
-        && (is_zero(&wal[start..boundary])
-            || wal[boundary..end].chunks_exact(SECTOR_BYTES).any(is_zero))
+    if boundary > end {
+        return false;
+    }
+    let (sectors, _) = wal[boundary..end].as_chunks::<SECTOR_BYTES>();
+    is_zero(&wal[start..boundary]) || sectors.iter().any(|sector| is_zero(sector))
 }
 
 /// Returns true if RocksDB's recovery would skip a zeroed region of the WAL at `offset` and replay the writes after it,

@@ -15,7 +15,7 @@ pub fn delete(key: impl Into<Bytes>) -> Command {
 /// Returns a value that does not compress.
 pub fn random_bytes(length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = trireme_identity::crypto_provider();
     provider.secure_random.fill(&mut bytes).unwrap();
     bytes
 }

@@ -3,7 +3,6 @@
 //! With a server that has no feed, the agent's code watches the objects instead.
 
 use std::collections::HashSet;
-use std::convert::Infallible;
 use std::hint::black_box;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -35,7 +34,7 @@ pub fn start<'a>(
     let running = async move {
         let enforcing = enforcer.enforce(snapshots.policies, |policies, pods| {
             black_box(policy_rules::<Ipv4Addr>(&policies, &pods));
-            ready(Ok::<(), Infallible>(()))
+            ready(Ok::<(), !>(()))
         });
         let deriving = derive_service_rules(node, snapshots.services, propagation);
         tokio::join!(feed.run(), enforcing, deriving);

@@ -3,8 +3,6 @@
 //! The agent's enforcer still sends the policy requests and delays the pods, but every answer that it sees is empty. The
 //! node has no digests, so it receives the whole feed again when it reconnects.
 
-use std::convert::Infallible;
-
 use futures_util::future::{BoxFuture, ready};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -35,7 +33,7 @@ pub fn start<'a>(
     let running = async move {
         tokio::select! {
             result = feed.run() => result,
-            () = enforcer.enforce(snapshots, |_, _| ready(Ok::<(), Infallible>(()))) => Ok(()),
+            () = enforcer.enforce(snapshots, |_, _| ready(Ok::<(), !>(()))) => Ok(()),
         }
     };
     (policies, Box::pin(running))

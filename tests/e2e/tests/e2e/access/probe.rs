@@ -1,6 +1,5 @@
 //! Uses a credential on a port, through a new, an open or a resumed connection, or a stream.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -27,7 +26,7 @@ use trireme_identity::{Credential, ReloadableCertificate};
 pub const INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-type Body = BoxBody<Bytes, Infallible>;
+type Body = BoxBody<Bytes, !>;
 
 #[derive(Clone)]
 pub enum Secret {

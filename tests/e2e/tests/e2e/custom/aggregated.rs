@@ -114,7 +114,7 @@ fn write_front_proxy_ca(kubectl: &Kubectl, scratch: &Path) -> Result<PathBuf> {
 /// Generates a self-signed certificate for the extension API server. Returns two values: the path of a file with the
 /// certificate and its key, and the base64-encoded certificate for the APIService's `caBundle`.
 fn certificate(scratch: &Path) -> Result<(PathBuf, String)> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let parameters = CertificateParams::new(vec!["stars.default.svc".to_owned()])?;
     let certificate = parameters.self_signed(&key)?.pem();
     let path = scratch.join("stars.pem");

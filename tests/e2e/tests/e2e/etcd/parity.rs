@@ -7,7 +7,7 @@ use e2e::ChildGuard;
 use etcd_workloads::pb::compare::Operand;
 use etcd_workloads::pb::{self, Operation};
 use etcd_workloads::{Client, put};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use trireme_testing::reserve_address;
 

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use e2e::{Rest, eventually, stream};
 use nix::sys::signal::Signal;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use crate::upgrade::{MixedCluster, TIMEOUT};

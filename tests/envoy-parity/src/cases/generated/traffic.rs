@@ -1,7 +1,7 @@
 //! Random routes with random requests, unusual responses, and PROXY protocol headers.
 
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 

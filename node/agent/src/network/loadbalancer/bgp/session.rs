@@ -7,7 +7,6 @@ use super::message::{self, MAX_MESSAGE_BYTES, Message, Open};
 use super::notification::{Code, Notification};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Shutdown};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -149,7 +148,7 @@ pub(super) async fn exchange(
     peer: &Peer,
     routes: &mut watch::Receiver<Routes>,
     publish: impl Fn(&Connection),
-) -> Result<Infallible, SessionError> {
+) -> Result<!, SessionError> {
     let mut stream = TcpStream::from_std(connection.socket.try_clone()?.into())?;
     let hold_time = hold_time(peer, &connection.state.open);
     let (mut input, output) = stream.split();
@@ -176,7 +175,7 @@ async fn send_routes(
     peer: &Peer,
     routes: &mut watch::Receiver<Routes>,
     publish: impl Fn(&Connection),
-) -> Result<Infallible, SessionError> {
+) -> Result<!, SessionError> {
     let next_hop = local_address(output.as_ref())?;
     let open = connection.state.open.clone();
     let hold_time = hold_time(peer, &open);

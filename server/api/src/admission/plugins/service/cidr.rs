@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use rand::Rng;
+use rand::{Rng, RngExt};
 use trireme_model::cidr::{ALLOCATOR, DEFAULT_SERVICE_CIDR, IpRange, MANAGED_BY_LABEL};
 use trireme_model::kinds::{IP_ADDRESS, SERVICE, SERVICE_CIDR};
 use trireme_model::status::{FieldError, Status};

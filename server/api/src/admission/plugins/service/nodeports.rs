@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rand::Rng;
+use rand::{Rng, RngExt};
 use trireme_model::Value;
 use trireme_model::status::{FieldError, Status};
 

@@ -183,7 +183,7 @@ impl Selected<'_> {
         let chain = chain.map_err(|error| invalid(CERTIFICATE, error))?;
         let key = PrivateKeyDer::from_pem_slice(&key);
         let key = key.map_err(|_| invalid(KEY, "found no private key in PEM format"))?;
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = trireme_identity::crypto_provider();
         let certified = CertifiedKey::from_der(chain, key, &provider);
         Ok(Some(
             certified.map_err(|error| invalid(CERTIFICATE, error))?,

@@ -55,7 +55,7 @@ fn bystanders(mesh: &Mesh) -> [String; 2] {
 
 /// Writes the files that TLS settings refer to.
 fn write_certificates(directory: &Path) {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut parameters = rcgen::CertificateParams::new(["a.test".to_owned()]).unwrap();
     parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let certificate = parameters.self_signed(&key).unwrap().pem();

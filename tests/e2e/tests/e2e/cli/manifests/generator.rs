@@ -1,7 +1,7 @@
 //! Generates manifest files that use the corners of YAML and JSON. Some of the files are invalid.
 
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 const API_VERSION: &str = "example.com/v1";
