@@ -11,10 +11,9 @@
 //! a [`disk`] that loses unsynced writes in a crash, stalls and fills up. [`determinism`] replaces clocks and entropy.
 //! In addition, each simulation runs on one thread in its own process, with ASLR disabled.
 //!
-//! Known bugs can be planted to prove that the simulator detects them. `--planted leader_restore` lets a restarted
-//! leader resume its old term, and `--planted level_unasked` lets a leader finalize a cluster version that other
-//! members may not support. Both are hidden switches of `trireme-raft` that only the simulator sets, so it tests the
-//! same build that ships.
+//! Known bugs can be planted to prove that the simulator detects them. `--planted sync_skipped` makes the disks
+//! ignore syncs, and `--planted level_unasked` lets a leader finalize a cluster version that other members may not
+//! support. Both are runtime switches, so the simulator tests the same build that ships.
 //!
 //! `--shrink` minimizes a failing run. Faults are numbered and have independent random generators, so any of them can
 //! be omitted.

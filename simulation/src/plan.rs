@@ -19,8 +19,8 @@ use crate::fault::Weights;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[value(rename_all = "snake_case")]
 pub enum Planted {
-    /// A restarted leader resumes its old term.
-    LeaderRestore,
+    /// Writes are reported as durable without being synced.
+    SyncSkipped,
     /// A leader finalizes a cluster version without checking that all members support it.
     LevelUnasked,
 }
@@ -122,6 +122,8 @@ pub struct Plan {
     /// Trireme's first release. If the interval is 0, all servers run the current release throughout.
     pub upgrade_ms: u64,
     pub disk: DiskProfile,
+    /// True if [`Planted::SyncSkipped`] is planted in the initial servers.
+    pub skips_syncs: bool,
     pub weights: Weights,
     pub timing: Timing,
 }
@@ -155,13 +157,13 @@ impl Plan {
                 sync_max_us: sync_min_us + random.random_range(200..=10_000),
                 reports_size: false,
             },
+            skips_syncs: planted == Some(Planted::SyncSkipped),
             weights: Weights::choose(random),
             timing: Timing {
                 // Retain few entries, so that a briefly unavailable follower often needs a snapshot.
                 snapshot_entries: random.random_range(40..=800),
                 keep_entries: random.random_range(5..=60),
                 finalize_ms: random.random_range(100..=5_000),
-                restore_leader: planted == Some(Planted::LeaderRestore),
                 finalize_unchecked: planted == Some(Planted::LevelUnasked),
                 ..Timing::simulated()
             },

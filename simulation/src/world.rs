@@ -351,7 +351,11 @@ pub fn run(seed: u64, bug: Option<&str>, reduction: &Reduction) -> anyhow::Resul
     let token_key_pem =
         rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem();
     for machine in 1..=plan.servers {
-        machines.install(machine, machine, Disk::new(random.random(), plan.disk));
+        let disk = Disk::new(random.random(), plan.disk);
+        if plan.skips_syncs {
+            disk.skip_syncs();
+        }
+        machines.install(machine, machine, disk);
         if plan.upgrade_ms > 0 {
             machines.set_release(machine, Release::First);
         }

@@ -104,7 +104,7 @@ fn assert_complete(kind: &str, bugs: &[(&str, &str)]) {
 #[test]
 fn every_planted_bug_of_servers_is_found_in_a_few_seeds() {
     find_planted("world", "level_unasked", WORLD_BUGS_WITHIN);
-    let (seed, text) = find_planted("world", "leader_restore", WORLD_BUGS_WITHIN);
+    let (seed, text) = find_planted("world", "sync_skipped", WORLD_BUGS_WITHIN);
     assert!(
         text.contains("VIOLATES the same state at the same index")
             || text.contains("VIOLATES no acknowledged write is lost"),
@@ -148,8 +148,8 @@ fn every_planted_bug_of_the_status_is_found_in_a_few_seeds() {
 /// The command line that `--shrink` prints must reproduce the failure without any further arguments.
 #[test]
 fn a_failing_simulation_is_shrunk() {
-    let (seed, _) = find_planted("world", "leader_restore", WORLD_BUGS_WITHIN);
-    let planted = ["--seed", &seed, "--planted", "leader_restore", "--shrink"];
+    let (seed, _) = find_planted("world", "sync_skipped", WORLD_BUGS_WITHIN);
+    let planted = ["--seed", &seed, "--planted", "sync_skipped", "--shrink"];
     let text = passes("world", &planted);
     let command = text.lines().last().unwrap();
     let arguments: Vec<&str> = command.split_whitespace().skip(2).collect();

@@ -65,10 +65,8 @@ pub fn raft_config(timing: &Timing) -> Result<Config, OpenError> {
         enable_pre_vote: Some(true),
         // `ElectionTimer` starts elections instead of openraft's timer.
         enable_elect: false,
-        // Disable openraft's leader restore, so that a restarted leader must win a new election. If it resumed its old
-        // term after losing unsynced entries, it could append a different entry at an index for which the followers
-        // have already committed an entry.
-        enable_leader_restore: Some(timing.restores_leader()),
+        // A restarted leader waits for its election timer too, instead of campaigning at once without a pre-vote.
+        enable_leader_restore: Some(false),
         max_payload_entries: 512,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_entries),
         max_in_snapshot_log_to_keep: timing.keep_entries,

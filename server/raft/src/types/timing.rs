@@ -65,10 +65,6 @@ pub struct Timing {
     /// members support it.
     #[doc(hidden)]
     pub finalize_unchecked: bool,
-    /// Injects a known bug: a restarted leader resumes its old term. Only the simulator sets this option. It is a
-    /// runtime option so that the simulator can test the production build.
-    #[doc(hidden)]
-    pub restore_leader: bool,
 }
 
 impl Default for Timing {
@@ -100,7 +96,6 @@ impl Default for Timing {
             finalize_ms: 3_600_000,
             release: Release::This,
             finalize_unchecked: false,
-            restore_leader: false,
         }
     }
 }
@@ -114,11 +109,6 @@ impl Timing {
             election_max_ms: 800,
             ..Timing::default()
         }
-    }
-
-    /// Returns true if a restarted leader resumes its old term, which happens only when the simulator injects that bug.
-    pub(crate) fn restores_leader(&self) -> bool {
-        self.restore_leader
     }
 
     pub(crate) fn propose(&self) -> Duration {
