@@ -1,4 +1,4 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2034
 # Functions that download and unpack third-party software. None needs root or changes the machine. Source this file.
 source "$(dirname "${BASH_SOURCE[0]}")/../environment.sh"
 PEERS=$(realpath --canonicalize-missing --no-symlinks "$TRIREME_PEERS")
