@@ -10,7 +10,6 @@ mod source;
 mod start;
 mod step;
 mod target;
-mod zip;
 
 use std::path::PathBuf;
 

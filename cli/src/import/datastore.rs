@@ -1,17 +1,20 @@
 //! Opens an etcd snapshot or an SQLite database, which can be compressed. The content determines the format.
 
+mod kine;
+mod sqlite_header;
+
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read, Seek};
+use std::io::{self, BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail, ensure};
 use flate2::read::MultiGzDecoder;
-use trireme_import::SQLITE_MAGIC;
+use zip::ZipArchive;
+use zip::result::ZipError;
 
-use super::zip;
-
+const ZIP_MAGIC: &[u8] = b"PK\x03\x04";
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 /// The first bytes of a rollback journal that has an unfinished transaction.
 const JOURNAL_MAGIC: &[u8] = b"\xd9\xd5\x05\xf9";
@@ -42,7 +45,7 @@ fn modification_times(path: &Path) -> [Option<SystemTime>; 2] {
 }
 
 fn read_files(mut files: Files, path: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
-    if !starts_with(&mut files.database, SQLITE_MAGIC)? {
+    if !starts_with(&mut files.database, sqlite_header::MAGIC)? {
         return Ok(trireme_import::read_snapshot(files.database)?);
     }
 
@@ -57,12 +60,12 @@ fn read_files(mut files: Files, path: &Path) -> Result<BTreeMap<String, Vec<u8>>
             "warning: the database has no -wal file; if the source has one, copy it too, or recent changes are lost"
         );
     }
-    Ok(trireme_import::read_kine(files.database, files.wal)?)
+    kine::read(files.database, files.wal)
 }
 
 fn open(path: &Path) -> Result<Files> {
     let mut file = File::open(path)?;
-    if starts_with(&mut file, zip::MAGIC)? {
+    if starts_with(&mut file, ZIP_MAGIC)? {
         return open_zip(file);
     }
     Ok(Files {
@@ -88,28 +91,50 @@ fn open_companion(database: &Path, suffix: &str) -> Result<Option<File>> {
     Ok(None)
 }
 
-fn open_zip(mut archive: File) -> Result<Files> {
-    let entries = zip::entries(&mut archive)?;
-    let is_database = |entry: &&zip::Entry| {
-        !["/", "-wal", "-shm"]
+fn open_zip(file: File) -> Result<Files> {
+    let mut archive = ZipArchive::new(BufReader::new(file)).map_err(explain_zip_error)?;
+    ensure!(
+        !archive.has_duplicate_names(),
+        "the zip archive has several files with the same name; unpack the one to import"
+    );
+
+    let mut databases = Vec::new();
+    for name in archive.file_names() {
+        let name = name.map_err(explain_zip_error)?;
+        let is_database = !["/", "-wal", "-shm"]
             .iter()
-            .any(|suffix| entry.name.ends_with(suffix))
-    };
-    let databases: Vec<_> = entries.iter().filter(is_database).collect();
-    let [database] = databases[..] else {
+            .any(|suffix| name.ends_with(suffix));
+        if is_database {
+            databases.push(name.into_owned());
+        }
+    }
+    let [database_name] = databases.as_slice() else {
         bail!(
             "the zip archive has {} files instead of one; unpack the one to import",
             databases.len()
         );
     };
-    let wal_name = format!("{}-wal", database.name);
-    let wal = entries.iter().find(|entry| entry.name == wal_name);
+    let wal_name = format!("{database_name}-wal");
+    let has_wal = archive.index_for_name(&wal_name).is_some();
 
-    let mut extract = |entry: &zip::Entry| entry.extract(&mut archive, unpack);
+    let mut extract = |name: &str| -> Result<File> {
+        let mut entry = archive.by_name(name).map_err(explain_zip_error)?;
+        unpack(&mut entry)
+    };
     Ok(Files {
-        database: extract(database)?,
-        wal: wal.map(extract).transpose()?,
+        database: extract(database_name)?,
+        wal: has_wal.then(|| extract(&wal_name)).transpose()?,
     })
+}
+
+fn explain_zip_error(error: ZipError) -> anyhow::Error {
+    let cause = match error {
+        ZipError::UnsupportedArchive(_) | ZipError::CompressionMethodNotSupported(_) => {
+            "the zip archive uses encryption or another unsupported feature; unpack it first"
+        }
+        _ => "the zip archive is truncated or damaged",
+    };
+    anyhow::Error::new(error).context(cause)
 }
 
 /// Decompresses `file` if it is a gzip file.

@@ -73,6 +73,9 @@ pub enum Damage {
     /// The header of an SQLite write-ahead log is incomplete or corrupt, or has another page size than the database.
     #[error("the header of its -wal file is invalid")]
     InvalidWal,
+    /// The pages or the schema of an SQLite database are corrupt, or some pages are missing.
+    #[error("the SQLite database is inconsistent")]
+    InconsistentDatabase,
     /// Neither of the two meta pages matches its checksum.
     #[error("no meta page is valid")]
     NoValidMetaPage,

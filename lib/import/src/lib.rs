@@ -1,4 +1,4 @@
-//! Reads a Kubernetes cluster's objects from an etcd snapshot or kine's database, and prepares them for another cluster.
+//! Reads a Kubernetes cluster's objects from an etcd snapshot, and prepares them for another cluster.
 //!
 //! The *source* is the cluster that the objects come from, and the *target* is the cluster in which they are created.
 //!
@@ -8,7 +8,7 @@
 //! **Invariants:** reading a damaged snapshot ends with an error, after work that is proportional to the file's size.
 //! No error contains an encryption key or a stored value.
 //!
-//! Out of scope: opening files, and connecting to either cluster.
+//! Out of scope: opening files, querying kine's SQLite database, and connecting to either cluster.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -22,14 +22,12 @@ mod encryption;
 mod error;
 mod filter;
 pub mod key_space;
-mod kine;
 mod lost_settings;
 mod object;
 mod preparation;
 mod selection;
 mod skip_reason;
 mod snapshot;
-mod sqlite;
 mod stage;
 mod stored;
 
@@ -39,14 +37,12 @@ pub use comparison::{Comparison, compare, is_target_default};
 pub use encryption::Keys;
 pub use error::{ConfigurationError, Damage, DecodeError, Error, ForeignFile};
 pub use filter::{Filter, InvalidPattern, Pattern};
-pub use kine::read_kine;
 pub use lost_settings::lost_settings;
 pub use object::{built_in_kind, controller_uid, group, has_finished, is_held};
 pub use preparation::{HELD_KINDS, prepare};
 pub use selection::select;
 pub use skip_reason::{SkipReason, skip_reason};
-pub use snapshot::{DATABASE_ALIGNMENT_BYTES, read_snapshot};
-pub use sqlite::SQLITE_MAGIC;
+pub use snapshot::{DATABASE_ALIGNMENT_BYTES, State, read_snapshot};
 pub use stage::Stage;
 pub use stored::decode;
 

@@ -53,7 +53,7 @@ pub fn read_snapshot(mut file: impl Read + Seek) -> Result<BTreeMap<String, Vec<
 
 /// The objects that exist after the revisions that have been read so far.
 #[derive(Default)]
-pub(crate) struct State {
+pub struct State {
     objects: BTreeMap<String, Vec<u8>>,
     /// The total size of the keys and values in `objects`.
     bytes: usize,

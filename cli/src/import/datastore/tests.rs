@@ -46,6 +46,25 @@ fn every_packaging_has_the_state_that_sqlite_reads() {
 }
 
 #[test]
+fn the_directory_of_the_source_is_not_changed() {
+    let scratch = tempfile::tempdir().unwrap();
+    if generate(scratch.path(), 0).is_none() {
+        return;
+    }
+    let contents = || -> BTreeMap<PathBuf, Vec<u8>> {
+        let entries = std::fs::read_dir(scratch.path()).unwrap();
+        entries
+            .map(|entry| entry.unwrap().path())
+            .map(|path| (path.clone(), std::fs::read(path).unwrap()))
+            .collect()
+    };
+
+    let before = contents();
+    read(&scratch.path().join("state.db")).unwrap();
+    assert!(contents() == before);
+}
+
+#[test]
 fn damaged_files_are_rejected() {
     let scratch = tempfile::tempdir().unwrap();
     if generate(scratch.path(), 0).is_none() {

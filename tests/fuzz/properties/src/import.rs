@@ -21,9 +21,7 @@ pub fn snapshot(bytes: &[u8]) {
         assert!(summary.keys <= bytes.len());
     }
 
-    let etcd = trireme_import::read_snapshot(std::io::Cursor::new(bytes));
-    let kine = trireme_import::read_kine(std::io::Cursor::new(bytes), None);
-    if let Ok(state) = etcd.or(kine) {
+    if let Ok(state) = trireme_import::read_snapshot(std::io::Cursor::new(bytes)) {
         assert!(state.values().map(Vec::len).sum::<usize>() <= bytes.len());
     }
 }

@@ -1,0 +1,232 @@
+//! Reads the latest state from the SQLite database of kine, the default datastore of k3s.
+//!
+//! SQLite creates files next to a database even to read it, so it only gets a private copy. The database is untrusted,
+//! and is opened as <https://www.sqlite.org/security.html> recommends.
+
+use std::collections::BTreeMap;
+use std::fs::{File, Permissions};
+use std::io::{self, Read, Seek};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail};
+use rusqlite::config::DbConfig;
+use rusqlite::limits::Limit;
+use rusqlite::{Connection, ErrorCode, OpenFlags, PrepFlags, Row, Statement};
+use trireme_import::{Damage, Error, ForeignFile, State};
+
+use super::sqlite_header;
+
+/// The table has one row for each revision, and the row ID is the revision. A scan without an index has that order.
+const REVISIONS_QUERY: &str = "SELECT rowid, name, deleted, value FROM kine NOT INDEXED";
+
+/// A stored object has a few MiB at most.
+const MAX_VALUE_BYTES: i32 = 64 << 20;
+/// Enough for the schema, the page cache and a row of the largest values.
+const MAX_HEAP_MIB: u64 = 512;
+/// The time limit for the smallest database. It outlasts the pauses of a busy machine.
+const BASE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time limit grows with the files at this rate, which even an SD card exceeds.
+const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
+/// SQLite checks the time limit after this many instructions, which read about 20 rows.
+const TIMEOUT_CHECK_INSTRUCTIONS: i32 = 100;
+
+/// Returns the latest value of each stored object, by its etcd key.
+///
+/// `wal` is the database's write-ahead log, which has the most recent transactions.
+pub fn read(database: File, wal: Option<File>) -> Result<BTreeMap<String, Vec<u8>>> {
+    sqlite_header::verify(&database, wal.as_ref())?;
+
+    // The copy contains the source's Secrets.
+    let directory = tempfile::Builder::new()
+        .prefix("trireme-import-")
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir()
+        .context("failed to create a temporary directory; set TMPDIR")?;
+    let path = directory.path().join("state.db");
+    let copy_error = "failed to copy the database to a temporary directory; set TMPDIR";
+    let mut total_bytes = copy(database, &path).context(copy_error)?;
+    if let Some(wal) = wal {
+        total_bytes += copy(wal, &path.with_extension("db-wal")).context(copy_error)?;
+    }
+
+    let timeout = BASE_TIMEOUT + Duration::from_secs(total_bytes / MIN_BYTES_PER_SECOND);
+    let connection = open(&path, timeout).map_err(explain)?;
+    read_revisions(&connection)
+}
+
+/// Copies no more than the current length of `source`, which a running server may be extending. Returns that length.
+fn copy(mut source: File, destination: &Path) -> io::Result<u64> {
+    let length = source.metadata()?.len();
+    source.rewind()?;
+    let mut destination = File::create_new(destination)?;
+    io::copy(&mut source.take(length), &mut destination)
+}
+
+/// Opens an untrusted database, with limits on time and memory.
+fn open(path: &Path, timeout: Duration) -> rusqlite::Result<Connection> {
+    let mut connection = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_VIEW, false)?;
+    connection.pragma_update(None, "cell_size_check", true)?;
+
+    connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)?;
+    // This limit applies to the whole process, which has no other use for SQLite.
+    let heap_limit = format!("PRAGMA hard_heap_limit = {}", MAX_HEAP_MIB << 20);
+    connection.query_row(&heap_limit, [], |_| Ok(()))?;
+
+    let deadline = Instant::now() + timeout;
+    let has_timed_out = move || Instant::now() >= deadline;
+    connection.progress_handler(TIMEOUT_CHECK_INSTRUCTIONS, Some(has_timed_out))?;
+    Ok(connection)
+}
+
+fn read_revisions(connection: &Connection) -> Result<BTreeMap<String, Vec<u8>>> {
+    let mut statement = prepare_scan(connection)?;
+    let mut rows = statement.query([]).map_err(explain)?;
+
+    let mut state = State::default();
+    let mut previous_id = None;
+    while let Some(row) = rows.next().map_err(explain)? {
+        let revision = Revision::decode(row).ok_or(Error::Damaged(Damage::MalformedRevision))?;
+        // SQLite does not notice that a damaged table refers to a page twice.
+        if previous_id.is_some_and(|previous_id| revision.id <= previous_id) {
+            bail!(Error::Damaged(Damage::InconsistentDatabase));
+        }
+        previous_id = Some(revision.id);
+        state.set(revision.key, revision.value)?;
+    }
+    Ok(state.into_objects()?)
+}
+
+/// Prepares [`REVISIONS_QUERY`]. Rejects a view, a virtual table and generated columns, with which the file could make
+/// SQLite evaluate expressions.
+fn prepare_scan(connection: &Connection) -> Result<Statement<'_>> {
+    let not_kine = Error::Foreign(ForeignFile::OtherSqlite);
+    let prepared =
+        connection.prepare_with_flags(REVISIONS_QUERY, PrepFlags::SQLITE_PREPARE_NO_VTAB);
+    let statement = match prepared {
+        Ok(statement) => statement,
+        // A query that does not match the schema has no specific error code.
+        Err(error) if matches!(error.sqlite_error_code(), None | Some(ErrorCode::Unknown)) => {
+            bail!(not_kine)
+        }
+        Err(error) => return Err(explain(error)),
+    };
+
+    if has_generated_column(connection).map_err(explain)? {
+        bail!(not_kine);
+    }
+    Ok(statement)
+}
+
+fn has_generated_column(connection: &Connection) -> rusqlite::Result<bool> {
+    let mut statement = connection.prepare("PRAGMA table_xinfo(kine)")?;
+    let mut columns = statement.query([])?;
+    while let Some(column) = columns.next()? {
+        let is_generated: bool = column.get("hidden")?;
+        if is_generated {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// A row of [`REVISIONS_QUERY`].
+struct Revision<'a> {
+    id: i64,
+    key: &'a [u8],
+    /// The new value, or `None` if the revision deletes the key.
+    value: Option<Vec<u8>>,
+}
+
+impl<'a> Revision<'a> {
+    /// Returns `None` if a column has an unexpected type.
+    fn decode(row: &'a Row<'_>) -> Option<Revision<'a>> {
+        let key = bytes_column(row, "name")?;
+        let value = bytes_column(row, "value")?;
+        let is_deleted: Option<bool> = row.get("deleted").ok()?;
+        Some(Revision {
+            id: row.get(0).ok()?,
+            key,
+            value: (is_deleted != Some(true)).then(|| value.to_vec()),
+        })
+    }
+}
+
+/// Returns a text or a blob. `NULL` counts as empty.
+fn bytes_column<'a>(row: &'a Row<'_>, name: &str) -> Option<&'a [u8]> {
+    let column = row.get_ref(name).ok()?;
+    let bytes = column.as_bytes_or_null().ok()?;
+    Some(bytes.unwrap_or_default())
+}
+
+/// Converts an error of SQLite. Its message for a damaged database is dropped, because it can quote the file.
+fn explain(error: rusqlite::Error) -> anyhow::Error {
+    match error.sqlite_error_code() {
+        Some(ErrorCode::NotADatabase) => Error::Damaged(Damage::InvalidHeader).into(),
+        Some(ErrorCode::DatabaseCorrupt | ErrorCode::TooBig) => {
+            Error::Damaged(Damage::InconsistentDatabase).into()
+        }
+        Some(ErrorCode::OperationInterrupted) => anyhow!(
+            "reading the database timed out; check it with sqlite3's `PRAGMA integrity_check`"
+        ),
+        Some(ErrorCode::OutOfMemory) => anyhow!(
+            "reading the database needs more than {MAX_HEAP_MIB} MiB; check it with sqlite3's `PRAGMA integrity_check`"
+        ),
+        _ => anyhow::Error::new(error).context("SQLite failed to read a copy of the database"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::NamedTempFile;
+
+    use super::*;
+
+    const TABLE: &str = "CREATE TABLE kine (id INTEGER PRIMARY KEY, name, deleted, value);";
+
+    fn create(sql: &str) -> NamedTempFile {
+        let file = NamedTempFile::new().unwrap();
+        let connection = Connection::open(file.path()).unwrap();
+        connection.execute_batch(sql).unwrap();
+        file
+    }
+
+    #[test]
+    fn only_an_ordinary_table_is_read() {
+        let row = "INSERT INTO kine (name, deleted) VALUES ('/registry/a', 0);";
+        let file = create(&format!("{TABLE} {row}"));
+        assert_eq!(read(file.reopen().unwrap(), None).unwrap().len(), 1);
+
+        for schema in [
+            "CREATE TABLE other (name);",
+            "CREATE TABLE kine (name);",
+            "CREATE VIEW kine AS SELECT 1 AS rowid, '/registry/a' AS name, 0 AS deleted, '' AS value;",
+            "CREATE TABLE kine (name, deleted, value AS (zeroblob(1000)));",
+        ] {
+            let file = create(schema);
+            let error = read(file.reopen().unwrap(), None).unwrap_err();
+            assert!(
+                matches!(
+                    error.downcast_ref::<Error>(),
+                    Some(Error::Foreign(ForeignFile::OtherSqlite))
+                ),
+                "{schema}: {error}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_scan_ends_at_its_time_limit() {
+        let row = "INSERT INTO kine VALUES (NULL, '/registry/a', 0, 'value');";
+        let rows = row.repeat(1000);
+        let file = create(&format!("BEGIN; {TABLE} {rows} COMMIT;"));
+
+        let connection = open(file.path(), Duration::ZERO).unwrap();
+        let error = read_revisions(&connection).unwrap_err();
+        assert!(error.to_string().contains("timed out"), "{error}");
+    }
+}
