@@ -3,7 +3,13 @@
 
 use std::io;
 use std::net::Ipv4Addr;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+
+use nix::errno::Errno;
+use nix::sys::socket::{
+    AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, SockaddrLike, SockaddrStorage, bind,
+    getsockname, recv, sendto, socket,
+};
 
 use crate::NetworkError;
 
@@ -149,30 +155,12 @@ impl ArpSocket {
     /// Opens a socket on the interface with index `link` in the calling thread's network namespace.
     pub fn open(link: u32) -> Result<ArpSocket, NetworkError> {
         let open = || -> io::Result<ArpSocket> {
-            let kind = libc::SOCK_DGRAM | libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
+            let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
             // With protocol 0, the socket receives nothing until it is bound, so no packets from other interfaces are
             // queued.
-            //
-            // SAFETY: `socket` takes no pointers.
-            let socket = unsafe { libc::socket(libc::AF_PACKET, kind, 0) };
-            if socket < 0 {
-                return Err(io::Error::last_os_error());
-            }
-            // SAFETY: the descriptor was just created and has no other owner.
-            let socket = unsafe { OwnedFd::from_raw_fd(socket) };
-            let local_address = link_address(link, [0; 6]);
-            // SAFETY: the address has the stated length and outlives the call.
-            let bound = unsafe {
-                libc::bind(
-                    socket.as_raw_fd(),
-                    (&raw const local_address).cast::<libc::sockaddr>(),
-                    SOCKADDR_BYTES,
-                )
-            };
-            match bound {
-                0 => Ok(ArpSocket { socket, link }),
-                _ => Err(io::Error::last_os_error()),
-            }
+            let socket = socket(AddressFamily::Packet, SockType::Datagram, flags, None)?;
+            bind(socket.as_raw_fd(), &link_address(link, [0; 6])?)?;
+            Ok(ArpSocket { socket, link })
         };
         open().map_err(NetworkError::netlink(format!(
             "open an ARP socket on interface {link}"
@@ -181,21 +169,10 @@ impl ArpSocket {
 
     /// Returns the interface's current MAC address.
     pub fn hardware(&self) -> io::Result<MacAddress> {
-        let mut local_address = link_address(self.link, [0; 6]);
-        let mut length = SOCKADDR_BYTES;
-        // SAFETY: the kernel writes at most `length` bytes, which is the size of the address.
-        let result = unsafe {
-            libc::getsockname(
-                self.socket.as_raw_fd(),
-                (&raw mut local_address).cast::<libc::sockaddr>(),
-                &raw mut length,
-            )
-        };
-        if result != 0 {
-            return Err(io::Error::last_os_error());
-        }
-        let [a, b, c, d, e, f, ..] = local_address.sll_addr;
-        Ok([a, b, c, d, e, f])
+        // The kernel omits the unused bytes of the hardware address, and `LinkAddr` rejects such a short address.
+        let local_address: SockaddrStorage = getsockname(self.socket.as_raw_fd())?;
+        let hardware = local_address.as_link_addr().and_then(LinkAddr::addr);
+        Ok(hardware.ok_or(Errno::EINVAL)?)
     }
 
     /// Sends a packet. Replies are unicast to their target. Requests and announcements are broadcast.
@@ -205,22 +182,9 @@ impl ArpSocket {
             _ => BROADCAST,
         };
         let bytes = packet.write();
-        let to = link_address(self.link, to);
-        // SAFETY: the buffer and the address have the stated lengths and outlive the call.
-        let sent = unsafe {
-            libc::sendto(
-                self.socket.as_raw_fd(),
-                bytes.as_ptr().cast(),
-                bytes.len(),
-                0,
-                (&raw const to).cast::<libc::sockaddr>(),
-                SOCKADDR_BYTES,
-            )
-        };
-        match sent {
-            0.. => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        }
+        let to = link_address(self.link, to)?;
+        sendto(self.socket.as_raw_fd(), &bytes, &to, MsgFlags::empty())?;
+        Ok(())
     }
 
     /// Returns the next valid ARP packet, or `None` if none is pending.
@@ -228,22 +192,11 @@ impl ArpSocket {
         // The buffer is larger than an ARP packet, because short Ethernet frames are padded.
         let mut buffer = [0_u8; 64];
         loop {
-            // SAFETY: the kernel writes at most `buffer.len()` bytes.
-            let received = unsafe {
-                libc::recv(
-                    self.socket.as_raw_fd(),
-                    buffer.as_mut_ptr().cast(),
-                    buffer.len(),
-                    0,
-                )
-            };
-            let Ok(length) = usize::try_from(received) else {
-                let error = io::Error::last_os_error();
-                return match error.kind() {
-                    io::ErrorKind::WouldBlock => Ok(None),
-                    io::ErrorKind::Interrupted => continue,
-                    _ => Err(error),
-                };
+            let length = match recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
+                Ok(length) => length,
+                Err(Errno::EAGAIN) => return Ok(None),
+                Err(Errno::EINTR) => continue,
+                Err(error) => return Err(error.into()),
             };
             let packet = buffer.get(..length).and_then(Packet::read);
             if packet.is_some() {
@@ -262,9 +215,9 @@ impl AsFd for ArpSocket {
 const SOCKADDR_BYTES: libc::socklen_t = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
 
 /// Returns the link-layer socket address for an interface and a MAC address.
-fn link_address(link: u32, hardware: MacAddress) -> libc::sockaddr_ll {
+fn link_address(link: u32, hardware: MacAddress) -> nix::Result<LinkAddr> {
     let [a, b, c, d, e, f] = hardware;
-    libc::sockaddr_ll {
+    let address = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as libc::c_ushort,
         sll_protocol: (libc::ETH_P_ARP as u16).to_be(),
         sll_ifindex: link as libc::c_int,
@@ -272,7 +225,10 @@ fn link_address(link: u32, hardware: MacAddress) -> libc::sockaddr_ll {
         sll_pkttype: 0,
         sll_halen: 6,
         sll_addr: [a, b, c, d, e, f, 0, 0],
-    }
+    };
+    // SAFETY: `address` is an initialized `sockaddr_ll` of the stated length, which `from_raw` copies.
+    let address = unsafe { LinkAddr::from_raw((&raw const address).cast(), Some(SOCKADDR_BYTES)) };
+    address.ok_or(Errno::EINVAL)
 }
 
 #[cfg(test)]

@@ -2,11 +2,13 @@
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::thread;
 
-use nix::sys::socket::{getsockopt, setsockopt, sockopt};
+use nix::sys::socket::{
+    AddressFamily, SockFlag, SockType, getsockopt, setsockopt, socket, sockopt,
+};
 use trireme_network::{
     Interception, PROBE_MARK, ServiceRule, ServiceRules, ServiceRulesConfig, namespace, run_in,
 };
@@ -49,12 +51,13 @@ fn fake_proxy(namespace: &Path, port: u16, name: &'static str) {
 /// Opens a TCP connection to `address` and `port`, and returns the text that the server sends. `source` optionally sets
 /// the source address, and `mark` the socket mark (`SO_MARK`).
 fn call_from(address: &str, port: u16, source: Option<&str>, mark: Option<u32>) -> String {
-    // SAFETY: the new descriptor has no other owner.
-    let socket = unsafe {
-        let raw = libc::socket(libc::AF_INET, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0);
-        assert!(raw >= 0);
-        OwnedFd::from_raw_fd(raw)
-    };
+    let socket = socket(
+        AddressFamily::Inet,
+        SockType::Stream,
+        SockFlag::SOCK_CLOEXEC,
+        None,
+    )
+    .unwrap();
     if let Some(mark) = mark {
         setsockopt(&socket, sockopt::Mark, &mark).unwrap();
     }
