@@ -370,8 +370,7 @@ fn raise_fd_limit() {
 /// Disables transparent huge pages. A proxy's heap is only a few MiB, so huge pages would mostly waste memory, and that
 /// waste would be repeated for the proxy of every workload.
 pub fn without_huge_pages() {
-    // SAFETY: this `prctl` takes no pointers and accesses no memory of the process.
-    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
+    let _ = nix::sys::prctl::set_thp_disable(true);
 }
 
 /// Runs the proxy, or the `pilot-agent` admin client if the binary was invoked under that name.

@@ -230,12 +230,8 @@ fn rotate(log: &Path) -> io::Result<()> {
     }
     std::fs::rename(log, log.with_extension("log.1"))?;
     let fresh = File::options().append(true).create(true).open(log)?;
-    for output in [libc::STDOUT_FILENO, libc::STDERR_FILENO] {
-        // SAFETY: both descriptors are open, and `dup2` leaves the target open.
-        if unsafe { libc::dup2(fresh.as_raw_fd(), output) } < 0 {
-            return Err(io::Error::last_os_error());
-        }
-    }
+    nix::unistd::dup2_stdout(&fresh)?;
+    nix::unistd::dup2_stderr(&fresh)?;
     Ok(())
 }
 

@@ -29,7 +29,7 @@ const MIN_DELAY: Duration = Duration::from_micros(20);
 /// polls. At `MIN_REQUESTS_PER_SECOND`, one interval contains 100 requests.
 const WINDOW: Duration = Duration::from_millis(10);
 /// Timer slack of a worker thread. The kernel's default would add 50 µs to every delay.
-const TIMER_SLACK_NANOS: libc::c_ulong = 1000;
+const TIMER_SLACK_NANOS: std::ffi::c_ulong = 1000;
 
 #[derive(Default)]
 struct Coalescer {
@@ -92,8 +92,7 @@ pub fn simulate_load() {
 
 /// Enables poll coalescing on a runtime for the current thread. The simulator does not use poll coalescing.
 pub fn install(runtime: &mut Builder) -> &mut Builder {
-    // SAFETY: this `prctl` takes no pointers and affects only the calling thread's timers.
-    unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, TIMER_SLACK_NANOS) };
+    let _ = nix::sys::prctl::set_timerslack(TIMER_SLACK_NANOS);
     runtime
         .on_thread_park(|| {
             if let Some(pause) =

@@ -14,7 +14,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use rustix::io::Errno;
-use rustix::net::{SendFlags, send};
+use rustix::net::{SendFlags, Shutdown, send, shutdown};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
@@ -68,13 +68,19 @@ impl WriteBatch {
 }
 
 impl Unsent {
+    /// Returns the socket. Panics unless bytes are pending, because the socket may be closed otherwise.
+    fn socket(&self) -> BorrowedFd<'_> {
+        assert!(!self.bytes.is_empty(), "no bytes are pending");
+        // SAFETY: the descriptor is open while bytes are pending. Before the `Socket` closes it, `UnsentGuard` sends the
+        // bytes, discards them, or switches to the duplicate in `orphaned`.
+        unsafe { BorrowedFd::borrow_raw(self.socket) }
+    }
+
     /// Sends as many of the pending bytes as the kernel accepts. Returns `WouldBlock` if the send buffer is full. Any
     /// other error is stored in `failed` instead of being returned.
     fn send(&mut self) -> io::Result<()> {
         while !self.bytes.is_empty() {
-            // SAFETY: `bytes` is not empty, so the socket is open.
-            let socket = unsafe { BorrowedFd::borrow_raw(self.socket) };
-            match send(socket, &self.bytes, SendFlags::NOSIGNAL) {
+            match send(self.socket(), &self.bytes, SendFlags::NOSIGNAL) {
                 Ok(sent) if sent < self.bytes.len() => drop(self.bytes.drain(..sent)),
                 Ok(_) => self.bytes = Vec::new(),
                 Err(Errno::AGAIN) => return Err(io::ErrorKind::WouldBlock.into()),
@@ -85,15 +91,12 @@ impl Unsent {
     }
 
     fn duplicate_socket(&self) -> io::Result<OwnedFd> {
-        // SAFETY: this is called only while `bytes` is not empty, so the socket is open.
-        unsafe { BorrowedFd::borrow_raw(self.socket) }.try_clone_to_owned()
+        self.socket().try_clone_to_owned()
     }
 
     /// Drops the pending bytes and shuts down the write side, so that the peer does not wait for the rest.
     fn fail(&mut self, error: &io::Error) {
-        // SAFETY: `shutdown` takes no pointers. This method is called only while `bytes` is not empty, so the file
-        // descriptor is open and still refers to this socket.
-        unsafe { libc::shutdown(self.socket, libc::SHUT_WR) };
+        let _ = shutdown(self.socket(), Shutdown::Write);
         (self.bytes, self.failed) = (Vec::new(), Some(error.kind()));
     }
 }

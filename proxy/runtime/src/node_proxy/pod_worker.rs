@@ -12,7 +12,6 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::AsRawFd as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -20,6 +19,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use nix::sched::{CloneFlags, setns, unshare};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 use trireme_http_codec::Drain;
@@ -204,25 +204,16 @@ impl PodWorker {
     }
 }
 
-fn checked(result: libc::c_int) -> io::Result<()> {
-    match result {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
-}
-
 /// Moves only the calling thread into a network namespace.
 fn enter_netns(network: &Path) -> io::Result<()> {
     let namespace = File::open(network)?;
-    // SAFETY: `setns` takes no pointers.
-    checked(unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNET) })
+    Ok(setns(namespace, CloneFlags::CLONE_NEWNET)?)
 }
 
 /// Changes the root directory of only the calling thread.
 fn chroot_thread(root: &Path) -> io::Result<()> {
-    // SAFETY: `unshare` takes no pointers. After the call, the thread has its own root directory and working directory,
-    // separate from the rest of the process.
-    checked(unsafe { libc::unshare(libc::CLONE_FS) })?;
+    // Give the thread its own root directory and working directory, separate from the rest of the process.
+    unshare(CloneFlags::CLONE_FS)?;
     std::os::unix::fs::chroot(root)?;
     std::env::set_current_dir("/")
 }
