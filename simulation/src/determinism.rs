@@ -200,10 +200,6 @@ pub unsafe extern "C" fn syscall(
 /// Disables address space layout randomization, because some hashers are seeded from addresses. Call it in a child
 /// process before `exec`.
 pub fn disable_aslr() -> std::io::Result<()> {
-    const ADDR_NO_RANDOMIZE: libc::c_ulong = 0x0004_0000;
-    // SAFETY: this affects only the memory layout of the process after its next `exec`.
-    match unsafe { libc::personality(ADDR_NO_RANDOMIZE) } {
-        -1 => Err(std::io::Error::last_os_error()),
-        _ => Ok(()),
-    }
+    nix::sys::personality::set(nix::sys::personality::Persona::ADDR_NO_RANDOMIZE)?;
+    Ok(())
 }

@@ -4,6 +4,9 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 use anyhow::anyhow;
+use nix::sys::prctl;
+use nix::sys::resource::{Resource, setrlimit};
+use nix::sys::signal::Signal;
 
 use crate::determinism;
 
@@ -41,8 +44,8 @@ pub fn child_command(cpu_s: u64) -> Command {
     let prepare = move || {
         // A container's seccomp profile can forbid the first call, and its limits the second. The run is still valid.
         let _ = (determinism::disable_aslr(), limit_cpu(cpu_s));
-        // SAFETY: the call only makes this process end with the thread that waits for it.
-        unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) };
+        // End this process with the thread that waits for it.
+        let _ = prctl::set_pdeathsig(Signal::SIGKILL);
         Ok(())
     };
     // SAFETY: the closure makes only system calls between `fork` and `exec`.
@@ -52,13 +55,5 @@ pub fn child_command(cpu_s: u64) -> Command {
 
 /// Limits the CPU time of the process, because a task that never yields would stop simulated time and hang the run.
 fn limit_cpu(seconds: u64) -> std::io::Result<()> {
-    let limit = libc::rlimit {
-        rlim_cur: seconds,
-        rlim_max: seconds,
-    };
-    // SAFETY: `limit` is a valid `rlimit`, and the call affects only this process.
-    match unsafe { libc::setrlimit(libc::RLIMIT_CPU, &limit) } {
-        0 => Ok(()),
-        _ => Err(std::io::Error::last_os_error()),
-    }
+    Ok(setrlimit(Resource::RLIMIT_CPU, seconds, seconds)?)
 }

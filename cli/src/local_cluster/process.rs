@@ -230,8 +230,7 @@ mod tests {
     fn process_is_alive_until_last_thread_exits() {
         extern "C" fn waits(_: *mut libc::c_void) -> *mut libc::c_void {
             loop {
-                // SAFETY: `pause` has no preconditions.
-                unsafe { libc::pause() };
+                nix::unistd::pause();
             }
         }
 

@@ -15,8 +15,7 @@
 //!
 //! The node agent handles pull policies and backoff. `trireme-container` mounts the layers.
 
-// Unsafe code is allowed in tests, because one test reads the CPU time of its thread through libc.
-#![cfg_attr(not(test), forbid(unsafe_code))]
+#![forbid(unsafe_code)]
 
 mod access;
 mod archive;

@@ -5,6 +5,8 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
 use anyhow::{Context, Result};
+use nix::sys::prctl;
+use nix::sys::signal::Signal;
 
 use super::huge_pages;
 
@@ -33,8 +35,8 @@ pub fn fork() -> Result<Side> {
     // SAFETY: the only other thread waits for this one to end, and holds no lock.
     let pid = unsafe { libc::fork() };
     if pid == 0 {
-        // SAFETY: the call only makes the copy end with the original.
-        unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) };
+        // End the copy with the original.
+        let _ = prctl::set_pdeathsig(Signal::SIGKILL);
         return Ok(Side::Copy);
     }
 

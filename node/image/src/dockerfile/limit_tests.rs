@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
+
 use super::error::ExpansionError;
 use super::pattern::{self, IgnoreRules, MAX_IGNORE_RULES, MAX_PATTERN_BYTES};
 use super::words::{self, MAX_EXPANDED_BYTES};
@@ -10,12 +12,7 @@ use super::words::{self, MAX_EXPANDED_BYTES};
 /// that for the test inputs.
 fn with_cpu_budget<T>(work: impl FnOnce() -> T) -> T {
     let now = || {
-        let mut time = libc::timespec {
-            tv_sec: 0,
-            tv_nsec: 0,
-        };
-        // SAFETY: `time` is valid for writing.
-        unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
+        let time = clock_gettime(ClockId::ThreadCPUTime);
         Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
     };
     let start = now();

@@ -2,6 +2,8 @@
 //! server-side apply and a finalizer. It runs against the cluster in `KUBECONFIG` and exits successfully once
 //! everything is reconciled.
 
+#![forbid(unsafe_code)]
+
 use std::sync::Arc;
 use std::time::Duration;
 
