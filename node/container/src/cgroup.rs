@@ -10,6 +10,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 use crate::devices::{self, DeviceRule};
@@ -418,8 +420,7 @@ impl Cgroup {
                 return;
             }
             for pid in processes {
-                // SAFETY: `kill` takes no pointers.
-                unsafe { libc::kill(pid as libc::pid_t, libc::SIGKILL) };
+                let _ = kill(Pid::from_raw(pid as i32), Signal::SIGKILL);
             }
         }
     }

@@ -18,6 +18,7 @@
 //! Out of scope: images (see `trireme-image`), networking (the caller supplies the network namespace path), and restart
 //! and probe decisions.
 
+mod async_descriptor;
 mod attach;
 mod bundle;
 mod cgroup;

@@ -1,7 +1,7 @@
 //! Stdio pipes between the agent and an exec'd process.
 
 use std::fs;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 
 use tokio::net::unix::pipe;
 use tokio::process::Child;
@@ -36,11 +36,7 @@ impl Pipes {
         };
         let (stdout, stdout_far) = std::io::pipe()?;
         let (stderr, stderr_far) = std::io::pipe()?;
-        control.send_descriptors(&[
-            stdin_far.as_raw_fd(),
-            stdout_far.as_raw_fd(),
-            stderr_far.as_raw_fd(),
-        ])?;
+        control.send_descriptors(&[stdin_far.as_fd(), stdout_far.as_fd(), stderr_far.as_fd()])?;
         Ok(Pipes {
             stdin,
             stdout: Some(stdout.into()),

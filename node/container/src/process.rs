@@ -1,8 +1,9 @@
 //! Process identity that is safe against PID reuse: a PID plus its start time, opened as a pidfd.
 
 use std::fs;
-use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 
+use rustix::process::{Pid, PidfdFlags};
 use serde::{Deserialize, Serialize};
 
 /// Identifies a process uniquely, even if its PID is reused later.
@@ -65,7 +66,9 @@ fn boot_number() -> u64 {
 
 /// Sends a signal to the process that a pidfd refers to.
 pub(crate) fn pidfd_send_signal(pidfd: &OwnedFd, signal: i32) -> std::io::Result<()> {
-    use std::os::fd::AsRawFd;
+    // rustix has no safe way to name a real-time signal, which an image can have as its stop signal.
+    //
+    // SAFETY: the only pointer argument is null, which the kernel accepts, and `pidfd` is open.
     let result = unsafe {
         libc::syscall(
             libc::SYS_pidfd_send_signal,
@@ -83,9 +86,8 @@ pub(crate) fn pidfd_send_signal(pidfd: &OwnedFd, signal: i32) -> std::io::Result
 }
 
 pub(crate) fn pidfd_open(pid: u32) -> Option<OwnedFd> {
-    let descriptor = unsafe { libc::syscall(libc::SYS_pidfd_open, pid as libc::pid_t, 0) };
-    // SAFETY: the kernel just returned this descriptor, and it has no other owner.
-    (descriptor >= 0).then(|| unsafe { OwnedFd::from_raw_fd(descriptor as i32) })
+    let pid = Pid::from_raw(i32::try_from(pid).ok()?)?;
+    rustix::process::pidfd_open(pid, PidfdFlags::empty()).ok()
 }
 
 fn start_ticks(pid: u32) -> Option<u64> {

@@ -21,8 +21,7 @@ unsafe extern "C" fn unmap(object: *mut dl_phdr_info, _: size_t, _: *mut c_void)
         let segments = std::slice::from_raw_parts(object.dlpi_phdr, count);
         (object.dlpi_addr, segments)
     };
-    // SAFETY: `sysconf` has no side effects.
-    let page = u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4096);
+    let page = rustix::param::page_size() as u64;
     let read_only = segments
         .iter()
         .filter(|segment| segment.p_type == libc::PT_LOAD && segment.p_flags & libc::PF_W == 0);

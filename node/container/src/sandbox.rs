@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use std::os::fd::AsRawFd;
 use std::process::{Command, Stdio};
 
 use futures_util::future::BoxFuture;
@@ -313,7 +312,7 @@ impl Runtime {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()?;
-        let reply = control::receive(near.as_raw_fd())?;
+        let reply = control::receive(&near)?;
         child.wait()?;
         Ok(reply.map(|(packet, _)| packet))
     }

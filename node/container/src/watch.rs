@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
-use tokio::io::unix::AsyncFd;
 use tokio::process::Child;
 
+use crate::async_descriptor::AsyncDescriptor;
 use crate::cgroup::Cgroup;
 use crate::error::ContainerError;
 use crate::spec::ContainerSpec;
@@ -42,8 +42,7 @@ impl ShimProcess {
             ShimProcess::Adopted(None) => {}
             ShimProcess::Adopted(slot @ Some(_)) => {
                 let Some(pidfd) = slot.take() else { return };
-                // SAFETY: an `OwnedFd` keeps the same descriptor open for its lifetime.
-                if let Ok(pidfd) = unsafe { AsyncFd::register(pidfd) } {
+                if let Ok(pidfd) = AsyncDescriptor::register(pidfd) {
                     let _ = pidfd.readable().await;
                 }
             }

@@ -4,7 +4,7 @@
 
 use std::fmt::Write;
 use std::io::Read;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
 use nix::errno::Errno;
 use tracing::field::{Field, Visit};
@@ -31,8 +31,8 @@ impl Diagnosis {
         let (reader, writer) = std::io::pipe()?;
         let writer = OwnedFd::from(writer);
         // Drop lines when the pipe is full instead of blocking the container start.
-        crate::terminal::set_nonblocking(writer.as_raw_fd())?;
-        crate::terminal::set_nonblocking(reader.as_raw_fd())?;
+        crate::terminal::set_nonblocking(&writer)?;
+        crate::terminal::set_nonblocking(&reader)?;
         let _ = tracing::subscriber::set_global_default(ErrorPipe { writer });
         Ok(Diagnosis { reader })
     }
@@ -71,8 +71,7 @@ impl Subscriber for ErrorPipe {
         event.record(&mut line);
         let mut text = line.text();
         text.push('\n');
-        // SAFETY: `text` is valid for reads of its length.
-        unsafe { libc::write(self.writer.as_raw_fd(), text.as_ptr().cast(), text.len()) };
+        let _ = nix::unistd::write(&self.writer, text.as_bytes());
     }
 
     fn enter(&self, _: &Id) {}

@@ -7,6 +7,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signal::{Signal, killpg};
+use nix::sys::signalfd::SignalFd;
+use nix::sys::stat::{Mode, umask};
+use nix::unistd::Pid;
 use serde_json::Value;
 
 use crate::bundle;
@@ -32,7 +36,7 @@ struct Process {
     container: ContainerSpec,
     exec: ExecSpec,
     /// Readable when a child has exited.
-    children: OwnedFd,
+    children: SignalFd,
     /// The read ends of stdout and stderr, or the PTY master. They spare the process SIGPIPE and SIGHUP when the agent
     /// closes its own ends.
     outputs: Vec<File>,
@@ -42,8 +46,7 @@ pub(crate) fn run(directory: &Path, request_path: &Path, control: OwnedFd) -> i3
     let _ = nix::unistd::setsid();
     let _ = std::env::set_current_dir("/");
     signals::reset();
-    // SAFETY: `umask` takes no pointers and cannot fail.
-    unsafe { libc::umask(0o022) };
+    umask(Mode::from_bits_truncate(0o022));
     let result = start_process(directory, request_path, &control);
     let mut process = match result {
         Ok(process) => process,
@@ -68,7 +71,7 @@ fn start_process(
     request_path: &Path,
     control: &OwnedFd,
 ) -> Result<Process, ContainerError> {
-    let (_, descriptors) = control::receive(control.as_raw_fd())
+    let (_, descriptors) = control::receive(control)
         .map_err(failed)?
         .ok_or_else(|| failed(std::io::ErrorKind::UnexpectedEof.into()))?;
     let missing = |path: &Path| ContainerError::io("read", path, "not found");
@@ -96,10 +99,10 @@ fn start_process(
     let (pid, master) = started?;
     let children = signals::install_handlers().map_err(failed)?;
     let started = HelperReply::Started { pid: pid as u32 };
-    let raw: Vec<i32> = master.iter().map(|m| m.as_raw_fd()).collect();
-    reply(control, &started, &raw);
+    let descriptor = master.as_ref().map(OwnedFd::as_fd);
+    reply(control, &started, descriptor.as_slice());
     if let Some(master) = master.filter(|_| exec.outlives_client) {
-        crate::terminal::set_nonblocking(master.as_raw_fd()).map_err(failed)?;
+        crate::terminal::set_nonblocking(&master).map_err(failed)?;
         outputs.push(master.into());
     }
     Ok(Process {
@@ -173,7 +176,7 @@ fn start_in_container(
     let Some(near) = near else {
         return Ok((pid, None));
     };
-    let sent = control::receive(near.as_raw_fd()).map_err(failed)?;
+    let sent = control::receive(&near).map_err(failed)?;
     let master = sent.and_then(|(_, mut descriptors)| descriptors.pop());
     let master = master.ok_or_else(|| ContainerError::create("failed to allocate a terminal"))?;
     Ok((pid, Some(master)))
@@ -200,7 +203,7 @@ impl Process {
             let mut watched: Vec<PollFd<'_>> = watched.into_iter().map(readable).collect();
             let _ = poll(&mut watched, PollTimeout::NONE);
             let has_hung_up = is_attached && watched[1].any() == Some(true);
-            signals::drain(self.children.as_raw_fd());
+            signals::drain(&self.children);
 
             if has_hung_up {
                 is_attached = false;
@@ -214,12 +217,8 @@ impl Process {
     fn disconnect(&self) {
         if !self.exec.outlives_client {
             // The process leads its own process group, so kill the group too.
-            //
-            // SAFETY: plain system calls on a child that has not been reaped.
-            unsafe {
-                libc::kill(-self.pid, libc::SIGKILL);
-                libc::kill(self.pid, libc::SIGKILL);
-            }
+            let _ = killpg(Pid::from_raw(self.pid), Signal::SIGKILL);
+            signals::kill_child(self.pid);
         } else if let Some(mut terminal) = self.outputs.first().filter(|_| self.exec.tty) {
             // A terminal's input cannot be closed. This character ends a shell that waits at its prompt.
             let _ = terminal.write(&[END_OF_TRANSMISSION]);

@@ -8,8 +8,9 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::io::Read;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::sync::{Arc, Weak};
 
 use libcontainer::oci_spec::runtime::Spec;
 use libcontainer::workload::{
@@ -45,7 +46,7 @@ enum ExecError {
 /// The shim's end of the pipe that reports exec errors.
 pub(crate) struct ExecReport {
     reader: std::io::PipeReader,
-    writer: Option<OwnedFd>,
+    writer: Option<Arc<OwnedFd>>,
 }
 
 impl ExecReport {
@@ -53,9 +54,9 @@ impl ExecReport {
     /// size, if the process has a TTY.
     pub fn new(size: Option<TerminalSize>) -> std::io::Result<(Self, ProgramExecutor)> {
         let (reader, writer) = std::io::pipe()?;
-        let writer = OwnedFd::from(writer);
+        let writer = Arc::new(OwnedFd::from(writer));
         let executor = ProgramExecutor {
-            report: writer.as_raw_fd(),
+            report: Arc::downgrade(&writer),
             environment: RefCell::default(),
             size,
         };
@@ -81,15 +82,19 @@ impl ExecReport {
 
 #[derive(Clone)]
 pub(crate) struct ProgramExecutor {
-    report: RawFd,
+    /// The write end of the pipe. The reference is weak so that [`ExecReport::outcome`] can close it in the shim. A forked
+    /// child keeps its own copy of the `ExecReport`, and therefore of the descriptor.
+    report: Weak<OwnedFd>,
     environment: RefCell<HashMap<String, String>>,
     size: Option<TerminalSize>,
 }
 
 impl ProgramExecutor {
     pub(super) fn report(&self, text: &str) {
-        // SAFETY: `text` is valid for reads of its length. It fits in the pipe buffer.
-        unsafe { libc::write(self.report, text.as_ptr().cast(), text.len()) };
+        if let Some(writer) = self.report.upgrade() {
+            // The text fits in the pipe buffer.
+            let _ = nix::unistd::write(&*writer, text.as_bytes());
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 
 use libcontainer::oci_spec::runtime::{Process, Spec};
@@ -13,13 +13,16 @@ use libcontainer::workload::Executor;
 use libcontainer::{apparmor, capabilities, tty, utils};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl;
-use nix::unistd::{ForkResult, Gid, Uid, fork, setgroups, setresgid, setresuid};
+use nix::unistd::{
+    ForkResult, Gid, Uid, dup2_stderr, dup2_stdin, dup2_stdout, setgroups, setresgid, setresuid,
+};
 use serde_json::{Value, json};
 
 use crate::cgroup::Cgroup;
 use crate::error::ContainerError;
 use crate::process::ProcessIdentity;
 use crate::shim::executor::{ExecReport, ProgramExecutor};
+use crate::shim::fork::fork;
 use crate::shim::seccomp_bpf::Filter;
 use crate::shim::{namespaces, start};
 
@@ -66,8 +69,7 @@ pub(crate) fn start(
     // The child is visible in the container while it still has host files open. Make it non-dumpable so that the
     // container cannot inspect it.
     prctl::set_dumpable(false).map_err(|e| failed(&e))?;
-    // SAFETY: this process has one thread.
-    let pid = match unsafe { fork() } {
+    let pid = match fork() {
         Ok(ForkResult::Parent { child }) => child.as_raw(),
         Ok(ForkResult::Child) => {
             if let Err(error) = enter(&namespace_fds, cgroup, filter, &spec, streams, &executor) {
@@ -141,13 +143,10 @@ fn enter(
 
     let system = create_syscall();
     match streams {
-        Streams::Pipes(pipes) => {
-            for (target, pipe) in pipes.iter().enumerate() {
-                // SAFETY: plain system call. This forked child owns its standard streams.
-                if unsafe { libc::dup2(pipe.as_raw_fd(), target as i32) } < 0 {
-                    return Err(io::Error::last_os_error().into());
-                }
-            }
+        Streams::Pipes([stdin, stdout, stderr]) => {
+            dup2_stdin(&stdin).map_err(io::Error::from)?;
+            dup2_stdout(&stdout).map_err(io::Error::from)?;
+            dup2_stderr(&stderr).map_err(io::Error::from)?;
         }
         Streams::Terminal(socket) => {
             use std::os::fd::IntoRawFd;
@@ -173,18 +172,7 @@ fn enter(
     become_user(process)?;
 
     // Mark all descriptors above stderr close-on-exec, so that none leaks to the new process.
-    //
-    // SAFETY: `close_range` takes no pointers.
-    unsafe {
-        let first = 3;
-        let last = libc::c_int::MAX;
-        libc::syscall(
-            libc::SYS_close_range,
-            first,
-            last,
-            libc::CLOSE_RANGE_CLOEXEC,
-        );
-    }
+    let _ = system.close_range(0);
     capabilities::reset_effective(&*system)?;
 
     // The seccomp filter is loaded as late as possible. Without `no_new_privs`, loading it requires a capability, so in

@@ -5,6 +5,7 @@ mod destinations;
 mod diagnosis;
 mod exec;
 mod executor;
+mod fork;
 mod idmapped_mounts;
 mod join;
 mod log;
@@ -18,7 +19,7 @@ mod stdio;
 mod streams;
 mod supervise;
 
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 use crate::control;
@@ -53,25 +54,15 @@ pub fn shim_main(args: &[String]) -> i32 {
 
 /// Moves the control socket from descriptor 0 to a new descriptor and replaces stdin with `/dev/null`.
 fn take_control_socket() -> std::io::Result<OwnedFd> {
-    // SAFETY: plain system calls. The new descriptor is wrapped in an `OwnedFd` immediately.
-    let control = unsafe {
-        let descriptor = libc::fcntl(0, libc::F_DUPFD_CLOEXEC, 3);
-        if descriptor < 0 {
-            return Err(std::io::Error::last_os_error());
-        }
-        OwnedFd::from_raw_fd(descriptor)
-    };
+    let control = std::io::stdin().as_fd().try_clone_to_owned()?;
     let null = std::fs::File::open("/dev/null")?;
-    // SAFETY: plain system call on valid descriptors.
-    if unsafe { libc::dup2(null.as_raw_fd(), 0) } < 0 {
-        return Err(std::io::Error::last_os_error());
-    }
+    nix::unistd::dup2_stdin(&null)?;
     Ok(control)
 }
 
 /// Sends a reply to the agent. Errors are ignored, because the agent may have exited.
-fn reply<T: serde::Serialize>(control: &OwnedFd, value: &T, descriptors: &[i32]) {
+fn reply<T: serde::Serialize>(control: &OwnedFd, value: &T, descriptors: &[BorrowedFd<'_>]) {
     if let Ok(packet) = serde_json::to_vec(value) {
-        let _ = control::send(control.as_raw_fd(), &packet, descriptors);
+        let _ = control::send(control, &packet, descriptors);
     }
 }

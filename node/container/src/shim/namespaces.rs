@@ -2,17 +2,18 @@
 
 use std::fmt::Display;
 use std::fs::{self, File};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
 use nix::sys::wait::waitpid;
-use nix::unistd::{ForkResult, Gid, Uid, fork, setresgid, setresuid};
+use nix::unistd::{ForkResult, Gid, Uid, setresgid, setresuid};
 
 use crate::control;
 use crate::error::ContainerError;
 use crate::sandbox::{self, SandboxSpec};
+use crate::shim::fork::fork;
 use crate::shim::{reply, signals};
 use crate::spec::USERNS_ID_COUNT;
 
@@ -45,8 +46,7 @@ fn create_namespaces(directory: &Path, spec: &SandboxSpec) -> StepResult {
     })?;
     let (near, far) = control::pair().map_err(|e| failed("create a socket", &e))?;
 
-    // SAFETY: this process has one thread.
-    let child = match unsafe { fork() } {
+    let child = match fork() {
         Ok(ForkResult::Parent { child }) => child,
         Ok(ForkResult::Child) => {
             drop(near);
@@ -79,7 +79,7 @@ fn create_namespaces(directory: &Path, spec: &SandboxSpec) -> StepResult {
 }
 
 fn receive_result(socket: &OwnedFd) -> StepResult {
-    let packet = control::receive(socket.as_raw_fd()).ok().flatten();
+    let packet = control::receive(socket).ok().flatten();
     let result = packet.and_then(|(packet, _)| serde_json::from_slice::<StepResult>(&packet).ok());
     result.unwrap_or_else(|| {
         let operation = "create the pod's namespaces";
@@ -106,7 +106,7 @@ fn run_child(spec: &SandboxSpec, outside: &OwnedFd) {
     reply(outside, &configured, &[]);
     // Block until the parent closes the socket. This process must keep the new namespaces alive until the parent has
     // pinned them with bind mounts.
-    let _ = control::receive(outside.as_raw_fd());
+    let _ = control::receive(outside);
 }
 
 /// Switches to UID and GID 0 in the user namespace. A process that has just entered a user namespace still has its host

@@ -5,10 +5,11 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use nix::sched::{CloneFlags, unshare};
-use nix::unistd::{ForkResult, fork, setsid};
+use nix::unistd::{ForkResult, setsid};
 
 use crate::cgroup::Cgroup;
 use crate::process::ProcessIdentity;
+use crate::shim::fork::fork;
 use crate::shim::{namespaces, reply, signals};
 
 /// Creates the PID namespace and forks its init process. `users` is the user namespace that should own the PID
@@ -34,8 +35,7 @@ pub(crate) fn run(cgroup: &str, users: Option<&Path>, control: OwnedFd) -> i32 {
     }
     signals::reset();
 
-    // SAFETY: this process has one thread.
-    match unsafe { fork() } {
+    match fork() {
         Ok(ForkResult::Parent { child }) => {
             match ProcessIdentity::of(child.as_raw() as u32) {
                 Some(identity) => reply(&control, &identity, &[]),
@@ -65,7 +65,7 @@ fn reap_forever() -> i32 {
     )];
     loop {
         let _ = nix::poll::poll(&mut poll, nix::poll::PollTimeout::NONE);
-        signals::drain(std::os::fd::AsRawFd::as_raw_fd(&children));
+        signals::drain(&children);
         signals::reap(-1);
     }
 }

@@ -1,6 +1,12 @@
 //! Signal handling and child reaping in the shim.
 
-use std::os::fd::{FromRawFd, OwnedFd};
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::unistd::Pid;
+use rustix::process::{WaitOptions, WaitStatus, wait};
+
+/// The highest signal number on Linux, including the real-time signals.
+const MAX_SIGNAL: i32 = 64;
 
 /// Exit status of a reaped child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -9,80 +15,86 @@ pub(crate) struct ChildExit {
     pub signal: Option<i32>,
 }
 
-/// Resets all signal dispositions and the signal mask to their defaults. Otherwise the container would inherit them
-/// across `exec`, including the ignored SIGPIPE that the Rust runtime sets up.
-pub(crate) fn reset() {
-    // SAFETY: plain system calls with valid, local arguments.
+/// What the kernel does with a signal that has no handler.
+#[derive(Clone, Copy)]
+enum Disposition {
+    Default,
+    Ignore,
+}
+
+/// Sets the disposition of a signal. Does nothing for SIGKILL and SIGSTOP.
+///
+/// This uses the raw syscall instead of glibc's `sigaction` wrapper. When glibc spawns a process, it sets the two signals
+/// that it reserves for internal use to be ignored, and the wrapper refuses to change those signals.
+fn set_disposition(signal: i32, disposition: Disposition) {
+    let handler = match disposition {
+        Disposition::Default => libc::SIG_DFL,
+        Disposition::Ignore => libc::SIG_IGN,
+    };
+    // The kernel's `sigaction` struct: handler, flags, restorer and mask.
+    let action: [u64; 4] = [handler as u64, 0, 0, 0];
+    // SAFETY: `action` has the layout that the kernel reads and outlives the call. It installs no handler function.
     unsafe {
-        // Use the raw syscall instead of glibc's `sigaction` wrapper. When glibc spawns a process, it sets the two
-        // signals that it reserves for internal use to be ignored, and the wrapper refuses to change those signals. An
-        // all-zero kernel `sigaction` struct (handler, flags, restorer, mask) selects the default action.
-        let default = [0u64; 4];
-        for signal in 1..=64 {
-            libc::syscall(
-                libc::SYS_rt_sigaction,
-                signal,
-                default.as_ptr(),
-                std::ptr::null::<u64>(),
-                size_of::<u64>(),
-            );
-        }
-        let mut none: libc::sigset_t = std::mem::zeroed();
-        libc::sigemptyset(&mut none);
-        libc::sigprocmask(libc::SIG_SETMASK, &none, std::ptr::null_mut());
+        libc::syscall(
+            libc::SYS_rt_sigaction,
+            signal,
+            action.as_ptr(),
+            std::ptr::null::<u64>(),
+            size_of::<u64>(),
+        );
     }
 }
 
-/// Ignores termination signals, so that only SIGKILL stops this process, and returns a signalfd for SIGCHLD.
-pub(crate) fn install_handlers() -> std::io::Result<OwnedFd> {
-    // SAFETY: plain system calls with valid, local arguments.
-    unsafe {
-        for signal in [
-            libc::SIGHUP,
-            libc::SIGINT,
-            libc::SIGQUIT,
-            libc::SIGTERM,
-            libc::SIGPIPE,
-            libc::SIGUSR1,
-            libc::SIGUSR2,
-        ] {
-            libc::signal(signal, libc::SIG_IGN);
-        }
-        let mut children: libc::sigset_t = std::mem::zeroed();
-        libc::sigemptyset(&mut children);
-        libc::sigaddset(&mut children, libc::SIGCHLD);
-        libc::sigprocmask(libc::SIG_BLOCK, &children, std::ptr::null_mut());
-        let descriptor = libc::signalfd(-1, &children, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK);
-        if descriptor < 0 {
-            return Err(std::io::Error::last_os_error());
-        }
-        Ok(OwnedFd::from_raw_fd(descriptor))
+/// Resets all signal dispositions and the signal mask to their defaults. Otherwise the container would inherit them
+/// across `exec`, including the ignored SIGPIPE that the Rust runtime sets up.
+pub(crate) fn reset() {
+    for signal in 1..=MAX_SIGNAL {
+        set_disposition(signal, Disposition::Default);
     }
+    let _ = SigSet::empty().thread_set_mask();
+}
+
+/// Ignores termination signals, so that only SIGKILL stops this process, and returns a signalfd for SIGCHLD.
+pub(crate) fn install_handlers() -> std::io::Result<SignalFd> {
+    for signal in [
+        libc::SIGHUP,
+        libc::SIGINT,
+        libc::SIGQUIT,
+        libc::SIGTERM,
+        libc::SIGPIPE,
+        libc::SIGUSR1,
+        libc::SIGUSR2,
+    ] {
+        set_disposition(signal, Disposition::Ignore);
+    }
+
+    let mut children = SigSet::empty();
+    children.add(Signal::SIGCHLD);
+    children.thread_block()?;
+    let flags = SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK;
+    Ok(SignalFd::with_flags(&children, flags)?)
 }
 
 /// Reads and discards the pending SIGCHLD notifications from the signalfd `descriptor`. Their contents are not needed,
 /// because `reap` checks every child.
-pub(crate) fn drain(descriptor: i32) {
-    let mut buffer = [0u8; 1024];
-    // SAFETY: the buffer is valid for its length; the descriptor is
-    // non-blocking.
-    while unsafe { libc::read(descriptor, buffer.as_mut_ptr().cast(), buffer.len()) } > 0 {}
+pub(crate) fn drain(descriptor: &SignalFd) {
+    while let Ok(Some(_)) = descriptor.read_signal() {}
 }
 
 /// Reaps every exited child process. Returns the exit status of the child with PID `watched`, if it was among them.
 pub(crate) fn reap(watched: i32) -> Option<ChildExit> {
     let mut found = None;
-    loop {
-        let mut status = 0;
-        // SAFETY: `status` is valid for writes.
-        let pid = unsafe { libc::waitpid(-1, &mut status, libc::WNOHANG) };
-        if pid <= 0 {
-            return found;
-        }
-        if pid == watched {
+    while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
+        if pid.as_raw_nonzero().get() == watched {
             found = Some(decode(status));
         }
     }
+    found
+}
+
+/// Sends SIGKILL to a child that has not been reaped, so that its PID cannot have been reused.
+pub(crate) fn kill_child(pid: i32) {
+    let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
 }
 
 /// Kills and reaps every child process after a failed container start. Otherwise a child could become a zombie that is
@@ -92,11 +104,10 @@ pub(crate) fn kill_children() {
     // A subreaper inherits the children of each process that it kills.
     loop {
         for pid in children() {
-            // SAFETY: plain system call on a child not yet reaped.
-            unsafe { libc::kill(pid as i32, libc::SIGKILL) };
+            kill_child(pid as i32);
         }
-        // SAFETY: plain system call. The loop ends with `ECHILD`.
-        if unsafe { libc::waitpid(-1, std::ptr::null_mut(), 0) } <= 0 {
+        // The loop ends with `ECHILD`.
+        if wait(WaitOptions::empty()).is_err() {
             return;
         }
     }
@@ -112,16 +123,15 @@ pub(crate) fn children() -> Vec<u32> {
         .collect()
 }
 
-fn decode(status: i32) -> ChildExit {
-    if libc::WIFSIGNALED(status) {
-        let signal = libc::WTERMSIG(status);
+fn decode(status: WaitStatus) -> ChildExit {
+    if let Some(signal) = status.terminating_signal() {
         ChildExit {
             exit_code: 128 + signal,
             signal: Some(signal),
         }
     } else {
         ChildExit {
-            exit_code: libc::WEXITSTATUS(status),
+            exit_code: status.exit_status().unwrap_or_default(),
             signal: None,
         }
     }

@@ -346,14 +346,12 @@ fn launch(
         .ok_or_else(|| ContainerError::create("libcontainer did not create a process"))?;
     let prepared = selinux::label_mqueue(spec, pid);
     if let Err(error) = prepared.and_then(|()| finish_cgroup(spec, cgroup, pid as u32)) {
-        // SAFETY: plain system call; the process is our unreaped child.
-        unsafe { libc::kill(pid, libc::SIGKILL) };
+        signals::kill_child(pid);
         return Err(error);
     }
 
     if let Err(error) = container.start() {
-        // SAFETY: plain system call; the process is our unreaped child.
-        unsafe { libc::kill(pid, libc::SIGKILL) };
+        signals::kill_child(pid);
         return Err(best_error(error, report, diagnosis, pipes.as_ref()));
     }
 
@@ -417,7 +415,7 @@ pub(crate) fn reset_cpu_affinity(spec: &ContainerSpec) {
         .as_ref()
         .is_some_and(|cpuset| cpuset.cpus.is_some())
     {
-        // One bit for each of the 8,192 CPUs that Linux supports.
+        // One bit for each of the 8,192 CPUs that Linux supports. The `CpuSet` of nix and of rustix has only 1,024.
         let all = [u64::MAX; 128];
         // SAFETY: the mask is readable for the given size.
         unsafe { libc::sched_setaffinity(0, size_of_val(&all), all.as_ptr().cast()) };

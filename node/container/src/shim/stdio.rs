@@ -34,7 +34,7 @@ impl ContainerIo {
         let ContainerIo::Pipes { stderr, .. } = self else {
             return None;
         };
-        terminal::set_nonblocking(stderr.as_raw_fd()).ok()?;
+        terminal::set_nonblocking(stderr).ok()?;
         stderr.try_clone().ok().map(File::from)
     }
 }
@@ -137,7 +137,7 @@ impl ConsoleSocket {
         let receive = || -> io::Result<OwnedFd> {
             let (connection, _) = self.listener.accept()?;
             connection.set_read_timeout(Some(RECEIVE_TIMEOUT))?;
-            control::receive(connection.as_raw_fd())?
+            control::receive(&connection)?
                 .and_then(|(_, mut descriptors)| descriptors.pop())
                 .ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
         };

@@ -3,11 +3,12 @@
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 
 use jiff::Timestamp;
+use nix::errno::Errno;
 
 use crate::attach::{
     FRAME_HEADER_BYTES, FRAME_MAX_BYTES, FRAME_RESIZE, FRAME_STDERR, FRAME_STDIN,
@@ -62,31 +63,21 @@ impl Output {
     /// Returns false at EOF.
     pub fn pump(&mut self, log: &mut LogFile, clients: &mut [Client]) -> bool {
         let mut buffer = vec![0u8; READ_BYTES];
-        // SAFETY: the buffer is valid for writes of its length.
-        let count = unsafe {
-            libc::read(
-                self.descriptor.as_raw_fd(),
-                buffer.as_mut_ptr().cast(),
-                buffer.len(),
-            )
-        };
-        if count > 0 {
-            let bytes = &buffer[..count as usize];
-            log.write(&self.splitter.push(bytes, Timestamp::now()));
-            for client in clients.iter_mut() {
-                client.queue(&frame(self.kind, bytes));
+        match nix::unistd::read(&self.descriptor, &mut buffer) {
+            Err(Errno::EAGAIN | Errno::EINTR) => true,
+            Ok(0) | Err(_) => {
+                self.finish(log);
+                false
             }
-            return true;
+            Ok(count) => {
+                let bytes = &buffer[..count];
+                log.write(&self.splitter.push(bytes, Timestamp::now()));
+                for client in clients.iter_mut() {
+                    client.queue(&frame(self.kind, bytes));
+                }
+                true
+            }
         }
-        let retry = count < 0
-            && matches!(
-                std::io::Error::last_os_error().kind(),
-                ErrorKind::WouldBlock | ErrorKind::Interrupted
-            );
-        if !retry {
-            log.write(&self.splitter.finish(Timestamp::now()));
-        }
-        retry
     }
 
     /// Writes any unterminated last line when the shim stops reading.
@@ -116,9 +107,9 @@ impl Input {
     }
 
     /// Returns the descriptor to poll for writing, if input is queued.
-    pub fn wants_write(&self) -> Option<RawFd> {
+    pub fn wants_write(&self) -> Option<BorrowedFd<'_>> {
         let descriptor = self.descriptor.as_ref()?;
-        (!self.queue.is_empty()).then_some(descriptor.as_raw_fd())
+        (!self.queue.is_empty()).then_some(descriptor.as_fd())
     }
 
     pub fn is_full(&self) -> bool {
@@ -153,18 +144,12 @@ impl Input {
             && !self.queue.is_empty()
         {
             let (front, _) = self.queue.as_slices();
-            // SAFETY: `front` is valid for reads of its length.
-            let count =
-                unsafe { libc::write(descriptor.as_raw_fd(), front.as_ptr().cast(), front.len()) };
-            if count > 0 {
-                self.queue.drain(..count as usize);
-                continue;
-            }
-            match std::io::Error::last_os_error().kind() {
-                ErrorKind::WouldBlock => return,
-                ErrorKind::Interrupted => {}
+            match nix::unistd::write(descriptor, front) {
+                Ok(count @ 1..) => drop(self.queue.drain(..count)),
+                Err(Errno::EAGAIN) => return,
+                Err(Errno::EINTR) => {}
                 // The container closed its stdin, so discard the input.
-                _ => {
+                Ok(_) | Err(_) => {
                     self.queue.clear();
                     self.descriptor = None;
                 }

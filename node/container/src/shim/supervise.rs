@@ -1,6 +1,6 @@
 //! Main loop of the container shim: starts the container, forwards its streams, and records its exit.
 
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl;
+use nix::sys::signalfd::SignalFd;
+use nix::sys::stat::{Mode, umask};
 
 use crate::cgroup::Cgroup;
 use crate::control::ShimReply;
@@ -78,7 +80,7 @@ fn serve(directory: &Path, cgroup_root: &str, control: &OwnedFd) -> Result<(), C
     reply(control, &ShimReply::Started(running.state.clone()), &[]);
     // Release the memory that was only needed for startup.
     //
-    // SAFETY: plain call in a single-threaded process.
+    // SAFETY: `malloc_trim` takes no pointers, and releases only memory that is already free.
     unsafe { libc::malloc_trim(0) };
     crate::release_code_pages();
 
@@ -92,8 +94,7 @@ fn detach_from_agent(cgroup_root: &str) -> Result<(), ContainerError> {
     let _ = nix::unistd::setsid();
     let _ = std::env::set_current_dir("/");
     signals::reset();
-    // SAFETY: `umask` takes no pointers and cannot fail.
-    unsafe { libc::umask(0o022) };
+    umask(Mode::from_bits_truncate(0o022));
     prctl::set_child_subreaper(true).map_err(|e| {
         ContainerError::create(format!("failed to make the shim a child subreaper: {e}"))
     })?;
@@ -108,7 +109,7 @@ fn supervise(
     directory: &Path,
     spec: &ContainerSpec,
     running: Running,
-    children: &OwnedFd,
+    children: &SignalFd,
     listener: &UnixListener,
     mut log: LogFile,
 ) {
@@ -129,7 +130,7 @@ fn supervise(
             &mut clients,
             &mut log,
         );
-        signals::drain(children.as_raw_fd());
+        signals::drain(children);
         exited = signals::reap(init);
     }
     let finished_at = Timestamp::now();
@@ -154,7 +155,7 @@ fn supervise(
             &mut clients,
             &mut log,
         );
-        signals::drain(children.as_raw_fd());
+        signals::drain(children);
         signals::reap(init);
     }
     for output in &mut outputs {
@@ -191,7 +192,7 @@ fn open_streams(io: ContainerIo, spec: &ContainerSpec) -> (Vec<Output>, Input) {
                 .into_iter()
                 .flatten()
             {
-                let _ = terminal::set_nonblocking(end.as_raw_fd());
+                let _ = terminal::set_nonblocking(end);
             }
             (
                 vec![Output::stdout(stdout), Output::stderr(stderr)],
@@ -199,7 +200,7 @@ fn open_streams(io: ContainerIo, spec: &ContainerSpec) -> (Vec<Output>, Input) {
             )
         }
         ContainerIo::Terminal(master) => {
-            let _ = terminal::set_nonblocking(master.as_raw_fd());
+            let _ = terminal::set_nonblocking(&master);
             // Keep the PTY master for terminal resizing, even if the container does not accept input (`stdin: false`).
             let input = master.try_clone().ok();
             (
@@ -213,7 +214,7 @@ fn open_streams(io: ContainerIo, spec: &ContainerSpec) -> (Vec<Output>, Input) {
 /// Runs one iteration of the event loop: polls all descriptors and handles those that are ready.
 fn poll_once(
     timeout: PollTimeout,
-    children: &OwnedFd,
+    children: &SignalFd,
     listener: Option<&UnixListener>,
     outputs: &mut Vec<Output>,
     input: &mut Input,
@@ -221,7 +222,6 @@ fn poll_once(
     log: &mut LogFile,
 ) {
     let input_full = input.is_full();
-    let input_descriptor = input.wants_write();
     let mut list: Vec<PollFd<'_>> = vec![PollFd::new(children.as_fd(), PollFlags::POLLIN)];
     let first_output = list.len();
     list.extend(
@@ -245,10 +245,8 @@ fn poll_once(
         list.push(PollFd::new(listener.as_fd(), PollFlags::POLLIN));
     }
     let after_listener = list.len();
-    if let Some(descriptor) = input_descriptor {
-        // SAFETY: `input` keeps the descriptor open beyond this call.
-        let borrowed = unsafe { std::os::fd::BorrowedFd::borrow_raw(descriptor) };
-        list.push(PollFd::new(borrowed, PollFlags::POLLOUT));
+    if let Some(descriptor) = input.wants_write() {
+        list.push(PollFd::new(descriptor, PollFlags::POLLOUT));
     }
     if poll(&mut list, timeout).is_err() {
         // The poll was interrupted. The caller polls again.

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use futures_util::FutureExt as _;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::json;
 use trireme_container::{ContainerSpec, ContainerState, Runtime};
 
@@ -118,8 +120,7 @@ async fn lost_shim_kills_container() {
         .expect("shim.json");
     let shim: serde_json::Value = serde_json::from_slice(&shim).expect("shim.json");
     let shim = shim["pid"].as_i64().expect("pid") as i32;
-    // SAFETY: `kill` takes no pointers. The PID is that of this test's shim.
-    unsafe { libc::kill(shim, libc::SIGKILL) };
+    kill(Pid::from_raw(shim), Signal::SIGKILL).expect("kill the shim");
     let exit = fixture.runtime.wait("orphan").await.expect("wait");
     assert_eq!(exit.exit_code, 255);
     assert!(exit.error.expect("error").to_string().contains("shim"));
@@ -209,8 +210,7 @@ async fn adoption_waits_for_starting_shim() {
         };
         let mut opening = Runtime::open(config(&fixture.directory, &fixture.cgroup_root));
         let immediate = (&mut opening).now_or_never();
-        // SAFETY: `kill` takes no pointers. The PID is that of this test's shim.
-        unsafe { libc::kill(pid, libc::SIGCONT) };
+        kill(Pid::from_raw(pid), Signal::SIGCONT).expect("resume the shim");
         assert!(
             immediate.is_none(),
             "the runtime did not wait for the starting shim"

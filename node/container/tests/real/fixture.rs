@@ -213,11 +213,8 @@ impl Drop for Fixture {
         let directory = self.directory.display().to_string();
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         for point in mounts.lines().filter_map(|line| line.split(' ').nth(4)) {
-            if point.starts_with(&directory)
-                && let Ok(point) = std::ffi::CString::new(point)
-            {
-                // SAFETY: plain system call with a string that outlives it.
-                unsafe { libc::umount2(point.as_ptr(), libc::MNT_DETACH) };
+            if point.starts_with(&directory) {
+                let _ = nix::mount::umount2(point, nix::mount::MntFlags::MNT_DETACH);
             }
         }
         let _ = cgroup.remove();
