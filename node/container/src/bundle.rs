@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use crate::cgroup::Cgroup;
+use crate::dev_volume::EmptyDevVolume;
 use crate::devices::{self, DeviceKind, DeviceRule};
 use crate::error::ContainerError;
 use crate::hierarchy;
@@ -53,18 +54,24 @@ const STANDARD_DEVICES: [&str; 6] = [
     "/dev/zero",
 ];
 
-/// Returns true if the container mounts a volume at `/dev` that, unlike the host's `/dev`, has no device nodes.
-/// libcontainer creates none in a volume.
-fn has_empty_dev_volume(spec: &ContainerSpec, binds: &[Option<PathBuf>]) -> bool {
-    let has_nodes = |source: &Path| {
-        let null = source.join("null").metadata();
-        null.is_ok_and(|null| null.file_type().is_char_device())
-    };
-    let mut volumes = spec.mounts.iter().zip(binds);
-    volumes.any(|(mount, bind)| {
-        mount.destination == Path::new("/dev")
-            && bind.as_deref().is_some_and(|source| !has_nodes(source))
-    })
+/// Returns the host's devices that an empty volume at `/dev` gets: the standard devices and, in a privileged container,
+/// all others. A volume or a device that the container has at the same path or above it takes precedence.
+fn empty_dev_devices(spec: &ContainerSpec) -> Vec<PathBuf> {
+    let dev = Path::new("/dev");
+    let mut paths = Vec::from(STANDARD_DEVICES.map(PathBuf::from));
+    if spec.privileged {
+        paths.extend(host_devices(dev, HOST_DEVICE_DEPTH));
+    }
+
+    let volumes = spec.mounts.iter().map(|mount| &mount.destination);
+    let requested = spec.devices.iter().map(|device| &device.container_path);
+    for taken in volumes
+        .chain(requested)
+        .filter(|path| !dev.starts_with(path))
+    {
+        paths.retain(|path| !path.starts_with(taken));
+    }
+    paths
 }
 
 fn device_bind(host_path: &Path, container_path: &Path) -> Value {
@@ -78,7 +85,7 @@ pub(crate) fn config(
     binds: &[Option<PathBuf>],
 ) -> Result<Value, ContainerError> {
     let devices = devices(spec)?;
-    let has_empty_dev = has_empty_dev_volume(spec, binds);
+    let has_empty_dev = EmptyDevVolume::find(spec, binds).is_some();
     let mut mounts = standard_mounts(spec.privileged);
     mounts.extend(cgroup_v1_mounts(spec));
 
@@ -108,18 +115,22 @@ pub(crate) fn config(
     }
 
     // Mount the devices after the volumes, because a volume that is mounted later would hide the devices below it.
-    let standard = STANDARD_DEVICES.iter().filter(|_| has_empty_dev);
-    let standard = standard.map(|path| (Path::new(path), Path::new(path)));
-    let requested = bound
-        .iter()
-        .map(|device| (&*device.host_path, &*device.container_path));
-    for (host_path, container_path) in standard.chain(requested) {
+    if has_empty_dev {
+        // The volume also hides `/dev/pts`, to which the symlink `/dev/ptmx` leads.
+        if let Some(index) = mounts.iter().position(|mount| mount["type"] == "devpts") {
+            mounts[index..].rotate_left(1);
+        }
+        for path in empty_dev_devices(spec) {
+            mounts.push(device_bind(&path, &path));
+        }
+    }
+    for device in &bound {
         if spec
             .mounts
             .iter()
-            .all(|mount| mount.destination != container_path)
+            .all(|mount| mount.destination != device.container_path)
         {
-            mounts.push(device_bind(host_path, container_path));
+            mounts.push(device_bind(&device.host_path, &device.container_path));
         }
     }
     if let Some(label) = &spec.selinux.files {
@@ -489,20 +500,13 @@ pub(crate) fn device_rules(
 
 /// Maximum directory depth when scanning for device nodes such as `/dev/bus/usb/001/002`.
 const HOST_DEVICE_DEPTH: u32 = 5;
-/// Paths in the host's `/dev` that are not passed to privileged containers. libcontainer either creates them itself, or
-/// they are specific to a namespace.
+/// Paths in the host's `/dev` that are specific to a namespace, and are not passed to privileged containers.
 const HOST_DEVICES_SKIPPED: &[&str] = &[
     "/dev/pts",
     "/dev/shm",
     "/dev/mqueue",
     "/dev/fd",
     "/dev/console",
-    "/dev/null",
-    "/dev/zero",
-    "/dev/full",
-    "/dev/random",
-    "/dev/urandom",
-    "/dev/tty",
     "/dev/ptmx",
     "/dev/.lxc",
 ];
@@ -514,7 +518,9 @@ fn host_devices(directory: &Path, depth: u32) -> Vec<PathBuf> {
     };
     for entry in entries.flatten() {
         let path = entry.path();
-        if HOST_DEVICES_SKIPPED.iter().any(|s| Path::new(s) == path) {
+        // Every container gets the standard devices anyway.
+        let mut skipped = HOST_DEVICES_SKIPPED.iter().chain(&STANDARD_DEVICES);
+        if skipped.any(|skipped| Path::new(skipped) == path) {
             continue;
         }
         match entry.file_type() {

@@ -29,6 +29,7 @@ mod cgroup_restore;
 mod control;
 mod cpu_limit_resize;
 mod cpu_weight;
+mod dev_volume;
 mod devices;
 mod error;
 mod exec;

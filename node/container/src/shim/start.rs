@@ -15,6 +15,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 
 use crate::bundle;
 use crate::cgroup::{Cgroup, Limits};
+use crate::dev_volume::EmptyDevVolume;
 use crate::error::ContainerError;
 use crate::overlay;
 use crate::process::ProcessIdentity;
@@ -73,6 +74,9 @@ pub(crate) fn start(
         spec.selinux.files.as_deref(),
     )?;
     let binds = prepare_binds(directory, &staging, spec, &rootfs, &shared)?;
+    if let Some(volume) = EmptyDevVolume::find(spec, &binds) {
+        volume.create_symlinks(spec)?;
+    }
     let reachable = staging.with_namespace_fds(spec)?;
     let mut config = bundle::config(&reachable, &rootfs, &binds)?;
     destinations::resolve_all(&mut config, &rootfs);

@@ -400,11 +400,32 @@ async fn only_requested_devices_are_accessible() {
     let after = std::fs::symlink_metadata("/dev/ptmx").expect("ptmx").ino();
     assert_eq!(before, after);
 
-    // An empty volume at `/dev` gets the standard devices, also when the container restarts.
+    // An empty volume at `/dev` gets the standard devices and symlinks, also when the container restarts. A privileged
+    // container also gets the host's other devices.
     let empty = fixture.directory.join("empty");
     std::fs::create_dir(&empty).expect("directory");
-    for id in ["empty", "empty-again"] {
-        let mut spec = fixture.spec(id, "head -c 2 /dev/zero | wc -c");
+    let host_device = [
+        "/dev/kmsg",
+        "/dev/fuse",
+        "/dev/net/tun",
+        "/dev/loop-control",
+    ]
+    .into_iter()
+    .find(|path| std::path::Path::new(path).exists())
+    .expect("a device of the host other than the standard ones");
+    let script = format!(
+        "head -c 2 /dev/zero | wc -c; \
+         for name in fd stdin stdout stderr ptmx; do busybox readlink /dev/$name; done; \
+         test -c /dev/ptmx && echo terminals; \
+         test -c {host_device} && echo present || echo absent"
+    );
+    for (id, privileged) in [
+        ("empty", false),
+        ("empty-again", false),
+        ("empty-privileged", true),
+    ] {
+        let mut spec = fixture.spec(id, &script);
+        spec.privileged = privileged;
         let volume = Mount {
             destination: "/dev".into(),
             source: MountSource::Bind {
@@ -417,7 +438,17 @@ async fn only_requested_devices_are_accessible() {
         };
         spec.mounts.insert(0, volume);
         let (_, text) = fixture.run(&spec).await;
-        assert_eq!(text, ["2"]);
+        let expected = [
+            "2",
+            "/proc/self/fd",
+            "/proc/self/fd/0",
+            "/proc/self/fd/1",
+            "/proc/self/fd/2",
+            "pts/ptmx",
+            "terminals",
+            if privileged { "present" } else { "absent" },
+        ];
+        assert_eq!(text, expected);
     }
 
     // Specifying a directory as a device exposes all device nodes in that directory. A node whose path is listed more
