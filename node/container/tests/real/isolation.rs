@@ -415,7 +415,7 @@ async fn only_requested_devices_are_accessible() {
     .expect("a device of the host other than the standard ones");
     let script = format!(
         "head -c 2 /dev/zero | wc -c; \
-         for name in fd stdin stdout stderr ptmx; do busybox readlink /dev/$name; done; \
+         for name in fd stdin stdout stderr ptmx; do readlink /dev/$name; done; \
          test -c /dev/ptmx && echo terminals; \
          test -c {host_device} && echo present || echo absent"
     );
