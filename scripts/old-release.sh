@@ -56,13 +56,17 @@ build() {
     binaries=(trireme trireme-shim trireme-proxy)
     selection=(-p trireme -p trireme-proxy)
   else
-    # Release 0.1.0-alpha is a single binary with the features of the whole workspace. Its build needs libclang-dev.
+    # Release 0.1.0-alpha is a single binary with the features of the whole workspace.
     binaries=(trireme)
     selection=(--workspace --bin trireme)
   fi
   (
     cd "$work/source"
-    export ROCKSDB_LIB_DIR="$libraries" ROCKSDB_INCLUDE_DIR=/usr/include
+    export ROCKSDB_LIB_DIR="$libraries"
+    # Release 0.3.0 and earlier use the system's header. Later `rocksdb` crates wrap functions that it lacks.
+    if grep -q '^rocksdb = .*=0\.20\.' Cargo.toml; then
+      export ROCKSDB_INCLUDE_DIR=/usr/include
+    fi
     export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false
     CARGO_TARGET_DIR=$target cargo build --locked --profile "$profile" "${selection[@]}"
   )

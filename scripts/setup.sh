@@ -59,7 +59,11 @@ has_font() {
 }
 
 has_libclang() {
-  has_any_file /usr/lib/llvm-*/lib/libclang.so || has_library libclang.so
+  has_any_file /usr/lib/llvm-*/lib/libclang.so{,.1} || has_library libclang.so
+}
+
+has_clang_headers() {
+  has_any_file /usr/lib{,64,/llvm-*/lib}/clang/*/include/stdbool.h
 }
 
 # Usage: need APT_PACKAGE DNF_PACKAGE PURPOSE CHECK...
@@ -98,11 +102,24 @@ need_procps() {
   need procps procps-ng 'kill, pgrep and sysctl' has_program pgrep
 }
 
+# bindgen needs only libclang and Clang's own headers. Their packages are versioned, so other distributions get the
+# larger libclang-dev.
+need_libclang() {
+  local library=libclang-dev headers=libclang-dev
+  case $(cat /etc/debian_version 2> /dev/null) in
+    12.*) library=libclang1-14 headers=libclang-common-14-dev ;;
+    13.*) library=libclang1-19 headers=libclang-common-19-dev ;;
+  esac
+  need "$library" clang-devel 'generates the bindings for RocksDB' has_libclang
+  need "$headers" clang-libs 'the standard C headers of libclang' has_clang_headers
+}
+
 group_build() {
   need g++ gcc-c++ 'the linker for Rust, with the C++ library that RocksDB needs' has_program g++
   need make make 'runs the Makefile' has_program make
   need pkg-config pkgconf-pkg-config 'finds the C libraries' has_program pkg-config
   need librocksdb-dev rocksdb-devel 'the storage engine, RocksDB 7.8 or later' has_library librocksdb.so
+  need_libclang
   need libzstd-dev libzstd-devel 'compression' pkg-config --exists libzstd
   need libseccomp-dev libseccomp-devel 'seccomp filters for containers' pkg-config --exists libseccomp
   # install_rust downloads rustup.
@@ -168,7 +185,7 @@ group_arm64() {
 
 group_old_releases() {
   need zstd zstd 'unpacks conda packages and released binaries' has_program zstd
-  need libclang-dev clang-devel 'builds release 0.1.0-alpha' has_libclang
+  need_libclang
 }
 
 group_advisories() {

@@ -147,4 +147,6 @@ use_arm64_toolchain() {
   [ -d "$(rustc --print target-libdir --target "$target")" ] || rustup target add "$target"
   export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
   export PKG_CONFIG_ALLOW_CROSS=1
+  # RocksDB's C header needs only the compiler's own headers, so bindgen need not find those of the arm64 C library.
+  export BINDGEN_EXTRA_CLANG_ARGS_aarch64_unknown_linux_gnu=-ffreestanding
 }

@@ -99,7 +99,6 @@ const RANK: &[(&str, u8)] = &[
     ("trireme-yaml", 0),
     ("trireme-cel", 1),
     ("base2histogram", 2),
-    ("bindgen", 2),
     ("rust-criu", 2),
     ("trireme-atomic-file", 2),
     ("trireme-check", 2),

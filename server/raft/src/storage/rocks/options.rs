@@ -101,13 +101,11 @@ pub(super) fn write_buffer_bytes(id: u64) -> usize {
 
 /// Returns the table options that all column families have in common: the SST format and the shared block cache.
 fn table_options() -> BlockBasedOptions {
-    static CACHE: OnceLock<Option<Cache>> = OnceLock::new();
+    static CACHE: OnceLock<Cache> = OnceLock::new();
 
     let mut table = BlockBasedOptions::default();
     table.set_format_version(SST_FORMAT_VERSION);
-    if let Some(cache) = CACHE.get_or_init(|| Cache::new_lru_cache(BLOCK_CACHE_BYTES).ok()) {
-        table.set_block_cache(cache);
-    }
+    table.set_block_cache(CACHE.get_or_init(|| Cache::new_lru_cache(BLOCK_CACHE_BYTES)));
     table
 }
 
@@ -206,7 +204,7 @@ pub(super) fn compaction_options(
 pub(super) fn version_marker_options(cluster_version: &str) -> Options {
     let mut options = Options::default();
     let name = format!("of a newer release of trireme: this store is of level {cluster_version}");
-    options.set_comparator(&name, |one, other| one.cmp(other));
+    options.set_comparator(&name, Box::new(|one, other| one.cmp(other)));
     options.set_block_based_table_factory(&table_options());
     options
 }
