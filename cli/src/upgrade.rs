@@ -2,6 +2,12 @@
 //!
 //! The leader runs the restarts as a maintenance plan. While a server's release cannot do that, the command restarts the
 //! machines itself. Each machine reports whether it still has to restart, so running the command again resumes it.
+//!
+//! A dry run also reports the stored objects that this release rejects or treats differently.
+
+mod behavior_changes;
+mod report;
+mod stored_objects;
 
 use std::time::Duration;
 
@@ -23,12 +29,13 @@ use crate::rollout;
 use crate::status::{Status, collect_status};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const UP_TO_DATE: &str = "All machines run their installed program.";
 
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
     cluster: ClusterFlags,
-    /// Check the cluster and print the steps, but restart nothing
+    /// Check the cluster and its stored objects against this release, and print the steps, but restart nothing
     #[arg(long)]
     dry_run: bool,
     /// Restart no further machine
@@ -79,13 +86,12 @@ pub async fn run(options: Options) -> Result<()> {
     if upgrade.options.cancel {
         return rollout::cancel(&upgrade.client).await;
     }
+    if upgrade.options.dry_run {
+        return upgrade.dry_run().await;
+    }
     upgrade.take_over().await?;
 
     let steps = upgrade.plan().await.context("nothing was restarted")?;
-    if upgrade.options.dry_run && !steps.is_empty() {
-        (0..steps.len()).for_each(|index| print_step(&steps, index));
-        return Ok(());
-    }
     for (index, step) in steps.iter().enumerate() {
         if upgrade.can_leader_continue().await {
             upgrade.continue_on_leader(&steps, index).await?;
@@ -101,7 +107,7 @@ pub async fn run(options: Options) -> Result<()> {
             .await
             .with_context(|| stopped_at(machine))?;
     }
-    println!("All machines run their installed program.");
+    println!("{UP_TO_DATE}");
     Ok(())
 }
 
@@ -122,13 +128,27 @@ fn print_step(steps: &[Step], index: usize) {
 }
 
 impl Upgrade {
+    /// Prints the steps and checks the stored objects. The objects are checked even if planning fails, as it does for a
+    /// release that this command cannot restart.
+    async fn dry_run(&self) -> Result<()> {
+        let planned = self.plan().await;
+        if let Ok(steps) = &planned {
+            (0..steps.len()).for_each(|index| print_step(steps, index));
+            if steps.is_empty() {
+                println!("{UP_TO_DATE}");
+            }
+        }
+        stored_objects::print_report(&self.client).await;
+        planned.map(drop).context("nothing was restarted")
+    }
+
     /// Waits for an upgrade that the leader is running, and cancels one that has stopped.
     async fn take_over(&self) -> Result<()> {
         let plan = rollout::state(&self.client)
             .await
             .ok()
             .and_then(|state| state.plan);
-        let Some(plan) = plan.filter(|plan| !plan.is_finished() && !self.options.dry_run) else {
+        let Some(plan) = plan.filter(|plan| !plan.is_finished()) else {
             return Ok(());
         };
         ensure!(

@@ -305,6 +305,12 @@ impl Site {
         );
         let again = self.rack.run("s1", "trireme upgrade --dry-run")?;
         ensure!(again.starts_with("All machines"), "{again}");
+        // The objects of a cluster that has only run this release are all listed, and all valid.
+        ensure!(again.trim_end().ends_with(": no findings."), "{again}");
+        ensure!(
+            !again.contains("Checked 0 ") && !again.contains("Not served"),
+            "{again}"
+        );
         Ok(())
     }
 }
