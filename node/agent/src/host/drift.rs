@@ -4,15 +4,13 @@
 //! periodically for resources whose changes the kernel does not report. Each check has its own task, so that a slow one
 //! delays no other.
 
-use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use super::inotify::Inotify;
+use rustix::fs::inotify::WatchFlags;
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -216,15 +214,12 @@ pub(crate) async fn watch_directories(
     trigger: &Notify,
 ) -> io::Error {
     let watch = async {
-        let events: OwnedFd = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-        // SAFETY: an `OwnedFd` keeps the same descriptor open for its lifetime.
-        let events = unsafe { AsyncFd::register(events)? };
+        let inotify = Inotify::new()?;
         loop {
             for (directory, flags) in watched {
-                let _ = inotify::add_watch(events.get_ref(), directory, *flags);
+                let _ = inotify.add_watch(directory, *flags);
             }
-            let read = |events: &OwnedFd| Ok(rustix::io::read(events, &mut [0_u8; 4096])?);
-            events.async_io(Interest::READABLE, read).await?;
+            inotify.changed().await?;
             trigger.notify_one();
         }
     };

@@ -6,6 +6,7 @@ pub(crate) mod container_id;
 pub(crate) mod container_log;
 pub(crate) mod drift;
 pub(crate) mod huge_pages;
+pub(crate) mod inotify;
 pub(crate) mod kubelet_dir;
 pub(crate) mod kubelet_link;
 pub(crate) mod machine;

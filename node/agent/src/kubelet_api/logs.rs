@@ -5,6 +5,7 @@ use crate::context::pod_index::{PodHandle, PodSnapshot};
 use crate::host::checkpoint::PodDirectory;
 use crate::host::container_id;
 use crate::host::container_log::{CHUNK_BYTES, Formatter, LogOptions, open_files};
+use crate::host::inotify::Inotify;
 use crate::http_response::Body;
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
@@ -12,13 +13,12 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ContainerStatus;
-use rustix::fs::inotify;
+use rustix::fs::inotify::WatchFlags;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
-use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use trireme_node_lifecycle::Instance;
 
@@ -309,8 +309,8 @@ async fn read(
     let tail = options.tail_lines;
     let mut formatter = Formatter::new(options);
     // Start watching before the first read, so that no later write is missed.
-    let mut changes = match (&follow, path.parent()) {
-        (Some(_), Some(directory)) => Some(DirectoryWatch::new(directory)?),
+    let changes = match (&follow, path.parent()) {
+        (Some(_), Some(directory)) => Some(watch_log_directory(directory)?),
         _ => None,
     };
     let mut current: Option<Lines> = None;
@@ -361,13 +361,13 @@ async fn read(
             return Ok(());
         }
         let changed = async {
-            match &mut changes {
-                Some(changes) => changes.wait().await,
+            match &changes {
+                Some(changes) => changes.changed().await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = changed => {}
+            result = changed => result?,
             result = handle.snapshot.changed() => if result.is_err() {
                 // The pod was deleted. Send the remaining output.
                 if let Some(lines) = &mut current {
@@ -402,32 +402,12 @@ async fn drain(
     }
 }
 
-/// An inotify watch on a directory.
-struct DirectoryWatch {
-    events: AsyncFd<std::os::fd::OwnedFd>,
-}
-
-impl DirectoryWatch {
-    fn new(directory: &Path) -> io::Result<DirectoryWatch> {
-        let events = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
-        let flags = inotify::WatchFlags::MODIFY
-            | inotify::WatchFlags::CREATE
-            | inotify::WatchFlags::MOVED_TO;
-        inotify::add_watch(&events, directory, flags)?;
-        // SAFETY: the `AsyncFd` owns the descriptor, so it stays open and unchanged for as long as it is registered.
-        let events = unsafe { AsyncFd::register(events)? };
-        Ok(DirectoryWatch { events })
-    }
-
-    async fn wait(&mut self) {
-        let Ok(mut ready) = self.events.readable().await else {
-            return;
-        };
-        let mut buffer = [0; 4096];
-        // Read and discard all pending inotify events. The caller only needs to know that the directory changed.
-        while rustix::io::read(ready.get_inner(), &mut buffer).is_ok_and(|count| count > 0) {}
-        ready.clear_ready();
-    }
+/// Watches a directory for writes and log rotations.
+fn watch_log_directory(directory: &Path) -> io::Result<Inotify> {
+    let inotify = Inotify::new()?;
+    let flags = WatchFlags::MODIFY | WatchFlags::CREATE | WatchFlags::MOVED_TO;
+    inotify.add_watch(directory, flags)?;
+    Ok(inotify)
 }
 
 #[cfg(test)]
