@@ -74,7 +74,7 @@ impl GrpcSocket {
             };
             let stop = shutdown.child_token();
             *lock(&self.listener) = Some(stop.clone());
-            accept_connections(&handler, listener, stop).await;
+            accept_connections(&handler, listener, MAX_CONNECTIONS, stop).await;
         }
     }
 
@@ -103,7 +103,13 @@ impl GrpcSocket {
     }
 }
 
-async fn accept_connections(handler: &Handler, listener: UnixListener, stop: CancellationToken) {
+/// Serves the connections of `listener` until `stop`.
+pub(crate) async fn accept_connections(
+    handler: &Handler,
+    listener: UnixListener,
+    max_connections: usize,
+    stop: CancellationToken,
+) {
     // Blocking threads cannot be aborted, so they must be told to stop if this task is.
     let _stop_on_abort = stop.clone().drop_guard();
     let connections = TaskTracker::new();
@@ -116,9 +122,9 @@ async fn accept_connections(handler: &Handler, listener: UnixListener, stop: Can
                 continue;
             }
         };
-        if connections.len() >= MAX_CONNECTIONS {
+        if connections.len() >= max_connections {
             tracing::warn!(
-                limit = MAX_CONNECTIONS,
+                limit = max_connections,
                 "too many local gRPC connections; rejecting a new connection"
             );
             continue;
@@ -188,5 +194,112 @@ pub(crate) fn convert_response(response: http::Response<tonic::body::Body>) -> R
         status: head.status,
         headers: (&head.headers).into(),
         body,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+    use http_body_util::Full;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    const SOCKET_PATH: &str = "/var/lib/kubelet/device-plugins/kubelet.sock";
+
+    const DATA: u8 = 0;
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const SETTINGS: u8 = 4;
+
+    const END_STREAM: u8 = 0x1;
+    const END_HEADERS: u8 = 0x4;
+
+    /// An HTTP/2 frame. The tests encode frames themselves, because HTTP clients in Rust cannot send an invalid authority.
+    struct Frame {
+        kind: u8,
+        flags: u8,
+        stream: u32,
+        payload: Vec<u8>,
+    }
+
+    fn encode(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+        let mut bytes = (payload.len() as u32).to_be_bytes()[1..].to_vec();
+        bytes.extend([kind, flags]);
+        bytes.extend(stream.to_be_bytes());
+        bytes.extend(payload);
+        bytes
+    }
+
+    async fn read_frame(client: &mut UnixStream) -> Frame {
+        // The length has 24 bits, and the type the next 8.
+        let length_and_kind = client.read_u32().await.unwrap();
+        let mut frame = Frame {
+            kind: length_and_kind as u8,
+            flags: client.read_u8().await.unwrap(),
+            stream: client.read_u32().await.unwrap(),
+            payload: vec![0; (length_and_kind >> 8) as usize],
+        };
+        client.read_exact(&mut frame.payload).await.unwrap();
+        frame
+    }
+
+    /// Returns the request's body, or fails if that is empty.
+    fn echo(request: http::Request<Bytes>) -> LocalBoxFuture<'static, Result<Response, Status>> {
+        if request.body().is_empty() {
+            return std::future::ready(Err(Status::unknown("no message"))).boxed_local();
+        }
+        let body = tonic::body::Body::new(Full::new(request.into_body()));
+        std::future::ready(Ok(convert_response(http::Response::new(body)))).boxed_local()
+    }
+
+    /// Makes a call as a Go client does, with the socket path as `:authority`, and returns the frames of the response.
+    async fn call(mut client: UnixStream, body: &[u8]) -> Vec<Frame> {
+        // HPACK for `:method: POST`, `:scheme: http`, `:path: /`, and `:authority` with a literal value.
+        let mut head = vec![0x83, 0x86, 0x84, 0x41, SOCKET_PATH.len() as u8];
+        head.extend(SOCKET_PATH.bytes());
+        let request = [
+            PREFACE.to_vec(),
+            encode(SETTINGS, 0, 0, &[]),
+            encode(HEADERS, END_HEADERS, 1, &head),
+            encode(DATA, END_STREAM, 1, body),
+        ];
+        client.write_all(&request.concat()).await.unwrap();
+
+        let mut frames = Vec::new();
+        loop {
+            let frame = read_frame(&mut client).await;
+            assert_ne!(frame.kind, RST_STREAM, "the call was rejected");
+            if frame.stream == 1 && matches!(frame.kind, HEADERS | DATA) {
+                let is_last = frame.flags & END_STREAM != 0;
+                frames.push(frame);
+                if is_last {
+                    return frames;
+                }
+            }
+        }
+    }
+
+    async fn response_frames(body: &[u8]) -> Vec<Frame> {
+        let (client, server) = UnixStream::pair().unwrap();
+        tokio::select! {
+            frames = call(client, body) => frames,
+            () = serve_connection(Arc::new(echo), server) => panic!("the server closed the connection"),
+        }
+    }
+
+    #[tokio::test]
+    async fn accepts_socket_path_as_authority() {
+        let frames = response_frames(b"\0\0\0\0\x03abc").await;
+        assert_eq!(frames[0].kind, HEADERS);
+        assert_eq!(frames[1].kind, DATA);
+        assert_eq!(frames[1].payload, b"\0\0\0\0\x03abc");
+    }
+
+    #[tokio::test]
+    async fn error_is_a_single_header_block() {
+        let frames = response_frames(b"").await;
+        assert_eq!(frames.len(), 1);
+        assert_eq!(frames[0].kind, HEADERS);
     }
 }

@@ -10,7 +10,6 @@
 mod allocation;
 pub(crate) mod cdi;
 pub(crate) mod dra;
-mod grpc_server;
 pub(crate) mod placements;
 mod plugin;
 pub(crate) mod pod_resources;

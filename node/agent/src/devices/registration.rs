@@ -1,23 +1,27 @@
 //! Device plugin registration: serves `kubelet.sock` and watches the devices of each registered plugin.
 
 use super::plugin::{DevicePluginError, Plugin, Timeouts};
-use super::{DeviceManager, TooManyResources, grpc_server};
+use super::{DeviceManager, TooManyResources};
 use crate::context::mailbox::PodMessage;
+use crate::grpc_socket::{self, Handler, convert_response};
 use crate::host::sync::lock;
-use prost::Message;
+use bytes::Bytes;
+use futures_util::FutureExt;
+use http_body_util::Full;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt};
 use std::path::{Component, Path};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::net::UnixListener;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::codegen::Service;
+use tonic::{Request, Response, Status};
 use trireme_node_lifecycle::Report;
 use trireme_node_lifecycle::devices::is_extended;
+use trireme_proto::deviceplugin::registration_server::{Registration, RegistrationServer};
 use trireme_proto::deviceplugin::{Empty, RegisterRequest};
 
 /// The device plugin directory, relative to the kubelet directory.
@@ -27,16 +31,12 @@ pub(super) const SOCKET: &str = "kubelet.sock";
 /// The supported device plugin API version.
 const VERSION: &str = "v1beta1";
 /// Limit on concurrent connections to the device plugin registration socket. Each plugin makes only one call, but some
-/// plugins keep their connection open afterwards.
+/// plugins keep their connection open afterwards, which occupies a blocking thread.
 const MAX_CONNECTIONS: usize = 256;
-/// Delay after `accept` fails, for example when file descriptors are exhausted.
-pub(super) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The reason that a device plugin could not be registered.
 #[derive(Debug, thiserror::Error)]
 enum RegistrationError {
-    #[error(transparent)]
-    Decode(#[from] prost::DecodeError),
     #[error(transparent)]
     Invalid(#[from] InvalidRequest),
     #[error(transparent)]
@@ -132,64 +132,36 @@ async fn serve_socket(
         shutdown: shutdown.clone(),
     });
 
-    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            () = shutdown.cancelled() => break,
-        };
-        let mut stream = match accepted {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept a device plugin connection");
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
-                continue;
-            }
-        };
+    let service = RegistrationServer::new(RegistrationService(registrar.clone()));
+    let handler: Handler = Arc::new(move |request: http::Request<Bytes>| {
+        let call = service.clone().call(request.map(Full::new));
+        call.map(|Ok(response)| Ok(convert_response(response)))
+            .boxed_local()
+    });
+    grpc_socket::accept_connections(&handler, listener, MAX_CONNECTIONS, shutdown).await;
 
-        let Ok(permit) = slots.clone().try_acquire_owned() else {
-            tracing::warn!(
-                limit = MAX_CONNECTIONS,
-                "too many device plugin connections; rejecting a new connection"
-            );
-            continue;
-        };
-        let shared = registrar.clone();
-        registrar.tasks.spawn(async move {
-            let register = |message: Vec<u8>| register(shared.clone(), message);
-            tokio::select! {
-                served = grpc_server::serve(&mut stream, register) => {
-                    if let Err(error) = served {
-                        tracing::debug!(%error, "device plugin connection failed");
-                    }
-                }
-                () = shared.shutdown.cancelled() => {}
-            }
-            drop(permit);
-        });
-    }
     registrar.tasks.close();
     registrar.tasks.wait().await;
 }
 
-async fn register(
-    registrar: Arc<Registrar>,
-    message: Vec<u8>,
-) -> Result<Vec<u8>, RegistrationError> {
-    let request = RegisterRequest::decode(&*message)?;
-    let resource = request.resource_name.clone();
-    match connect_plugin(registrar, request).await {
-        Ok(()) => {
-            tracing::info!(resource, "device plugin registered");
-            Ok(Empty {}.encode_to_vec())
-        }
-        Err(cause) => {
-            tracing::warn!(
-                resource,
-                cause = cause.to_string(),
-                "failed to register a device plugin"
-            );
-            Err(cause)
+struct RegistrationService(Arc<Registrar>);
+
+#[tonic::async_trait]
+impl Registration for RegistrationService {
+    async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<Empty>, Status> {
+        let request = request.into_inner();
+        let resource = request.resource_name.clone();
+        match connect_plugin(self.0.clone(), request).await {
+            Ok(()) => {
+                tracing::info!(resource, "device plugin registered");
+                Ok(Response::new(Empty {}))
+            }
+            Err(error) => {
+                let cause = error.to_string();
+                tracing::warn!(resource, cause, "failed to register a device plugin");
+                // The kubelet returns every registration error with the code `UNKNOWN`.
+                Err(Status::unknown(cause))
+            }
         }
     }
 }
