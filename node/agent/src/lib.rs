@@ -6,7 +6,7 @@
 //! logs, exec, port-forward and metrics. Device plugins register on a socket in the node's kubelet directory, where CSI
 //! and DRA drivers are also discovered (`plugin_watcher`).
 //!
-//! **Structure.** [`run`] constructs the subsystems and starts a task for each (`agent`). `pod::dispatcher` watches the
+//! **Structure.** [`run`] constructs the subsystems and starts their tasks (`agent`). `pod::dispatcher` watches the
 //! API server and owns one `worker` per pod. A worker computes the next actions, runs each in its own task (`backend`),
 //! processes their reports and checkpoints the pod's state (`host::checkpoint`). `status` writes pod statuses to the
 //! API server asynchronously; only the deletion of the Pod object waits for it. `network::data_plane` serves DNS and

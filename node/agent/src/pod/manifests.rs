@@ -9,7 +9,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 use trireme_node_lifecycle::{EventType, manifest};
 
 use crate::context::NodeContext;
@@ -48,11 +47,13 @@ pub(crate) enum ManifestEvent {
     Listed(BTreeSet<String>),
 }
 
-/// Spawns a task that polls the directory until `shutdown`.
-pub(crate) fn spawn_watcher(
+/// Returns the changes in the manifest directory, and the task that polls for them.
+pub(crate) fn watch(
     context: Arc<NodeContext>,
-    shutdown: CancellationToken,
-) -> mpsc::Receiver<ManifestEvent> {
+) -> (
+    mpsc::Receiver<ManifestEvent>,
+    impl Future<Output = ()> + Send,
+) {
     let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
     let watcher = Watcher {
         directory: context.config.manifests.clone(),
@@ -61,13 +62,7 @@ pub(crate) fn spawn_watcher(
         sender,
         problem: String::new(),
     };
-    tokio::spawn(async move {
-        tokio::select! {
-            _ = watcher.run() => {}
-            () = shutdown.cancelled() => {}
-        }
-    });
-    receiver
+    (receiver, async move { _ = watcher.run().await })
 }
 
 /// The inode, size and modification time of a manifest file. They are compared between polls to detect that the file
