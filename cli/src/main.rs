@@ -224,7 +224,7 @@ fn main() -> ExitCode {
     if args.next().as_deref() == Some("proxy") {
         return trireme_proxy::main(args);
     }
-    // A node runs `trireme stress` for a StressChaos, and `trireme standby` when its agent exits.
+    // A node runs `trireme stress` for a StressChaos, and `trireme standby` next to its agent.
     let result = match std::env::args().nth(1).as_deref() {
         Some("standby") => run_standby(),
         Some("stress") => trireme_agent::stress_main().map_err(Into::into),

@@ -125,6 +125,8 @@ struct MixedCluster<'a> {
     cluster: &'a Cluster,
     kubectl: Kubectl,
     servers: Servers,
+    /// The version of the released binary.
+    version: &'a str,
     released: &'a Path,
     current: PathBuf,
 }
@@ -148,6 +150,7 @@ impl MixedCluster<'_> {
             cluster: &cluster,
             kubectl: cluster.kubectl(KUBECTL)?,
             servers: Servers::of(&cluster)?,
+            version,
             released: &released,
             current: trireme()?,
         };

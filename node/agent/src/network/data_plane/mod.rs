@@ -4,10 +4,11 @@
 //! The agent runs it. Whenever the agent is not running, a [`standby`] process does, with the last known state. The sockets
 //! pass from one process to the other in a [`handover`], so no DNS query is refused and no BGP session ends.
 
+mod claim;
 mod directory;
 mod handover;
+mod mailbox;
 pub(crate) mod standby;
-mod successor;
 pub(crate) mod supervisor;
 
 use super::checkpoint::Checkpoints;
@@ -16,13 +17,13 @@ use super::loadbalancer::bgp::{PeerRoutes, Speaker};
 use super::loadbalancer::{Announcer, AnnouncerEvent, Assignments, virtual_ip};
 use crate::error::AgentError;
 use crate::host::drift::Outcome;
+pub use claim::claim_data_plane;
 use directory::Directory;
 use handover::{Handover, Settings, State};
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-pub use successor::claim_data_plane;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};

@@ -3,18 +3,20 @@
 //! It has no connection to the API server, so its Services become stale. It therefore soon offers this node only as the
 //! last resort for load balancer addresses.
 
-use super::handover::{self, Handover};
-use super::{DataPlane, Inputs, successor};
+use super::handover::Handover;
+use super::{DataPlane, Inputs, mailbox};
 use crate::error::AgentError;
-use crate::host::drift::{self, Outcome, Repair};
+use crate::host::drift::{self, Outcome, POLL_INTERVAL, Repair};
 use crate::network::checkpoint::Checkpoints;
+use rustix::fs::inotify::WatchFlags;
+use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use trireme_node_lifecycle::l2_election::RANKS;
 
 /// How long the announcements stay unchanged, so that a restart of the agent moves no connection to another node. The pods of
@@ -24,11 +26,11 @@ const DEMOTION_DELAY: Duration = Duration::from_secs(15);
 const MAX_REPAIRS: usize = 100;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs `trireme standby`. Its standard output is the socket in which the agent has left its handover.
+/// Runs `trireme standby LOG_FILE`. Its standard input is the socket in which the agent keeps its latest handover.
 pub fn standby_main() -> Result<(), AgentError> {
     let _ = rustix::thread::set_name(c"trireme-standby");
-    let handover =
-        read_mailbox().map_err(|error| AgentError::io("reading the agent's handover", error))?;
+    let handover = wait_for_handover()
+        .map_err(|error| AgentError::io("reading the agent's handover", error))?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -38,11 +40,22 @@ pub fn standby_main() -> Result<(), AgentError> {
     result
 }
 
-/// Returns the last handover in the mailbox. There are two if the agent was killed while it replaced one.
-fn read_mailbox() -> io::Result<Handover> {
-    let mailbox = UnixStream::from(io::stdout().as_fd().try_clone_to_owned()?);
-    let messages = std::iter::from_fn(|| handover::receive(&mailbox).ok().flatten());
-    Handover::decode(messages.last().unwrap_or_default())
+/// Blocks until the agent has exited, and returns its last handover.
+fn wait_for_handover() -> io::Result<Handover> {
+    let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    trireme_container::release_code_pages();
+    mailbox::wait_until_closed(&socket)?;
+
+    // The log is opened only now, because it may have been deleted while the agent ran. DNS must not depend on it.
+    if let Some(log) = std::env::args_os().nth(2) {
+        let _ = redirect_stderr(Path::new(&log));
+    }
+    mailbox::read_last(&socket)
+}
+
+fn redirect_stderr(log: &Path) -> io::Result<()> {
+    let file = File::options().create(true).append(true).open(log)?;
+    Ok(nix::unistd::dup2_stderr(file)?)
 }
 
 async fn run(mut handover: Handover) -> Result<(), AgentError> {
@@ -58,7 +71,7 @@ async fn run(mut handover: Handover) -> Result<(), AgentError> {
         let next_agent = async {
             tokio::select! {
                 next_agent = accept_next_agent(listener) => next_agent,
-                never = exit_when_superseded(&data) => match never {},
+                never = exit_when_node_is_removed(&data) => match never {},
                 never = demote(&inputs) => match never {},
                 never = collect_repairs(&mut outcomes, &mut repairs) => match never {},
             }
@@ -103,14 +116,34 @@ async fn accept(listener: &UnixListener) -> io::Result<UnixStream> {
     stream.into_std()
 }
 
-/// Exits when the process must end without a handover.
-async fn exit_when_superseded(data: &Path) -> ! {
-    let reason = successor::wait_until_superseded(data).await;
-    tracing::info!("{reason}; exiting");
-    // The checkpoints would be outdated by the time that an agent of this release starts again.
+/// Exits when the node's keys are deleted, because no agent will take over then.
+async fn exit_when_node_is_removed(data: &Path) -> ! {
+    wait_until_deleted(&data.join("tls")).await;
+    tracing::info!("the node's data directory has been removed; exiting");
     Checkpoints::open(data).discard();
-    // An earlier release fails unless the DNS port is free within milliseconds, so nothing is shut down in order.
+    // An orderly shutdown would write the checkpoints again.
     std::process::exit(0)
+}
+
+async fn wait_until_deleted(directory: &Path) {
+    let watched = [(directory.to_owned(), WatchFlags::DELETE_SELF)];
+    let trigger = Notify::new();
+    let watch = async {
+        let error = drift::watch_directories(&watched, &trigger).await;
+        tracing::warn!(directory = %directory.display(), %error, "failed to watch a directory; polling it");
+        std::future::pending::<!>().await
+    };
+    let deleted = async {
+        while directory.exists() {
+            let _ = tokio::time::timeout(POLL_INTERVAL, trigger.notified()).await;
+        }
+    };
+    tokio::select! {
+        // The watch starts before the first check, so that no deletion is missed.
+        biased;
+        never = watch => match never {},
+        () = deleted => {}
+    }
 }
 
 /// After a delay, keeps this node's addresses and routes only for the case that no other node announces them.

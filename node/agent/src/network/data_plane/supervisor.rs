@@ -1,14 +1,13 @@
 //! The agent's side of the data plane: takes it over from the standby process, runs it, and keeps a new standby ready.
 //!
-//! While the agent runs, the standby is only a shell that waits for the end of a pipe, so it uses almost no memory. It holds
-//! the agent's executable, and a socket in which the latest handover waits.
+//! The standby is a second process of the agent's executable. It sleeps until the agent drops its [`Mailbox`] or exits.
 
 use super::handover::{self, Handover, Settings, State};
+use super::mailbox::Mailbox;
 use super::{DataPlane, Inputs, Notices};
 use crate::config::AgentConfig;
 use crate::error::AgentError;
 use crate::host::drift::Outcome;
-use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -16,7 +15,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::process::{Child, ChildStdin, Command};
+use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 use trireme_container::Cgroup;
@@ -32,11 +31,6 @@ const RESPAWN_DELAY: Duration = Duration::from_secs(1);
 const MAX_LOG_BYTES: u64 = 1 << 20;
 /// Like a shim, the standby process is among the last that the kernel kills for memory.
 const OOM_SCORE: &str = "-998";
-
-/// Waits until its input ends, and then runs the executable that it got as its standard error. That is the agent's own
-/// release, even if a package has replaced the file. `$1` is the log.
-const WAITING_SCRIPT: &str =
-    r#"exec 3<&2 2>/dev/null; read _; command exec 2>>"$1"; exec /proc/self/fd/3 standby"#;
 
 /// Selects whether a standby process runs the data plane after the agent stops.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -172,7 +166,7 @@ fn bind_dns(settings: &Settings) -> Result<Sockets, AgentError> {
 async fn run(
     mut data_plane: DataPlane,
     mut mailbox: Mailbox,
-    mut standby: Option<Standby>,
+    mut standby: Option<Child>,
     cgroup: Option<Cgroup>,
     stopped: oneshot::Receiver<Succession>,
 ) -> Result<(), AgentError> {
@@ -192,57 +186,20 @@ async fn run(
     };
     let (succession, draining) = data_plane.serve(publish, stop).await?;
 
-    // Dropping the standby's handle closes its input, which makes it take over.
-    if let Some(mut standby) = standby.take().filter(|_| succession == Succession::None) {
-        let _ = standby.process.kill().await;
+    if succession == Succession::None
+        && let Some(standby) = &mut standby
+    {
+        let _ = standby.kill().await;
     }
+    // The standby takes over while this process still answers the DNS queries that it has forwarded.
+    drop(mailbox);
     let _ = draining.await;
     Ok(())
 }
 
-/// A socket pair that holds the latest handover.
-struct Mailbox {
-    writer: UnixStream,
-    reader: Arc<UnixStream>,
-    has_message: bool,
-}
-
-impl Mailbox {
-    fn new() -> io::Result<Mailbox> {
-        let (writer, reader) = UnixStream::pair()?;
-        reader.set_nonblocking(true)?;
-        Ok(Mailbox {
-            writer,
-            reader: Arc::new(reader),
-            has_message: false,
-        })
-    }
-
-    /// Adds the new message before it removes the old one, so that there is one whenever the agent is killed.
-    fn replace(&mut self, send: impl FnOnce(&UnixStream) -> io::Result<()>) -> io::Result<()> {
-        send(&self.writer)?;
-        if std::mem::replace(&mut self.has_message, true) {
-            handover::receive(&self.reader)?;
-        }
-        Ok(())
-    }
-
-    /// Discards the message, which closes its sockets.
-    fn clear(&mut self) {
-        if std::mem::take(&mut self.has_message) {
-            let _ = handover::receive(&self.reader);
-        }
-    }
-}
-
-/// A waiting standby process.
-struct Standby {
-    process: Child,
-    _input: Option<ChildStdin>,
-}
-
+/// Starts another standby process whenever the current one exits.
 async fn keep_standby(
-    standby: &mut Option<Standby>,
+    standby: &mut Option<Child>,
     data: &Path,
     cgroup: Option<&Cgroup>,
     mailbox: &UnixStream,
@@ -257,8 +214,8 @@ async fn keep_standby(
                 .take()
                 .map_or_else(|| spawn_standby(data, mailbox), Ok)?;
             let standby = standby.insert(waiting);
-            protect(&standby.process, cgroup).await;
-            standby.process.wait().await
+            protect(standby, cgroup).await;
+            standby.wait().await
         };
         match waited.await {
             Ok(status) => {
@@ -274,7 +231,7 @@ async fn keep_standby(
     }
 }
 
-fn spawn_standby(data: &Path, mailbox: &UnixStream) -> io::Result<Standby> {
+fn spawn_standby(data: &Path, mailbox: &UnixStream) -> io::Result<Child> {
     let log = crate::network::checkpoint::directory(data)?.join("standby.log");
     if log
         .metadata()
@@ -282,8 +239,10 @@ fn spawn_standby(data: &Path, mailbox: &UnixStream) -> io::Result<Standby> {
     {
         std::fs::remove_file(&log)?;
     }
-    let mut process = Command::new("/bin/sh")
-        .args(["-c", WAITING_SCRIPT, "trireme-standby"])
+    // This path is the agent's own release, even if a package has replaced or deleted the file.
+    Command::new("/proc/self/exe")
+        .arg0("trireme")
+        .arg("standby")
         .arg(log)
         .env_clear()
         .envs(
@@ -293,14 +252,10 @@ fn spawn_standby(data: &Path, mailbox: &UnixStream) -> io::Result<Standby> {
         )
         .current_dir("/")
         .process_group(0)
-        .stdin(Stdio::piped())
-        .stdout(OwnedFd::from(mailbox.try_clone()?))
-        .stderr(File::open("/proc/self/exe")?)
-        .spawn()?;
-    Ok(Standby {
-        _input: process.stdin.take(),
-        process,
-    })
+        .stdin(OwnedFd::from(mailbox.try_clone()?))
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
 }
 
 /// Moves the standby process into the node's cgroup. It survives the agent's service there, and ends with the node.

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use e2e::release::LATEST;
 use e2e::stream::{self, Acknowledged, Watch, Writer};
 use e2e::{Kubectl, eventually, performance};
 use nix::sys::signal::Signal;
@@ -113,7 +114,10 @@ impl MixedCluster<'_> {
             }
             self.replace_all(StopMode::CurrentTerminated, order, &writers, &mut replaced)?;
             if number == 0 {
-                self.replace_agent("current", "released", self.released)?;
+                // The agents of older releases cannot take the DNS port over from the standby process.
+                if self.version == LATEST {
+                    self.replace_agent("current", "released", self.released)?;
+                }
                 self.rejoin_wiped_server("the current binary", &self.current, self.released)?;
             }
         }
@@ -195,14 +199,10 @@ impl MixedCluster<'_> {
         let begin = Instant::now();
         self.pod(&format!("by-{running}"))?;
         let arguments = self.cluster.stop_machine("node-1", Signal::SIGTERM)?;
-        // A released agent exits if the standby process still has the DNS port. Start it again, as systemd does.
-        eventually("the node agent keeps running", TIMEOUT, || {
-            let pid = self.cluster.start_machine("node-1", program, &arguments)?;
-            std::thread::sleep(AGENT_START_TIME);
-            let status = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG))?;
-            ensure!(status == WaitStatus::StillAlive, "{status:?}");
-            Ok(())
-        })?;
+        let pid = self.cluster.start_machine("node-1", program, &arguments)?;
+        std::thread::sleep(AGENT_START_TIME);
+        let status = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG))?;
+        ensure!(status == WaitStatus::StillAlive, "{status:?}");
         self.pod(&format!("after-{running}"))?;
         println!(
             "node agent: the {running} version started a pod against servers of the other version, then the {next} \
