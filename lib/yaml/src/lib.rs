@@ -1,28 +1,38 @@
-//! YAML parsing with resource limits. This crate is the workspace's only entry point to `serde_yaml_ng` (see
-//! `clippy.toml`).
+//! YAML parsing with resource limits. This crate is the workspace's only entry point to a YAML parser.
 //!
-//! `serde_yaml_ng` checks the nesting depth only after it has loaded a whole document, and loading takes time quadratic
-//! in the depth. It also expands aliases without a limit on their size. [`Checked::new`] therefore first streams the
-//! input through libyaml and stops at the first exceeded limit. `serde_yaml_ng` also uses libyaml, so the check sees
-//! exactly the nesting that the deserializer will see. For example, brackets in strings, comments and block scalars
-//! never count as nesting.
+//! The parser is `libyaml-safer`, a port of libyaml to safe Rust. Go's YAML parser is also a port of libyaml, so both
+//! accept nearly the same syntax. Parsers that follow YAML 1.2 strictly reject manifests that kubectl accepts, such as
+//! `args: [-]`, and read a block scalar at the end of the input differently.
+//!
+//! libyaml takes time quadratic in the nesting depth, and aliases can expand exponentially. [`Checked::new`] therefore
+//! first streams the input through the parser and stops at the first exceeded limit. The check sees exactly the nesting
+//! that the deserializer will see. For example, brackets in strings, comments and block scalars never count as nesting.
 //!
 //! The input is text. The result is a deserializer, or a [`LimitError`] that names the limit and the line.
 //!
-//! Invariant: parsing a [`Checked`] input takes time and memory linear in its length plus [`MAX_ALIAS_BYTES`].
+//! Invariant: parsing an input takes time and memory linear in its length plus [`MAX_ALIAS_BYTES`].
 //!
 //! The deserializer reads YAML 1.2, and is for configuration files. API objects are read and written by [`manifest`],
 //! which follows kubectl and has the same limits.
 
+#![forbid(unsafe_code)]
+
+mod deserializer;
+mod document;
+mod error;
 mod libyaml;
 pub mod manifest;
-mod strings;
+mod scalar;
+pub mod strings;
+mod tags;
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use serde::de::{DeserializeOwned, Error as _};
 
+pub use deserializer::Deserializer;
+use document::Document;
+pub use error::{Error, Location};
 use libyaml::{Event, EventKind, Parser};
 pub use strings::from_str_with_string_scalars;
 
@@ -63,8 +73,6 @@ pub enum Limit {
     AliasBytes(usize),
     #[error("a YAML alias refers to a node that contains the alias itself")]
     RecursiveAlias,
-    #[error("an anchor is defined twice; give each anchor its own name")]
-    RedefinedAnchor,
     #[error("%TAG directives exceed the limit of {MAX_TAG_DIRECTIVES}")]
     TagDirectives,
     #[error("a tag exceeds the limit of {MAX_TAG_BYTES} bytes")]
@@ -81,36 +89,44 @@ pub struct LimitError {
 }
 
 /// Deserializes a single document. An exceeded limit is reported like a syntax error.
-pub fn from_str<T: DeserializeOwned>(text: &str) -> Result<T, serde_yaml_ng::Error> {
-    let checked = Checked::new(text).map_err(serde_yaml_ng::Error::custom)?;
+pub fn from_str<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
+    let checked = Checked::new(text).map_err(Error::custom)?;
     T::deserialize(checked.deserializer())
 }
 
-/// YAML text that has passed this crate's checks on nesting depth, alias expansion and tags, and is therefore safe to
-/// deserialize.
+/// The documents of YAML text that has passed this crate's checks on nesting depth, alias expansion and tags.
 #[derive(Debug)]
-pub struct Checked<'a>(Cow<'a, str>);
+pub struct Checked {
+    /// Never empty: an input without a document counts as one empty document.
+    documents: Vec<Document>,
+}
 
-impl<'a> Checked<'a> {
-    pub fn new(text: &'a str) -> Result<Checked<'a>, LimitError> {
-        // The deserializer would count a byte order mark as indentation of the first line.
+impl Checked {
+    /// Checks and parses YAML text. A syntax error is reported later, when its document is deserialized.
+    pub fn new(text: &str) -> Result<Checked, LimitError> {
+        // The parser would count a byte order mark as indentation of the first line.
         let text = text.trim_start_matches('\u{feff}');
         check_directives(text)?;
-        let (usage, end) = Usage::measure(text)?;
-        if usage.redefinition.is_none() {
-            return Ok(Checked(Cow::Borrowed(text)));
-        }
-        let renamed = with_unique_anchors(text, end);
-        match Usage::measure(&renamed)?.0.redefinition {
-            None => Ok(Checked(Cow::Owned(renamed))),
-            Some(error) => Err(error),
+        let text = tags::separate_from_commas(text)?.text;
+        Usage::measure(&text)?;
+        Ok(Checked {
+            documents: document::load(&text),
+        })
+    }
+
+    /// Returns a deserializer for an input with a single document. It fails if the input has more documents.
+    pub fn deserializer(&self) -> Deserializer<'_> {
+        let first = Deserializer::new(&self.documents[0]);
+        if self.documents.len() > 1 {
+            first.rejecting_further_documents()
+        } else {
+            first
         }
     }
 
-    /// Returns a deserializer, which is also an iterator over the documents.
-    #[allow(clippy::disallowed_methods)]
-    pub fn deserializer(&self) -> serde_yaml_ng::Deserializer<'_> {
-        serde_yaml_ng::Deserializer::from_str(&self.0)
+    /// Returns a deserializer for each document, up to the first one with a syntax error.
+    pub fn documents(&self) -> impl Iterator<Item = Deserializer<'_>> {
+        self.documents.iter().map(Deserializer::new)
     }
 }
 
@@ -131,34 +147,6 @@ fn check_directives(text: &str) -> Result<(), LimitError> {
     }
 }
 
-/// Renames the anchors and aliases before the byte offset `end` so that no anchor is defined twice.
-///
-/// YAML allows an anchor to be redefined, but `serde_yaml_ng` then resolves the anchor's aliases to the node of the
-/// *next* anchor in the document. The aliases would have wrong values, and their expanded size would differ from the
-/// size that was checked against the limits.
-fn with_unique_anchors(text: &str, end: usize) -> String {
-    let mut numbers = BTreeMap::new();
-    let mut renamed = String::with_capacity(text.len());
-    let mut copied = 0;
-    for (number, reference) in (1_usize..).zip(Parser::new(text).references(end)) {
-        let Some(before) = text.get(copied..reference.name.start) else {
-            break;
-        };
-        let Some(name) = text.get(reference.name.clone()) else {
-            break;
-        };
-        if reference.is_anchor {
-            numbers.insert(name, number);
-        }
-        renamed.push_str(before);
-        // Anchors are renamed to numbers other than 0. An alias of an undefined anchor gets the number 0, so the alias
-        // is still undefined after renaming.
-        renamed.push_str(&numbers.get(name).unwrap_or(&0).to_string());
-        copied = reference.name.end;
-    }
-    renamed + &text[copied..]
-}
-
 /// The size of a node with its aliases expanded.
 #[derive(Clone, Copy)]
 struct Size {
@@ -176,27 +164,25 @@ struct Usage {
     /// holds the anchor's index in `sizes`.
     open: Vec<(Size, Option<usize>)>,
     /// The current document's anchors, as indexes into `sizes`.
-    anchors: BTreeMap<Vec<u8>, usize>,
+    anchors: BTreeMap<String, usize>,
     /// The sizes of the nodes that have an anchor. An entry is `None` until the parser reaches the end of the node.
     sizes: Vec<Option<Size>>,
     alias_bytes: usize,
     total_depth: usize,
-    redefinition: Option<LimitError>,
 }
 
 impl Usage {
-    /// Parses YAML text and fails at the first exceeded limit. Otherwise returns how much of each limit the text uses,
-    /// and the byte offset up to which it is valid YAML.
-    fn measure(text: &str) -> Result<(Usage, usize), LimitError> {
+    /// Parses YAML text, up to its first syntax error, and fails at the first exceeded limit.
+    fn measure(text: &str) -> Result<(), LimitError> {
         let mut usage = Usage {
             input_bytes: text.len(),
             ..Usage::default()
         };
-        let end = Parser::new(text).events(|event| {
+        Parser::new(text).events(|event| {
             let line = event.line;
             usage.add(event).map_err(|limit| usage.error(limit, line))
         })?;
-        Ok((usage, end.offset))
+        Ok(())
     }
 
     fn error(&self, limit: Limit, line: u64) -> LimitError {
@@ -222,14 +208,14 @@ impl Usage {
                 self.sizes.clear();
             }
             EventKind::Scalar { value, .. } => {
-                let anchor = self.define(event.anchor, event.line);
+                let anchor = self.define(event.anchor);
                 self.complete(node(value.len() + event.tag.len(), 0), anchor)?;
             }
             EventKind::SequenceStart | EventKind::MappingStart => {
                 if self.open.len() == MAX_DEPTH {
                     return Err(Limit::Depth);
                 }
-                let anchor = self.define(event.anchor, event.line);
+                let anchor = self.define(event.anchor);
                 self.open.push((node(event.tag.len(), 1), anchor));
             }
             EventKind::CollectionEnd => {
@@ -259,11 +245,9 @@ impl Usage {
     }
 
     /// Registers an anchor and returns its index in `sizes`.
-    fn define(&mut self, anchor: Option<&[u8]>, line: u64) -> Option<usize> {
+    fn define(&mut self, anchor: Option<&str>) -> Option<usize> {
         let index = self.sizes.len();
-        if self.anchors.insert(anchor?.to_vec(), index).is_some() {
-            self.redefinition = Some(self.error(Limit::RedefinedAnchor, line));
-        }
+        self.anchors.insert(anchor?.to_owned(), index);
         self.sizes.push(None);
         Some(index)
     }
@@ -289,7 +273,7 @@ impl Usage {
 
 #[cfg(test)]
 mod tests {
-    use serde_yaml_ng::Value;
+    use serde_json::Value;
 
     use super::*;
 
@@ -386,5 +370,49 @@ mod tests {
         let tag = |bytes: usize| format!("%TAG !e! {}\n--- !e!t a", "x".repeat(bytes - 1));
         assert_eq!(exceeded(&tag(MAX_TAG_BYTES)), None);
         assert_eq!(exceeded(&tag(MAX_TAG_BYTES + 1)), Some(Limit::TagBytes));
+    }
+
+    #[test]
+    fn a_block_scalar_may_end_the_input_without_a_line_break() {
+        for (text, expected) in [
+            ("|\n  x", "x"),
+            (">\n  x\n  y", "x y"),
+            ("|+\n  x\n  ", "x\n"),
+            ("|\n  x\n  ", "x\n"),
+        ] {
+            assert_eq!(from_str::<String>(text).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn a_backslash_at_the_end_of_the_input_is_a_syntax_error() {
+        assert!(from_str::<Value>("a: \"\\").is_err());
+    }
+
+    #[test]
+    fn a_comma_may_follow_a_tag() {
+        let values: Vec<String> = from_str("[!!str, 'a !b, c', d !e, f]").unwrap();
+        assert_eq!(values, ["", "a !b, c", "d !e", "f"]);
+        assert!(from_str::<Value>("[!a, @").is_err());
+    }
+
+    #[test]
+    fn a_type_error_names_the_path_and_the_position() {
+        let error = from_str::<BTreeMap<String, Vec<u8>>>("a:\n- 1\n- []\n").unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "a[1]: invalid type: sequence, expected u8 at line 3 column 3"
+        );
+    }
+
+    #[test]
+    fn a_string_field_keeps_the_spelling_of_a_scalar() {
+        let values: Vec<String> = from_str("[1.50, 0x10, true, ~]").unwrap();
+        assert_eq!(values, ["1.50", "0x10", "true", "~"]);
+    }
+
+    #[test]
+    fn a_second_document_is_rejected() {
+        assert!(from_str::<Value>("a: 1\n---\nb: 2\n").is_err());
     }
 }

@@ -6,15 +6,15 @@
 mod colons;
 mod convert;
 mod error;
-mod escapes;
+pub(crate) mod escapes;
 mod scalar;
 mod tree;
 mod write;
 
 use std::borrow::Cow;
 
-use crate::libyaml::{Event, EventKind, Parser, Style};
-use crate::{LimitError, Usage, check_directives};
+use crate::libyaml::{Event, EventKind, Parser};
+use crate::{LimitError, Usage, check_directives, tags};
 pub use convert::{Document, Duplicate};
 pub use error::{Error, Problem};
 pub use scalar::json_number;
@@ -34,14 +34,14 @@ pub fn documents(text: &str) -> Vec<(usize, Result<Document, Error>)> {
 }
 
 fn parse(text: &str, mut builder: tree::Builder) -> Vec<(usize, Result<Document, Error>)> {
-    let text = match prepare(text) {
-        Ok(text) => text,
+    let (text, comma_after_tag_line) = match prepare(text) {
+        Ok(prepared) => prepared,
         Err(error) => return vec![(error.document, Err(error.into()))],
     };
 
     let mut documents = Vec::new();
     let end = Parser::new(&text).events(|event| {
-        reject_ambiguous(&text, &event)?;
+        reject_ambiguous(&text, &event, comma_after_tag_line)?;
         if let Some(root) = builder.add(&event)? {
             documents.push(Ok(convert::to_json(&root)?));
         }
@@ -49,7 +49,7 @@ fn parse(text: &str, mut builder: tree::Builder) -> Vec<(usize, Result<Document,
     });
 
     let error = match end {
-        Ok(end) => end.syntax_error.map(Error::Syntax),
+        Ok(end) => end.syntax_error.map(|error| Error::Syntax(error.message)),
         Err(error) => Some(error),
     };
     documents.extend(error.map(Err));
@@ -57,14 +57,14 @@ fn parse(text: &str, mut builder: tree::Builder) -> Vec<(usize, Result<Document,
 }
 
 /// Rejects the mistakes that libyaml and Go's YAML parser both accept, with different results.
-fn reject_ambiguous(text: &str, event: &Event<'_>) -> Result<(), Error> {
+fn reject_ambiguous(
+    text: &str,
+    event: &Event<'_>,
+    comma_after_tag_line: Option<u64>,
+) -> Result<(), Error> {
     let before = text.get(..event.span.start).unwrap_or_default();
-    let after = text.get(event.span.end..).unwrap_or_default();
     match event.kind {
-        EventKind::Scalar {
-            value: b"",
-            style: Style::Plain,
-        } if !event.tag.is_empty() && after.starts_with(',') => {
+        _ if comma_after_tag_line == Some(event.line) && tags::is_bare_tag(event) => {
             Err(Problem::CommaAfterTag.at(event.line))
         }
         EventKind::Scalar { .. } | EventKind::SequenceStart
@@ -76,11 +76,13 @@ fn reject_ambiguous(text: &str, event: &Event<'_>) -> Result<(), Error> {
     }
 }
 
-/// Returns the text to give to libyaml, after checking it against the limits.
-fn prepare(text: &str) -> Result<Cow<'_, str>, LimitError> {
+/// Returns the text to give to libyaml, after checking it against the limits, and the line of the first tag that a
+/// comma follows.
+fn prepare(text: &str) -> Result<(Cow<'_, str>, Option<u64>), LimitError> {
     let text = text.trim_start_matches('\u{feff}');
     check_directives(text)?;
-    let text = escapes::unescape_apostrophes(text)?;
+    let separated = tags::separate_from_commas(text)?;
+    let text = escapes::unescape_apostrophes(separated.text)?;
     Usage::measure(&text)?;
-    Ok(text)
+    Ok((text, separated.first_line))
 }

@@ -5,24 +5,30 @@
 
 use std::fmt;
 
+use indexmap::IndexMap;
 use serde::de::{
-    Deserialize, DeserializeOwned, DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess,
-    Visitor,
+    Deserialize, DeserializeOwned, DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess,
+    SeqAccess, Visitor,
 };
-use serde_yaml_ng::{Mapping, Value};
 
 use crate::Checked;
+pub use value::Value;
+
+mod value;
+
+/// The entries of a mapping, in the order of the document.
+pub type Mapping = IndexMap<String, Value>;
 
 /// Deserializes a document whose scalars are all presented as strings.
-pub fn from_str_with_string_scalars<T: DeserializeOwned>(
-    text: &str,
-) -> Result<T, serde_yaml_ng::Error> {
-    let checked = Checked::new(text).map_err(serde_yaml_ng::Error::custom)?;
+pub fn from_str_with_string_scalars<T: DeserializeOwned>(text: &str) -> Result<T, crate::Error> {
+    T::deserialize(parse(text)?)
+}
+
+/// Parses a document into a tree whose scalars are all strings.
+pub fn parse(text: &str) -> Result<Value, crate::Error> {
+    let checked = Checked::new(text).map_err(crate::Error::custom)?;
     let shape = Shape::deserialize(checked.deserializer())?;
-    T::deserialize(DeserializeSeed::deserialize(
-        &shape,
-        checked.deserializer(),
-    )?)
+    DeserializeSeed::deserialize(&shape, checked.deserializer())
 }
 
 enum Shape {
@@ -84,7 +90,7 @@ impl<'de> DeserializeSeed<'de> for &Shape {
 
     fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<Value, D::Error> {
         match self {
-            Shape::Null => Value::deserialize(input),
+            Shape::Null => IgnoredAny::deserialize(input).map(|_| Value::Null),
             Shape::Scalar => String::deserialize(input).map(Value::String),
             Shape::Sequence(shapes) | Shape::Mapping(shapes) => {
                 input.deserialize_any(Collection(shapes))
@@ -107,16 +113,17 @@ impl<'de> Visitor<'de> for Collection<'_> {
         self.0
             .iter()
             .filter_map(|shape| items.next_element_seed(shape).transpose())
-            .collect()
+            .collect::<Result<_, _>>()
+            .map(Value::Sequence)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
         let mut fields = Mapping::new();
         for shape in self.0 {
             let name: String = entries.next_key()?.unwrap_or_default();
-            fields.insert(name.into(), entries.next_value_seed(shape)?);
+            fields.insert(name, entries.next_value_seed(shape)?);
         }
-        let sources = match fields.remove("<<") {
+        let sources = match fields.swap_remove("<<") {
             Some(Value::Sequence(sources)) => sources,
             source => Vec::from_iter(source),
         };

@@ -5,16 +5,19 @@ use std::borrow::Cow;
 use crate::libyaml::{EventKind, Parser, Style};
 use crate::{LimitError, Usage};
 
+/// A character without a meaning in YAML.
+const MASK: &str = "^";
+
 /// Replaces `\'` with `'` in double-quoted strings.
-pub(super) fn unescape_apostrophes(text: &str) -> Result<Cow<'_, str>, LimitError> {
-    let backslashes = escaping_backslashes(text);
+pub(super) fn unescape_apostrophes(text: Cow<'_, str>) -> Result<Cow<'_, str>, LimitError> {
+    let backslashes = escaping_backslashes(&text);
     if backslashes.is_empty() {
-        return Ok(Cow::Borrowed(text));
+        return Ok(text);
     }
 
     // Only the parser can tell where the strings are. It gets a copy in which another character without a meaning in
     // YAML replaces each of these backslashes, so that all tokens keep their offsets.
-    let masked = replace_at(text, &backslashes, "^");
+    let masked = replace_at(&text, &backslashes, MASK);
     Usage::measure(&masked)?;
 
     let mut in_strings = Vec::new();
@@ -28,7 +31,12 @@ pub(super) fn unescape_apostrophes(text: &str) -> Result<Cow<'_, str>, LimitErro
         }
         Ok::<(), !>(())
     });
-    Ok(Cow::Owned(replace_at(text, &in_strings, "")))
+    Ok(Cow::Owned(replace_at(&text, &in_strings, "")))
+}
+
+/// Returns a copy with the same offsets that libyaml does not reject for this escape sequence.
+pub(crate) fn mask(text: &str) -> String {
+    replace_at(text, &escaping_backslashes(text), MASK)
 }
 
 /// Returns the offsets of the backslashes that precede an apostrophe and are not themselves escaped.

@@ -7,9 +7,8 @@ use serde_json::{Number, Value};
 
 use super::error::Problem;
 use crate::libyaml::Style;
+use crate::scalar::STANDARD_TAG_PREFIX;
 
-/// The expansion of the tag handle `!!`.
-const STANDARD_TAG_PREFIX: &[u8] = b"tag:yaml.org,2002:";
 const MERGE_KEY: &str = "<<";
 
 pub(super) enum Scalar {
@@ -25,7 +24,7 @@ pub(super) enum Scalar {
 
 impl Scalar {
     /// Determines a scalar's type. `tag` is empty if the scalar has none.
-    pub fn resolve(text: &str, style: Style, tag: &[u8]) -> Result<Scalar, Problem> {
+    pub fn resolve(text: &str, style: Style, tag: &str) -> Result<Scalar, Problem> {
         let string = || Scalar::String(text.to_owned());
         if tag.is_empty() && style == Style::Plain {
             return Ok(Scalar::non_string(text).unwrap_or_else(string));
@@ -33,11 +32,9 @@ impl Scalar {
 
         let type_name = tag.strip_prefix(STANDARD_TAG_PREFIX).unwrap_or_default();
         match type_name {
-            b"null" | b"bool" | b"int" | b"float" => Scalar::of_type(text, type_name),
-            b"binary" => decode_binary(text).map(Scalar::String),
-            _ if text == MERGE_KEY && (type_name == b"merge" || tag == b"!") => {
-                Ok(Scalar::MergeKey)
-            }
+            "null" | "bool" | "int" | "float" => Scalar::of_type(text, type_name),
+            "binary" => decode_binary(text).map(Scalar::String),
+            _ if text == MERGE_KEY && (type_name == "merge" || tag == "!") => Ok(Scalar::MergeKey),
             _ => Ok(string()),
         }
     }
@@ -61,14 +58,14 @@ impl Scalar {
         }
     }
 
-    fn of_type(text: &str, type_name: &[u8]) -> Result<Scalar, Problem> {
+    fn of_type(text: &str, type_name: &str) -> Result<Scalar, Problem> {
         let scalar = Scalar::non_string(text).ok_or(Problem::TagMismatch)?;
         match (type_name, &scalar) {
-            (b"float", Scalar::Integer(integer)) => Ok(Scalar::Float(*integer as f64)),
-            (b"null", Scalar::Null)
-            | (b"bool", Scalar::Bool(_))
-            | (b"int", Scalar::Integer(_) | Scalar::LargeInteger(_))
-            | (b"float", Scalar::Float(_)) => Ok(scalar),
+            ("float", Scalar::Integer(integer)) => Ok(Scalar::Float(*integer as f64)),
+            ("null", Scalar::Null)
+            | ("bool", Scalar::Bool(_))
+            | ("int", Scalar::Integer(_) | Scalar::LargeInteger(_))
+            | ("float", Scalar::Float(_)) => Ok(scalar),
             _ => Err(Problem::TagMismatch),
         }
     }

@@ -1,5 +1,6 @@
 //! Builds a document's tree from parser events. An alias shares the node of its anchor.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -42,7 +43,7 @@ struct OpenNode {
 pub(super) struct Builder {
     open: Vec<OpenNode>,
     /// The latest definition of each anchor, as an index into `anchored`.
-    anchors: BTreeMap<Vec<u8>, usize>,
+    anchors: BTreeMap<String, usize>,
     /// The nodes that have an anchor. An entry is `None` until its node ends.
     anchored: Vec<Option<Rc<Node>>>,
     root: Option<Rc<Node>>,
@@ -63,7 +64,7 @@ impl Builder {
         let line = event.line;
         match event.kind {
             EventKind::Scalar { value, style } => {
-                let mut text = String::from_utf8_lossy(value);
+                let mut text = Cow::Borrowed(value);
                 if self.restores_colons {
                     text = text.replace(colons::PLACEHOLDER, ":").into();
                 }
@@ -100,7 +101,7 @@ impl Builder {
     fn start(&mut self, event: &Event<'_>, content: Content) {
         let anchor = event.anchor.map(|name| {
             let index = self.anchored.len();
-            self.anchors.insert(name.to_vec(), index);
+            self.anchors.insert(name.to_owned(), index);
             self.anchored.push(None);
             index
         });
