@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use serde_yaml_ng::{Mapping, Value};
+use trireme_yaml::strings::{Mapping, Value};
 
 pub use unsupported::explain_unknown_flag;
 
@@ -266,7 +266,7 @@ impl Settings {
             bail!("{}", unsupported::KUBELET_CONFIGURATION);
         }
 
-        let sections = Role::ALL.map(|role| (role, top_level.remove(role.name())));
+        let sections = Role::ALL.map(|role| (role, top_level.swap_remove(role.name())));
         self.add_keys(program, &Role::ALL, &top_level)?;
 
         for (role, section) in sections {
@@ -286,7 +286,6 @@ impl Settings {
 
     fn add_keys(&mut self, program: &Command, roles: &[Role], keys: &Mapping) -> Result<()> {
         for (name, value) in keys {
-            let name = name.as_str().context("a key is not a string")?;
             self.add_key(program, roles, name, value)?;
         }
         Ok(())
@@ -388,7 +387,7 @@ fn read_text(file: &Path) -> Result<String> {
 /// Scalars stay strings, so that a value such as `007` reaches its flag unchanged.
 fn parse_yaml(text: &str) -> Result<Value> {
     // The file can contain a token and the keys of a bucket.
-    trireme_yaml::from_str_with_string_scalars(text)
+    trireme_yaml::strings::parse(text)
         .map_err(|error| anyhow::anyhow!(trireme_secret::redact_parse_error(&error)))
 }
 

@@ -92,8 +92,11 @@ fn read(path: &Path) -> Result<Value> {
 }
 
 fn write(file: &Path, document: &Value) -> Result<()> {
-    trireme_atomic_file::replace(file, serde_yaml_ng::to_string(document)?.as_bytes())
-        .with_context(|| format!("failed to write {}", file.display()))?;
+    trireme_atomic_file::replace(
+        file,
+        trireme_yaml::manifest::to_string(document)?.as_bytes(),
+    )
+    .with_context(|| format!("failed to write {}", file.display()))?;
     chown_to_sudo_user(file)
 }
 

@@ -111,7 +111,7 @@ pub async fn run(options: Options) -> Result<()> {
     }
     let ca = connection.ca_pem().await?;
     let bootstrap = envoy(&options, &servers, &node, &ca)?;
-    print!("{}", serde_yaml_ng::to_string(&bootstrap)?);
+    print!("{}", trireme_yaml::manifest::to_string(&bootstrap)?);
     Ok(())
 }
 

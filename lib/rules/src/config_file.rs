@@ -2,8 +2,7 @@
 
 use serde::Deserialize as _;
 use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
-use serde_yaml_ng::Error;
-use trireme_yaml::Checked;
+use trireme_yaml::{Checked, Error};
 
 /// Deserializes the first YAML document. Empty documents, such as the one after a trailing `---`, may follow it.
 ///
@@ -12,7 +11,7 @@ use trireme_yaml::Checked;
 /// be a restriction that the administrator relies on.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
     let checked = Checked::new(text).map_err(Error::custom)?;
-    let mut documents = checked.deserializer();
+    let mut documents = checked.documents();
     let first = documents
         .next()
         .ok_or_else(|| Error::custom("the file is empty"))?;

@@ -78,7 +78,8 @@ pub(crate) fn with_endpoint(
         "preferences": {},
     });
 
-    let mut text = serde_yaml_ng::to_string(&document).unwrap_or_else(|_| document.to_string());
+    let mut text =
+        trireme_yaml::manifest::to_string(&document).unwrap_or_else(|_| document.to_string());
     if !text.ends_with('\n') {
         text.push('\n');
     }

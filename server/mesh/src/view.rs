@@ -50,7 +50,7 @@ pub enum MeshError {
         source: serde_json::Error,
     },
     #[error("ConfigMap istio-system/istio, key mesh: {source}")]
-    MeshConfig { source: serde_yaml_ng::Error },
+    MeshConfig { source: trireme_yaml::Error },
 }
 
 pub type Typed<T> = BTreeMap<ObjectKey, Arc<T>>;

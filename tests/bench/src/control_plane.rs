@@ -230,7 +230,7 @@ impl Credentials {
     }
 
     fn read(kubeconfig: &Path) -> anyhow::Result<Credentials> {
-        let document: Value = serde_yaml_ng::from_str(&std::fs::read_to_string(kubeconfig)?)?;
+        let document: Value = trireme_yaml::from_str(&std::fs::read_to_string(kubeconfig)?)?;
         let decode = |pointer: &str| -> anyhow::Result<String> {
             let text = document.pointer(pointer).and_then(Value::as_str);
             let text =

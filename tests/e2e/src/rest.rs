@@ -52,7 +52,7 @@ impl Rest {
     /// to files in the directory `scratch`, so that curl can read them.
     pub fn of_kubeconfig(kubeconfig: &Path, scratch: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(kubeconfig)?;
-        let document: Value = serde_yaml_ng::from_str(&text)?;
+        let document: Value = trireme_yaml::from_str(&text)?;
         let cluster = &document["clusters"][0]["cluster"];
         let user = &document["users"][0]["user"];
         let write = |name: &str, value: &Value| -> Result<PathBuf> {

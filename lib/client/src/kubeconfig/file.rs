@@ -232,11 +232,7 @@ pub(super) fn parse<T: DeserializeOwned + Default>(text: &str) -> serde_json::Re
         Ok(value) => value,
         Err(_) => {
             let yaml = trireme_yaml::Checked::new(text).map_err(serde_json::Error::custom)?;
-            let first = yaml
-                .deserializer()
-                .next()
-                .map(Value::deserialize)
-                .transpose();
+            let first = yaml.documents().next().map(Value::deserialize).transpose();
             first
                 .map_err(serde_json::Error::custom)?
                 .unwrap_or_default()

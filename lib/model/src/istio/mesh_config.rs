@@ -193,7 +193,7 @@ pub enum MeshConfigError {
 
 impl MeshConfig {
     /// Parses the YAML, ignoring unsupported fields.
-    pub fn parse(yaml: &str) -> Result<MeshConfig, serde_yaml_ng::Error> {
+    pub fn parse(yaml: &str) -> Result<MeshConfig, trireme_yaml::Error> {
         if yaml.trim().is_empty() {
             return Ok(MeshConfig::default());
         }

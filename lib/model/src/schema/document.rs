@@ -91,7 +91,7 @@ pub fn parse_yaml(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
 
 /// Returns the message that Go's YAML parser gives for the first duplicate key. The input is parsed again with
 /// duplicates treated as errors, because the parser used here reports line numbers only for errors.
-fn first_duplicate(text: &Checked<'_>) -> Option<String> {
+fn first_duplicate(text: &Checked) -> Option<String> {
     let node = Node {
         path: &mut String::new(),
         duplicates: &mut Vec::new(),
@@ -116,7 +116,7 @@ pub fn parse_documents(bytes: &[u8]) -> Vec<(usize, Result<(Value, Vec<String>),
         Err(error) => return vec![(error.document, Err(parse_error("yaml parse error", &error)))],
     };
     let mut documents = Vec::new();
-    for (number, input) in (1..).zip(text.deserializer()) {
+    for (number, input) in (1..).zip(text.documents()) {
         let mut path = String::new();
         let mut duplicates = Vec::new();
         let result = Node {

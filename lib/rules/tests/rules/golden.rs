@@ -122,7 +122,8 @@ fn run(text: &str) -> String {
                     }
                     out.push_str("--- stored\n");
                     out.push_str(
-                        &serde_yaml_ng::to_string(&object).expect("the object serializes as YAML"),
+                        &trireme_yaml::manifest::to_string(&object)
+                            .expect("the object serializes as YAML"),
                     );
                     // Defaulting a stored object again must not change it.
                     let kind = table

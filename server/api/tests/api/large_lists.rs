@@ -58,11 +58,7 @@ async fn decode(response: Response<Body>) -> Value {
     let bytes = body.collect().await.unwrap().to_bytes();
     let mut list: Value = match head.headers["content-type"].to_str().unwrap() {
         JSON => serde_json::from_slice(&bytes).unwrap(),
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "the response can exceed the limits for input"
-        )]
-        "application/yaml" => serde_yaml_ng::from_slice(&bytes).unwrap(),
+        "application/yaml" => trireme_yaml::from_str(str::from_utf8(&bytes).unwrap()).unwrap(),
         _ => protobuf::decode(&bytes).unwrap(),
     };
     let rows = list.get_mut("rows").and_then(Value::as_array_mut);

@@ -32,8 +32,7 @@ pub fn kind_of(object: &Value) -> &'static kinds::Kind {
 pub fn documents(yaml: &str) -> Vec<Value> {
     let mut documents = Vec::new();
     for (index, text) in yaml.split("\n---").enumerate() {
-        #[allow(clippy::disallowed_methods)]
-        let mut value: Value = serde_yaml_ng::from_str(text).expect("YAML");
+        let mut value: Value = trireme_yaml::from_str(text).expect("YAML");
         if value.is_null() {
             continue;
         }

@@ -544,7 +544,7 @@ impl Fixture {
 
         let ca = self.cluster.scratch().join("ca.crt");
         let kubeconfig = std::fs::read_to_string(self.kubectl.kubeconfig())?;
-        let kubeconfig: Value = serde_yaml_ng::from_str(&kubeconfig)?;
+        let kubeconfig: Value = trireme_yaml::from_str(&kubeconfig)?;
         let encoded = kubeconfig["clusters"][0]["cluster"]["certificate-authority-data"].as_str();
         let encoded = encoded.context("kubeconfig has no CA")?;
         let decoded = base64::Engine::decode(&base64::engine::general_purpose::STANDARD, encoded)?;

@@ -34,7 +34,7 @@ const DEFAULT_UNAUTHORIZED_TTL: Duration = Duration::from_secs(30);
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidAuthorizationConfig {
     #[error(transparent)]
-    Parse(#[from] serde_yaml_ng::Error),
+    Parse(#[from] trireme_yaml::Error),
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Fields(Vec<FieldError>),
     #[error(

@@ -38,8 +38,7 @@ fn every_option_affects_configuration() {
         (Ok(()), Vec::new())
     );
 
-    #[allow(clippy::disallowed_methods)]
-    let options: Value = serde_yaml_ng::from_str(options).unwrap();
+    let options: Value = trireme_yaml::from_str(options).unwrap();
     let mut all = Vec::new();
     fields(&options, "", &mut all);
     let declared = TYPES

@@ -39,7 +39,7 @@ pub fn check() -> Result<()> {
         .split("\n---\n")
         .filter(|it| it.contains("grafana_dashboard:"))
     {
-        let config_map: Value = serde_yaml_ng::from_str(text)?;
+        let config_map: Value = trireme_yaml::from_str(text)?;
         for (file, json) in config_map["data"].as_object().into_iter().flatten() {
             let dashboard = serde_json::from_str(json.as_str().unwrap_or_default())?;
             let mut queries = BTreeSet::new();

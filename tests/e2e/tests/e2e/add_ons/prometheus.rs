@@ -130,7 +130,7 @@ fn jobs(fixture: &Fixture, cluster: &Cluster) -> Result<Vec<Value>> {
         job("kubelet", &node, "/metrics"),
         job("kubelet", &node, "/metrics/cadvisor"),
     ];
-    let values: Value = serde_yaml_ng::from_str(VALUES)?;
+    let values: Value = trireme_yaml::from_str(VALUES)?;
     for extra in values["prometheus"]["prometheusSpec"]["additionalScrapeConfigs"]
         .as_array()
         .context("no jobs")?
@@ -168,7 +168,7 @@ fn rule_groups() -> Result<Vec<Value>> {
         .filter(|it| it.contains("\nkind: PrometheusRule"))
     {
         groups.extend(
-            serde_yaml_ng::from_str::<Value>(text)?["spec"]["groups"]
+            trireme_yaml::from_str::<Value>(text)?["spec"]["groups"]
                 .as_array()
                 .cloned()
                 .unwrap_or_default(),

@@ -185,7 +185,7 @@ fn documents(path: &Path) -> Result<Vec<Value>> {
         "/var/lib/csi-hostpath-data/",
         "/var/lib/kubelet/csi-hostpath-data/",
     );
-    let documents = text.split("\n---").map(serde_yaml_ng::from_str::<Value>);
+    let documents = text.split("\n---").map(trireme_yaml::from_str::<Value>);
     let documents = documents.collect::<Result<Vec<Value>, _>>();
     let documents = documents.with_context(|| path.display().to_string())?;
     Ok(documents.into_iter().filter(|it| !it.is_null()).collect())

@@ -228,7 +228,7 @@ pub fn check_referenced_series_exist(shop: &Shop) -> Result<()> {
     served.insert("apiserver_audit_error_total");
     let read = |name| anyhow::Ok(std::fs::read_to_string(file(name)?)?);
     let dashboard: Value = serde_json::from_str(&read("grafana.json")?)?;
-    let alerts: Value = serde_yaml_ng::from_str(&read("alerts.yaml")?)?;
+    let alerts: Value = trireme_yaml::from_str(&read("alerts.yaml")?)?;
     for document in [dashboard, alerts] {
         let referenced: BTreeSet<&str> =
             expressions(&document).into_iter().flat_map(names).collect();

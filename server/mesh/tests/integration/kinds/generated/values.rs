@@ -8,8 +8,7 @@ pub struct Values(Value);
 
 impl Values {
     pub fn parse(yaml: &str) -> Values {
-        #[allow(clippy::disallowed_methods)]
-        Values(serde_yaml_ng::from_str(yaml).expect("YAML"))
+        Values(trireme_yaml::from_str(yaml).expect("YAML"))
     }
 
     fn listed(&self, key: &str) -> Option<Vec<Value>> {

@@ -238,7 +238,7 @@ impl Issuer {
             "--group",
             GROUP,
         ])?;
-        let kubeconfig: Value = serde_yaml_ng::from_str(&kubeconfig)?;
+        let kubeconfig: Value = trireme_yaml::from_str(&kubeconfig)?;
         let field = |key: &str| -> Result<String> {
             let encoded = kubeconfig["users"][0]["user"][key]
                 .as_str()
