@@ -21,7 +21,7 @@ report() {
   llvm-cov export -summary-only -instr-profile "$profiles/merged" "$simulation" | jq -r --arg root "$PWD" '
     .data[0].files as $files
     | ("server/raft", "server/api", "server/xds", "server/daemon", "lib/client", "node/agent", "node/agent/src/pod/dispatcher.rs",
-       "node/agent/src/pod/worker.rs", "node/agent/src/pod/adopt.rs", "node/lifecycle", "proxy/runtime|lib/http-codec") as $crate
+       "node/agent/src/pod/worker.rs", "node/agent/src/pod/adopt.rs", "node/lifecycle", "proxy/runtime|lib/http/codec") as $crate
     | [$files[] | select(.filename | ltrimstr("\($root)/") | test("^(\($crate))")) | .summary.lines]
     | [(map(.covered) | add), (map(.count) | add)]
     | "  \($crate): \(.[0] * 100 / .[1] | round)% (\(.[0]) of \(.[1]) lines)"'

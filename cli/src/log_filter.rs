@@ -5,6 +5,7 @@
 
 /// The released name and the current name of each renamed crate that writes logs.
 const RENAMED_CRATES: &[(&str, &str)] = &[
+    ("trireme_http", "trireme_external_client"),
     ("trireme_node", "trireme_agent"),
     ("trireme_server", "trireme_daemon"),
     ("trireme_xds", "trireme_server_xds"),

@@ -18,7 +18,7 @@ pub fn start_logging(daemon: bool) {
     let default = if daemon {
         "info,openraft=error,libcontainer=warn"
     } else {
-        "error,trireme_image=warn,trireme_http=warn"
+        "error,trireme_image=warn,trireme_external_client=warn"
     };
     let filter = std::env::var(EnvFilter::DEFAULT_ENV)
         .ok()

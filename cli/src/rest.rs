@@ -17,7 +17,7 @@ use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::pki_types::ServerName;
 use serde_json::Value;
-use trireme_rest::{BufferedResponse, handshake_http1, http1_tls, json_request};
+use trireme_rest_client::{BufferedResponse, handshake_http1, http1_tls, json_request};
 
 use crate::connect::Connection;
 

@@ -15,7 +15,7 @@ use hyper::client::conn::http2::SendRequest;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
 use tokio_rustls::TlsConnector;
-use trireme_rest::{BufferedResponse, connect_tcp, handshake_http2, json_request};
+use trireme_rest_client::{BufferedResponse, connect_tcp, handshake_http2, json_request};
 
 use crate::authentication::{self, Authentication};
 
@@ -100,7 +100,7 @@ impl Client {
         &self.server.name
     }
 
-    async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, trireme_rest::Error> {
+    async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, trireme_rest_client::Error> {
         let stream = connect_tcp(self.server.address).await?;
         let name = self
             .authentication

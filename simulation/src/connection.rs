@@ -10,7 +10,7 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
-use trireme_rest::{NO_LIMIT, json_body, read_body};
+use trireme_rest_client::{NO_LIMIT, json_body, read_body};
 
 use crate::machine::{API_PORT, name};
 use crate::sim::TcpStream;
@@ -35,7 +35,7 @@ pub struct Connection {
 }
 
 /// Connects without TLS, and drives the connection on a local task of the simulated host. The handshakes of
-/// `trireme-rest` do neither.
+/// `trireme-rest-client` do neither.
 async fn dial(server: u64) -> Option<SendRequest<Full<Bytes>>> {
     let stream = TcpStream::connect((name(server), API_PORT)).await.ok()?;
     let (sender, connection) = handshake(TokioIo::new(stream)).await.ok()?;

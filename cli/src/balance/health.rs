@@ -95,7 +95,8 @@ async fn check_ready(
         Some(cached) => cached,
         None => {
             let stream = TcpStream::connect(address).await?;
-            trireme_rest::handshake_http1(tls, ServerName::from(address.ip()), stream).await?
+            trireme_rest_client::handshake_http1(tls, ServerName::from(address.ip()), stream)
+                .await?
         }
     };
     connection.ready().await?;

@@ -78,7 +78,7 @@ async fn scrape(server: &Server) -> Option<String> {
     if !response.status().is_success() {
         return None;
     }
-    let body = trireme_rest::read_body(response.into_body(), MAX_METRICS_BYTES).await;
+    let body = trireme_rest_client::read_body(response.into_body(), MAX_METRICS_BYTES).await;
     String::from_utf8(body.ok()?.to_vec()).ok()
 }
 

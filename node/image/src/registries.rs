@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use regex::Regex;
 use serde::Deserialize;
-use trireme_http::TlsOptions;
+use trireme_external_client::TlsOptions;
 use trireme_secret::{Secret, redact_parse_error};
 
 use crate::credentials::{Credential, decode_basic};

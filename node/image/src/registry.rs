@@ -9,7 +9,7 @@ use base64::Engine;
 use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use reqwest::{RequestBuilder, Response, StatusCode, Url};
 use serde::Deserialize;
-use trireme_http::{Client, chain};
+use trireme_external_client::{Client, chain};
 use trireme_secret::{Secret, redact_parse_error};
 
 use crate::credentials::Credential;

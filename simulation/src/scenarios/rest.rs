@@ -8,7 +8,7 @@ use hyper::body::Incoming;
 use serde_json::Value;
 use trireme_client::kubeconfig::{self, ClusterAccess, Kubeconfig};
 use trireme_model::validate::name;
-use trireme_rest::{BufferedResponse, handshake_http1, http1_tls, json_body};
+use trireme_rest_client::{BufferedResponse, handshake_http1, http1_tls, json_body};
 use trireme_simulation_flags::Common;
 
 /// The field manager of the objects that a live run writes.

@@ -302,7 +302,7 @@ pub(crate) enum DownloadError {
     InvalidChecksum,
     #[error(transparent)]
     CreateClient(io::Error),
-    #[error("failed to download the file: {}", trireme_http::chain(.cause))]
+    #[error("failed to download the file: {}", trireme_external_client::chain(.cause))]
     Request { cause: reqwest::Error },
     #[error("failed to store the download: {0}")]
     Store(#[source] io::Error),

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use reqwest::Url;
 use reqwest::header::{AUTHORIZATION, LAST_MODIFIED};
-use trireme_http::Client;
+use trireme_external_client::Client;
 
 use super::copying::DEFAULT_MTIME;
 use super::error::{DownloadError, GitError};

@@ -22,7 +22,8 @@ pub(crate) fn config(bundle: &str) -> Result<ClientConfig, ConnectError> {
         false => pem,
         true => system_ca_bundle()?,
     };
-    let mut config = trireme_http::trusting(&pem).map_err(ConnectError::InvalidCaBundle)?;
+    let mut config =
+        trireme_external_client::trusting(&pem).map_err(ConnectError::InvalidCaBundle)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(config)
 }

@@ -24,7 +24,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures_util::future::BoxFuture;
 use reqwest::Method;
-use trireme_http::{Client, TlsOptions};
+use trireme_external_client::{Client, TlsOptions};
 
 use address::Address;
 pub use address::Addressing;

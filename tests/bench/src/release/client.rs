@@ -9,7 +9,7 @@ use hyper::{Method, Request, Response, header};
 use rustls::pki_types::ServerName;
 use serde_json::{Value, json};
 use tokio_rustls::TlsConnector;
-use trireme_rest::{
+use trireme_rest_client::{
     BufferedResponse, NO_LIMIT, connect_tcp, handshake_http1, json_request, read_body,
 };
 

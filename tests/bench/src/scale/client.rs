@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio_rustls::TlsConnector;
-use trireme_rest::{BufferedResponse, NO_LIMIT, connect_tcp, handshake_http2, http2_tls};
+use trireme_rest_client::{BufferedResponse, NO_LIMIT, connect_tcp, handshake_http2, http2_tls};
 
 use super::wire::{Encoding, Event, Object};
 use crate::release::client::JSON;

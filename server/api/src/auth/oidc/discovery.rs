@@ -89,7 +89,7 @@ async fn connect_and_get(
     if host.is_empty() || uri.scheme_str() != Some("https") {
         return Err(ExchangeError::NotHttps);
     }
-    let stream: Box<dyn Duplex> = match trireme_http::connect_through_proxy(&uri).await {
+    let stream: Box<dyn Duplex> = match trireme_external_client::connect_through_proxy(&uri).await {
         Some(tunnel) => Box::new(tunnel.map_err(ConnectError::Io)?),
         None => node_client::tcp(host, uri.port_u16().unwrap_or(DEFAULT_PORT)).await?,
     };

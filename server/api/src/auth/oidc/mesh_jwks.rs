@@ -67,7 +67,7 @@ impl MeshJwksClient {
             return fetch_over(stream, host, &uri).await;
         }
         if !host.parse().is_ok_and(is_local_address)
-            && let Some(tunnel) = trireme_http::connect_through_proxy(&uri).await
+            && let Some(tunnel) = trireme_external_client::connect_through_proxy(&uri).await
         {
             let stream = tunnel.map_err(ConnectError::Io)?;
             return fetch_over(Box::new(stream), host, &uri).await;

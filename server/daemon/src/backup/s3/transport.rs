@@ -9,7 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use reqwest::header::HeaderMap;
 use reqwest::{Method, Response, StatusCode, Url};
 use sha2::{Digest, Sha256};
-use trireme_http::{Client, Upload};
+use trireme_external_client::{Client, Upload};
 
 use super::address::Address;
 use super::error::S3Error;
@@ -337,6 +337,6 @@ async fn copy_body(
 fn connection_error(url: &Url, cause: &dyn std::error::Error) -> S3Error {
     S3Error::Connection {
         url: url.clone(),
-        cause: trireme_http::chain(cause),
+        cause: trireme_external_client::chain(cause),
     }
 }

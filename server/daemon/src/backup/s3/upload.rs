@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use digest_io::IoWrapper;
 use reqwest::{Method, StatusCode};
 use sha2::{Digest, Sha256};
-use trireme_http::Upload;
+use trireme_external_client::Upload;
 
 use super::TransferOptions;
 use super::error::S3Error;

@@ -156,7 +156,7 @@ impl Selected<'_> {
         let mut tls = match (self.pem(self.cluster, CA)?, skips_verification) {
             (Some(_), true) => return Err(invalid(CA, "conflicts with insecure-skip-tls-verify")),
             (Some(pem), false) => {
-                trireme_http::trusting(&pem).map_err(|error| invalid(CA, error))?
+                trireme_external_client::trusting(&pem).map_err(|error| invalid(CA, error))?
             }
             (None, true) => {
                 trireme_client::unverified_config().map_err(|error| invalid(CA, error))?
