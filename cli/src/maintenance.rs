@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches};
@@ -17,6 +17,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Map, Value, json};
 use trireme_model::daemon::{Maintenance, ProcessStatus};
+use trireme_sync::lock;
 
 const MAX_LOG_BYTES: usize = 256 << 10;
 /// Time for the response to a restart request to reach the client.
@@ -82,13 +83,9 @@ impl Write for LogWriter {
     }
 }
 
-fn recent_log() -> MutexGuard<'static, VecDeque<u8>> {
-    LOG.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Appends `bytes`, after removing as many of the oldest lines as needed to stay within [`MAX_LOG_BYTES`].
 fn append_to_recent_log(bytes: &[u8]) -> io::Result<()> {
-    let mut log = recent_log();
+    let mut log = lock(&LOG);
     while !log.is_empty() && log.len() + bytes.len() > MAX_LOG_BYTES {
         io::BufRead::skip_until(&mut *log, b'\n')?;
     }
@@ -101,7 +98,7 @@ pub fn serve(request: Maintenance) -> io::Result<Value> {
     let process = PROCESS.get().ok_or(io::ErrorKind::Unsupported)?;
     match request {
         Maintenance::Status => process.status(),
-        Maintenance::Logs => Ok(String::from_utf8_lossy(recent_log().make_contiguous()).into()),
+        Maintenance::Logs => Ok(String::from_utf8_lossy(lock(&LOG).make_contiguous()).into()),
         Maintenance::Restart => {
             process.request_restart()?;
             Ok(json!({}))

@@ -126,7 +126,7 @@ pub async fn run(clients: Rc<Clients>, id: u64, seed: u64) -> Exit {
         };
         record.finish(id, &key, action, response.outcome, response.revision);
         if response.disk_full {
-            record.lock().disk_full += 1;
+            record.recorded().disk_full += 1;
         }
 
         match response.observed {

@@ -157,7 +157,7 @@ pub fn run(job: Job, plans: Vec<SeedPlan>) -> Result<Recording> {
             .map(|workload| mirror::Mirror::new(workload).into()),
         outages: RefCell::default(),
     });
-    world.record.lock().ignores_writes = !checks_application;
+    world.record.recorded().ignores_writes = !checks_application;
     for number in 1..=SERVERS {
         let disk = Disk::new(rand::random(), DISK);
         world.machines.install(number, number, disk);
@@ -216,7 +216,7 @@ pub fn run(job: Job, plans: Vec<SeedPlan>) -> Result<Recording> {
         None => verdict::check_consensus(&world.record),
     }
 
-    let recorded = world.record.lock();
+    let recorded = world.record.recorded();
     let mut hasher = twox_hash::XxHash64::default();
     hasher.write(recorded.trace.as_bytes());
     timeline.trace_hash = format!("{:016x}", hasher.finish());

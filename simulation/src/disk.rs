@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::io;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use rand_chacha::ChaCha8Rng;
 use tokio::sync::Notify;
 use trireme_raft::engine::{Checkpoint, Column, Done, Engine, IncomingCheckpoint, Write};
 use trireme_state::{ClusterVersion, Pairs, StateError, View};
+use trireme_sync::lock;
 use twox_hash::XxHash64;
 
 use crate::determinism;
@@ -236,18 +237,14 @@ impl Disk {
         })
     }
 
-    fn random(&self) -> MutexGuard<'_, ChaCha8Rng> {
-        self.random.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner)
     }
 
     /// Simulates a crash of the server, which keeps a random prefix of the unsynced batches.
     pub fn crash(&self) -> CrashOutcome {
         let mut inner = self.inner();
-        let mut random = self.random();
+        let mut random = lock(&self.random);
         let unsynced = inner.unsynced.len();
         let surviving = match random.random_range(0..3) {
             0 => 0,
@@ -329,7 +326,7 @@ impl Disk {
 
     fn latency(&self) -> Duration {
         let bounds_us = self.profile.sync_min_us..=self.profile.sync_max_us;
-        let latency = Duration::from_micros(self.random().random_range(bounds_us));
+        let latency = Duration::from_micros(lock(&self.random).random_range(bounds_us));
         let inner = self.inner();
         if determinism::elapsed_ns() < inner.slow_until_ns {
             latency * inner.slow_factor
@@ -354,7 +351,7 @@ impl Disk {
 
     fn write(&self, batch: Vec<Write>) -> io::Result<()> {
         let inner = &mut *self.inner();
-        inner.check_writable(&mut *self.random())?;
+        inner.check_writable(&mut *lock(&self.random))?;
         inner.allocate(bytes_of(&batch))?;
         inner.current.apply(&batch);
         inner.unsynced.push(batch);
@@ -414,12 +411,6 @@ struct Pending {
     done: Vec<Done>,
 }
 
-impl Queue {
-    fn waiting(&self) -> MutexGuard<'_, Pending> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl SimulatedEngine {
     /// Opens the storage engine on a simulated disk. It must be called on the simulated server's async runtime, because
     /// it spawns the writer task there. Like RocksDB, the engine first syncs any writes that the previous server
@@ -451,7 +442,7 @@ async fn run_writer(disk: Arc<Disk>, queue: Arc<Queue>) {
             writes,
             failed,
             done,
-        } = std::mem::take(&mut *queue.waiting());
+        } = std::mem::take(&mut *lock(&queue.waiting));
         if done.is_empty() {
             queue.wake.notified().await;
             continue;
@@ -504,7 +495,7 @@ impl Engine for SimulatedEngine {
     }
 
     fn write(&self, batch: Vec<Write>) -> io::Result<()> {
-        let mut waiting = self.queue.waiting();
+        let mut waiting = lock(&self.queue.waiting);
         let mut writes = std::mem::take(&mut waiting.writes);
         let queued = !writes.is_empty();
         writes.extend(batch);
@@ -519,7 +510,7 @@ impl Engine for SimulatedEngine {
 
     fn persist(&self, batch: Vec<Write>, done: Done) {
         {
-            let mut waiting = self.queue.waiting();
+            let mut waiting = lock(&self.queue.waiting);
             waiting.writes.extend(batch);
             waiting.done.push(done);
         }

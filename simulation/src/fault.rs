@@ -193,7 +193,7 @@ impl<'a> Faults<'a> {
             let host = name(machine);
             let message = format_args!("wipes {host}, which rejoins as server {id}");
             self.record.note("operator", message);
-            self.record.lock().replaced += 1;
+            self.record.recorded().replaced += 1;
             sim.crash(&host);
             self.machines.stopped(machine);
             let disk = Disk::new(self.seed ^ id, self.plan.disk);
@@ -206,7 +206,7 @@ impl<'a> Faults<'a> {
             let before = self.machines.release(machine);
             let message = format_args!("replaces release {before:?} on {host} with {release:?}");
             self.record.note("operator", message);
-            self.record.lock().release_changes += 1;
+            self.record.recorded().release_changes += 1;
             self.machines.set_release(machine, release);
             self.crash("exchange", machine, UPGRADE_DOWNTIME_MS, sim);
         }

@@ -90,7 +90,7 @@ impl WatchClient {
                     self.pause_between_pages(random).await;
                 }
                 Some(ListResponse::Expired(next)) => {
-                    record.lock().expired += 1;
+                    record.recorded().expired += 1;
                     record.note(&name, "continue token expired");
                     if token.is_none() || next.is_none() {
                         record.violation(format_args!(
@@ -122,7 +122,7 @@ impl WatchClient {
             revision: listing.pages[0].revision,
             state: items.collect(),
         });
-        record.lock().listings.push(listing);
+        record.recorded().listings.push(listing);
         found.filter(|view| view.revision > 0)
     }
 

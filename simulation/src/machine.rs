@@ -1,11 +1,12 @@
 //! Simulated machines. A machine keeps its name and address, but its server ID and disk can be replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use trireme_raft::{Member, Release, Replica, ReplicaStatus};
+use trireme_sync::lock;
 
 use crate::disk::{CrashOutcome, Disk};
 use crate::record::Record;
@@ -63,12 +64,8 @@ struct Inner {
 }
 
 impl Machines {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn install(&self, machine: u64, id: u64, disk: Arc<Disk>) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let server = InstalledServer { id, disk };
         if let Some(old) = inner.installed.insert(machine, server) {
             inner.snapshots_on_wiped_disks += old.disk.installed();
@@ -76,7 +73,7 @@ impl Machines {
     }
 
     pub fn installed(&self, machine: u64) -> Option<InstalledServer> {
-        self.lock().installed.get(&machine).cloned()
+        lock(&self.inner).installed.get(&machine).cloned()
     }
 
     pub fn disk(&self, machine: u64) -> Option<Arc<Disk>> {
@@ -84,7 +81,7 @@ impl Machines {
     }
 
     pub fn disks(&self) -> Vec<(u64, Arc<Disk>)> {
-        let inner = self.lock();
+        let inner = lock(&self.inner);
         let disks = inner.installed.iter();
         disks
             .map(|(machine, installed)| (*machine, installed.disk.clone()))
@@ -92,12 +89,12 @@ impl Machines {
     }
 
     pub fn count(&self) -> u64 {
-        self.lock().installed.len() as u64
+        lock(&self.inner).installed.len() as u64
     }
 
     /// Returns the server ID of each machine.
     pub fn installed_ids(&self) -> BTreeMap<u64, u64> {
-        let inner = self.lock();
+        let inner = lock(&self.inner);
         let ids = inner.installed.iter();
         ids.map(|(machine, installed)| (*machine, installed.id))
             .collect()
@@ -105,31 +102,31 @@ impl Machines {
 
     /// Requests that a machine's disk is wiped, and that its server restarts with a new ID.
     pub fn wipe(&self, machine: u64, id: u64) {
-        self.lock().wipes.push((machine, id));
+        lock(&self.inner).wipes.push((machine, id));
     }
 
     /// Removes and returns the pending requests to wipe a disk, as pairs of machine number and new server ID.
     pub fn take_wipes(&self) -> Vec<(u64, u64)> {
-        std::mem::take(&mut self.lock().wipes)
+        std::mem::take(&mut lock(&self.inner).wipes)
     }
 
     pub fn release(&self, machine: u64) -> Release {
-        let inner = self.lock();
+        let inner = lock(&self.inner);
         inner.releases.get(&machine).copied().unwrap_or_default()
     }
 
     /// Sets the release that the machine's server runs from its next start.
     pub fn set_release(&self, machine: u64, release: Release) {
-        self.lock().releases.insert(machine, release);
+        lock(&self.inner).releases.insert(machine, release);
     }
 
     /// Requests that a machine's server is restarted with another release.
     pub fn change_release(&self, machine: u64, release: Release) {
-        self.lock().release_changes.push((machine, release));
+        lock(&self.inner).release_changes.push((machine, release));
     }
 
     pub fn take_release_changes(&self) -> Vec<(u64, Release)> {
-        std::mem::take(&mut self.lock().release_changes)
+        std::mem::take(&mut lock(&self.inner).release_changes)
     }
 
     /// Returns the highest finalized cluster version that any running server knows.
@@ -141,19 +138,19 @@ impl Machines {
 
     /// Returns the total number of snapshots installed on all disks, including wiped ones.
     pub fn snapshots_installed(&self) -> u64 {
-        let inner = self.lock();
+        let inner = lock(&self.inner);
         let now = inner.installed.values();
         inner.snapshots_on_wiped_disks
             + now.map(|installed| installed.disk.installed()).sum::<u64>()
     }
 
     pub fn started(&self, machine: u64, replica: Arc<Replica>) {
-        self.lock().running.insert(machine, replica);
+        lock(&self.inner).running.insert(machine, replica);
     }
 
     /// Records that the machine's server process has stopped.
     pub fn stopped(&self, machine: u64) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         inner.running.remove(&machine);
         inner.exited.remove(&machine);
     }
@@ -172,16 +169,16 @@ impl Machines {
 
     /// Records that the machine's server process is exiting by itself.
     pub fn mark_exited(&self, machine: u64) {
-        self.lock().exited.insert(machine);
+        lock(&self.inner).exited.insert(machine);
     }
 
     pub fn exited(&self) -> BTreeSet<u64> {
-        self.lock().exited.clone()
+        lock(&self.inner).exited.clone()
     }
 
     /// Returns the replica of each running server, by machine.
     pub fn running(&self) -> BTreeMap<u64, Arc<Replica>> {
-        self.lock().running.clone()
+        lock(&self.inner).running.clone()
     }
 
     /// Returns the status of each running server.

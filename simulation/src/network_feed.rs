@@ -181,7 +181,7 @@ pub fn run(seed: u64, reduction: &Reduction) -> Result<Outcome> {
     plan.timing.finalize_ms = 1;
 
     let record = Record::default();
-    record.lock().ignores_writes = true;
+    record.recorded().ignores_writes = true;
     record.note("world", format_args!("seed {seed}: {plan:?}"));
     let _subscriber = feed_log::subscribe(record.clone());
 
@@ -206,7 +206,7 @@ pub fn run(seed: u64, reduction: &Reduction) -> Result<Outcome> {
     }
     verdict::check_consensus(&record);
 
-    let recorded = std::mem::take(&mut *record.lock());
+    let recorded = std::mem::take(&mut *record.recorded());
     let counts = vec![
         ("faults", recorded.faults),
         ("snapshots installed", machines.snapshots_installed()),

@@ -206,7 +206,7 @@ impl Operator {
         let transfer = self.random.random_bool(0.4);
         if transfer {
             if let Some(id) = installed.get(&machine) {
-                self.record.lock().transfers += 1;
+                self.record.recorded().transfers += 1;
                 self.change(&format!("transfer/{id}")).await;
             }
         } else {

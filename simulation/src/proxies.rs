@@ -234,7 +234,7 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
         let begins_permissive = bug.is_none() && (seed / IDENTITIES_EVERY) % 2 == 1;
         return identities::run(&plan, random, record, begins_permissive);
     }
-    record.lock().transit_ms = plan.transit_ms();
+    record.recorded().transit_ms = plan.transit_ms();
     let mut world = build(&plan, &mut random, &record)?;
 
     world.converge("start")?;
@@ -365,7 +365,7 @@ fn verdict(world: World, plan: &Plan, outage: ControlPlaneOutage) -> Outcome {
     record.violations(traffic::check_idle(world.sampler.last(), now_ms()));
     record.violations(world.sampler.leaked_counts());
 
-    let recorded = std::mem::take(&mut *record.lock());
+    let recorded = std::mem::take(&mut *record.recorded());
     let requests = &recorded.traffic.requests;
     let arrivals = &recorded.traffic.arrivals;
     record.violations(traffic::check(&recorded.traffic, &plan.bounds()));
@@ -379,8 +379,8 @@ fn verdict(world: World, plan: &Plan, outage: ControlPlaneOutage) -> Outcome {
     let rejected = instances
         .values()
         .map(|instance| instance.shared.control_plane().rejected);
-    let faults = record.servers.lock().faults;
-    let terms = record.servers.lock().leaders.len();
+    let faults = record.servers.recorded().faults;
+    let terms = record.servers.recorded().leaders.len();
     record.outcome(vec![
         ("proxies", plan.proxies()),
         ("faults", faults),
@@ -395,7 +395,7 @@ fn verdict(world: World, plan: &Plan, outage: ControlPlaneOutage) -> Outcome {
 
 /// Returns the number of requests that received status 200.
 fn successful_requests(record: &Record) -> usize {
-    let recorded = record.lock();
+    let recorded = record.recorded();
     let is_success = |outcome: &_| matches!(outcome, RequestOutcome::Responded { status: 200, .. });
     let requests = recorded.traffic.requests.iter();
     requests

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use trireme_check::consensus::{Applied, Leadership, VersionObservation};
 use trireme_check::history::{Action, History, Outcome};
 use trireme_check::listing::Listing;
 use trireme_check::watch::{Watcher, Write};
+use trireme_sync::lock;
 
 use crate::determinism;
 
@@ -61,28 +62,28 @@ pub struct Recorded {
 }
 
 impl Record {
-    pub fn lock(&self) -> MutexGuard<'_, Recorded> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn recorded(&self) -> MutexGuard<'_, Recorded> {
+        lock(&self.inner)
     }
 
     pub fn note(&self, host: &str, message: impl Display) {
-        self.lock().note(host, message);
+        self.recorded().note(host, message);
     }
 
     pub fn fault(&self, message: impl Display) {
-        let mut recorded = self.lock();
+        let mut recorded = self.recorded();
         recorded.faults += 1;
         recorded.note("fault", message);
     }
 
     pub fn violation(&self, message: impl Display) {
-        let mut recorded = self.lock();
+        let mut recorded = self.recorded();
         recorded.note("violation", &message);
         recorded.violations.push(message.to_string());
     }
 
     pub fn became_leader(&self, server: u64, term: u64) {
-        let mut recorded = self.lock();
+        let mut recorded = self.recorded();
         let message = format_args!("is the leader in term {term}");
         recorded.note(&format!("id-{server}"), message);
         recorded.leaders.push(Leadership {
@@ -93,7 +94,7 @@ impl Record {
 
     pub fn applied(&self, server: u64, index: u64, state: u64, level: u32) {
         let digest = format!("{state:016x}");
-        let mut recorded = self.lock();
+        let mut recorded = self.recorded();
         recorded.note(&format!("id-{server}"), format!("applied {index} {digest}"));
         recorded.applied.push(Applied {
             server,
@@ -108,7 +109,7 @@ impl Record {
     }
 
     pub fn invoke(&self, client: u64, key: &str, action: Action) {
-        let mut recorded = self.lock();
+        let mut recorded = self.recorded();
         recorded.note(&format!("client-{client}"), format!("{key} {action:?}"));
         recorded.history.invoke(client, key, action);
     }
@@ -121,7 +122,7 @@ impl Record {
         outcome: Outcome,
         revision: Option<u64>,
     ) {
-        let mut recorded = self.lock();
+        let mut recorded = self.recorded();
         let message = format_args!("{key} {outcome:?} {revision:?}");
         recorded.note(&format!("client-{client}"), message);
         recorded.history.finish(client, key, outcome);

@@ -104,11 +104,12 @@ pub fn run(seed: u64, suite: Suite, bug: Option<&str>) -> Result<Outcome> {
         cluster.machines.note_statuses(record);
         record.violation(error);
     }
-    if result.is_err() && record.lock().violations.len() == 1 && !cluster.may_lose_writes.get() {
+    if result.is_err() && record.recorded().violations.len() == 1 && !cluster.may_lose_writes.get()
+    {
         // The run ended early. A broken Raft invariant may be the cause of the violation that ended it.
         verdict::check_consensus(record);
     }
-    let recorded = std::mem::take(&mut *record.lock());
+    let recorded = std::mem::take(&mut *record.recorded());
     let snapshots = cluster.machines.snapshots_installed();
     let counts = vec![
         ("servers", plan.servers),
@@ -194,7 +195,7 @@ impl World {
         let hits_leader = self.random.random();
         let machine = if hits_leader { leader } else { follower };
         self.record_fault(format_args!("a value changes on {}", name(machine)));
-        self.cluster.record.lock().damaged += 1;
+        self.cluster.record.recorded().damaged += 1;
         let is_changed = self.cluster.disk(machine)?.diverge(CANARY_KEY.as_bytes());
         ensure!(is_changed, "{CANARY_KEY} is not stored");
         Ok(())

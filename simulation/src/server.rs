@@ -197,7 +197,7 @@ async fn serve(server: &Server) -> anyhow::Result<Arc<Replica>> {
     let api = Api::new(api_config(server, replica.clone())?)?;
     let bootstrapping = bootstrap(api.clone(), replica.clone(), server.record.clone());
     tokio::task::spawn_local(bootstrapping);
-    tokio::task::spawn_local(trireme_daemon::compaction::run(
+    tokio::task::spawn_local(trireme_daemon::storage::compaction::run(
         replica.clone(),
         server.history,
         CancellationToken::new(),
@@ -213,7 +213,7 @@ async fn propose_future_commands(replica: Arc<Replica>, record: Record) {
     const RETRY_INTERVAL: Duration = Duration::from_millis(250);
     loop {
         if replica.propose(Command::Future).await.is_ok() {
-            record.lock().future_commands += 1;
+            record.recorded().future_commands += 1;
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -253,7 +253,7 @@ pub async fn sample(replica: Arc<Replica>, disk: Arc<Disk>, record: Record) {
             record.applied(status.id, index, disk.state_hash(), status.cluster_version);
             last = index;
         }
-        if status.revision > record.lock().written_through {
+        if status.revision > record.recorded().written_through {
             verdict::record_writes(&record, &disk);
         }
         wait_for_next_revision(&replica).await;

@@ -75,13 +75,13 @@ fn writes_after(disk: &Disk, mut after: u64) -> anyhow::Result<(Vec<Write>, u64)
 /// Records the writes in a store's history that are not recorded yet. Writes are recorded during the run, because most
 /// of them have been compacted by the time the run ends.
 pub fn record_writes(record: &Record, disk: &Disk) {
-    if record.lock().ignores_writes {
+    if record.recorded().ignores_writes {
         return;
     }
-    let through = record.lock().written_through;
+    let through = record.recorded().written_through;
     match writes_after(disk, through) {
         Ok((writes, through)) => {
-            let mut recorded = record.lock();
+            let mut recorded = record.recorded();
             recorded.written.extend(writes);
             recorded.written_through = through;
         }
@@ -125,7 +125,7 @@ pub fn stored(disk: &Disk) -> anyhow::Result<Stored> {
 
 /// Discards the recorded histories, and begins new ones from the state on a disk. No server may be running.
 pub fn restart_history(record: &Record, disk: &Disk) -> anyhow::Result<()> {
-    let mut recorded = record.lock();
+    let mut recorded = record.recorded();
     recorded.history = History::default();
     recorded.acknowledged.clear();
     recorded.leaders.clear();
@@ -141,7 +141,7 @@ pub fn restart_history(record: &Record, disk: &Disk) -> anyhow::Result<()> {
 
 /// Returns the revision of the latest write to a ConfigMap.
 pub fn newest_config_map(record: &Record) -> u64 {
-    let recorded = record.lock();
+    let recorded = record.recorded();
     let writes = recorded.written.iter();
     let config_maps = writes.filter(|write| write.key.starts_with(CONFIG_MAP_PREFIX));
     config_maps.map(|write| write.revision).max().unwrap_or(0)
@@ -175,9 +175,9 @@ fn same_history(written: &[Write], stored: &Stored) -> Result<(), HistoryMismatc
 
 /// Runs the consensus checkers and records their violations.
 pub fn check_consensus(record: &Record) {
-    let leaders = consensus::check_leaders(&record.lock().leaders);
-    let versions = consensus::check_cluster_versions(&record.lock().cluster_versions);
-    let states = consensus::check_states(&record.lock().applied);
+    let leaders = consensus::check_leaders(&record.recorded().leaders);
+    let versions = consensus::check_cluster_versions(&record.recorded().cluster_versions);
+    let states = consensus::check_states(&record.recorded().applied);
     if let Err(error) = leaders {
         record.violation(format_args!("at most one leader per term: {error}"));
     }
@@ -194,7 +194,7 @@ pub fn check_consensus(record: &Record) {
 pub fn check(record: &Record, stored: &Stored) {
     check_consensus(record);
     // The lock must be released before a violation can be recorded.
-    let violations = find_violations(&record.lock(), stored);
+    let violations = find_violations(&record.recorded(), stored);
     for violation in violations {
         record.violation(violation);
     }

@@ -88,7 +88,7 @@ pub async fn run(client: WatchClient) -> Exit {
                 session.listed = listed.take();
                 watcher.sessions.push(session);
                 if expired {
-                    client.shared.record.lock().expired += 1;
+                    client.shared.record.recorded().expired += 1;
                     view = None;
                 }
                 received || expired
@@ -107,7 +107,7 @@ pub async fn run(client: WatchClient) -> Exit {
 
     client.shared.record.note(&watcher.name, "ends");
     watcher.view = view;
-    client.shared.record.lock().watchers.push(watcher);
+    client.shared.record.recorded().watchers.push(watcher);
     Ok(())
 }
 
@@ -174,7 +174,7 @@ async fn session(
             match observation(&client.collection, &line) {
                 Some(Ok(observed)) => {
                     apply_observation(view, &observed);
-                    let mut recorded = client.shared.record.lock();
+                    let mut recorded = client.shared.record.recorded();
                     recorded.note(&watcher_name, format!("{observed:?}"));
                     recorded.watched += 1;
                     session.observations.push(observed);

@@ -103,7 +103,7 @@ impl World<'_> {
 
     /// Returns the number of acknowledged writes.
     fn writes(&self) -> u64 {
-        self.record.lock().writes
+        self.record.recorded().writes
     }
 
     /// Waits for the first leader, starts the operator, the clients and the watchers, and waits for their first writes.
@@ -211,8 +211,8 @@ impl World<'_> {
 
         self.run_for(FULL_SETTLE_MS);
         let writes = self.writes();
-        let reads = record.lock().reads;
-        let rejections = record.lock().disk_full;
+        let reads = record.recorded().reads;
+        let rejections = record.recorded().disk_full;
         self.run_for(FULL_OBSERVE_MS);
 
         let acknowledged = self.writes() - writes;
@@ -221,10 +221,10 @@ impl World<'_> {
                 "{acknowledged} writes were acknowledged while all disks were full"
             ));
         }
-        if record.lock().reads == reads {
+        if record.recorded().reads == reads {
             record.violation("no read succeeded while the disks were full");
         }
-        if record.lock().disk_full == rejections {
+        if record.recorded().disk_full == rejections {
             record.violation("no write was rejected with a disk-full error");
         }
 
@@ -291,7 +291,7 @@ impl World<'_> {
         self.clients.last_revision.set(Some(last_revision));
         let failure = format!("the watches did not deliver all events within {HEAL_MS} ms");
         self.wait(HEAL_MS, &failure, |world| {
-            world.record.lock().watchers.len() as u64 >= world.plan.watchers
+            world.record.recorded().watchers.len() as u64 >= world.plan.watchers
         });
     }
 }
@@ -402,7 +402,7 @@ pub fn run(seed: u64, bug: Option<&str>, reduction: &Reduction) -> anyhow::Resul
 
     let disk = machines.disk(1).context("machine 1 has no disk")?;
     verdict::check(&record, &verdict::stored(&disk)?);
-    let recorded = std::mem::take(&mut *record.lock());
+    let recorded = std::mem::take(&mut *record.recorded());
     let counts = vec![
         ("servers", plan.servers),
         ("faults", recorded.faults),

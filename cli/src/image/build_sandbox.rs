@@ -22,6 +22,7 @@ use trireme_image::{
     BuildExecutor, Progress, RunError, RunMount, RunMountSource, RunNetwork, RunRequest, RunResult,
     StagingDir,
 };
+use trireme_sync::lock;
 
 use super::build_network::{self, BuildNetwork};
 use crate::cleanup::remove_empty_parents;
@@ -115,13 +116,9 @@ impl BuildSandbox {
         self.busy.load(Ordering::Relaxed)
     }
 
-    fn console(&self) -> std::sync::MutexGuard<'_, Console> {
-        self.console.lock().unwrap_or_else(|e| e.into_inner())
-    }
-
     /// Stops the containers of this image build and removes their mounts.
     pub async fn close(self) -> Result<()> {
-        self.console().end_line();
+        lock(&self.console).end_line();
         match self.resources.into_inner() {
             Some(resources) => tear_down(&resources.runtime, resources.staging_dir).await,
             None => Ok(()),
@@ -210,7 +207,7 @@ impl BuildSandbox {
     fn show(&self, tail: &mut Tail, log: &Path) -> Result<()> {
         let text = tail.read(log).context("failed to read the step's output")?;
         if !text.is_empty() {
-            self.console().print_output(&text);
+            lock(&self.console).print_output(&text);
         }
         Ok(())
     }
@@ -337,7 +334,7 @@ impl BuildExecutor for BuildSandbox {
     }
 
     fn on_progress(&self, progress: Progress<'_>) {
-        let mut console = self.console();
+        let mut console = lock(&self.console);
         match progress {
             Progress::StepStarted {
                 step,

@@ -4,10 +4,11 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 use clap::Args;
 use trireme_model::daemon::{RebootOrder, RebootProgress, RebootStatus, RebootStep};
+use trireme_sync::lock;
 
 /// The file with which Debian's packages, and kured's users elsewhere, ask for a reboot.
 const REQUIRED_FILE: &str = "/run/reboot-required";
@@ -39,10 +40,6 @@ static ATTEMPT: Mutex<Attempt> = Mutex::new(Attempt {
 
 fn flags() -> &'static RebootFlags {
     FLAGS.get_or_init(RebootFlags::default)
-}
-
-fn attempt() -> MutexGuard<'static, Attempt> {
-    ATTEMPT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn boot_id() -> io::Result<String> {
@@ -91,7 +88,7 @@ fn systemctl_reboot() -> Command {
 }
 
 pub fn status() -> io::Result<RebootStatus> {
-    let attempt = attempt().clone();
+    let attempt = lock(&ATTEMPT).clone();
     Ok(RebootStatus {
         boot: boot_id()?,
         is_required: Path::new(REQUIRED_FILE).exists(),
@@ -114,7 +111,7 @@ pub fn follow(order: &RebootOrder) -> io::Result<()> {
         return Err(io::Error::other(obstacle));
     }
 
-    let mut current = attempt();
+    let mut current = lock(&ATTEMPT);
     let is_same_attempt = current.number == order.attempt;
     let (running, finished) = match (order.step, &current.progress) {
         (_, RebootProgress::RunningHook) => return Ok(()),
@@ -140,7 +137,7 @@ pub fn follow(order: &RebootOrder) -> io::Result<()> {
         if is_hook && result.is_ok() {
             result = super::check_next_start();
         }
-        attempt().progress = result.map_or_else(
+        lock(&ATTEMPT).progress = result.map_or_else(
             |error| RebootProgress::Failed(error.to_string()),
             |()| finished,
         );

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use tokio_util::sync::CancellationToken;
+use trireme_backoff::Backoff;
 use trireme_client::{JoinToken, KnownServers, NodeClaim, tcp_dialer};
 use trireme_daemon::{Directory, JoinError};
 use trireme_identity::{Credential, certificate_request, fingerprint, new_material};
@@ -128,7 +129,7 @@ impl Applicant {
         servers: &[String],
         token: &JoinToken,
     ) -> Result<(JoinReply, Credential)> {
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         loop {
             let error = match self.request(servers, token, false).await {
                 Ok(granted) => return Ok(granted),
@@ -138,8 +139,7 @@ impl Applicant {
                 bail!(error);
             }
             tracing::warn!(%error, "failed to join the cluster; retrying");
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 }

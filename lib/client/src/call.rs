@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::Code;
 use trireme_atomic_file::KnownServers;
+use trireme_backoff::Backoff;
 
 use crate::authentication::{Authentication, Channel};
 use crate::connect::{Dialer, was_not_sent};
@@ -188,7 +189,7 @@ impl Servers {
             self.start_tracking();
         }
         let deadline = Instant::now() + self.deadline;
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut last: Option<Error> = None;
         let mut connection = self.pool.first(scope)?;
         let mut tried = None;
@@ -268,8 +269,9 @@ impl Servers {
                         Some(pause) => pause,
                         None if failover && !round_done => continue,
                         None => {
-                            let pause = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
-                            backoff = (backoff * 2).min(MAX_BACKOFF);
+                            let pause = backoff
+                                .next_delay()
+                                .mul_f64(rand::rng().random_range(0.5..1.0));
                             pause
                         }
                     };

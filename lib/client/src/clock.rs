@@ -1,9 +1,10 @@
 //! Monotonic wall clock for the timers of agents and controllers.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Instant;
 
 use jiff::{SignedDuration, Timestamp};
+use trireme_sync::lock;
 
 /// Returns the system time, except that the result never goes backwards. If the system clock is set back, this clock
 /// keeps advancing from its last value until the system clock catches up.
@@ -12,7 +13,7 @@ use jiff::{SignedDuration, Timestamp};
 /// ten seconds would be delayed by an hour, and an unresponsive node could appear to have just sent a heartbeat.
 pub fn now() -> Timestamp {
     static LAST: Mutex<Option<(Instant, Timestamp)>> = Mutex::new(None);
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last = lock(&LAST);
     let at = Instant::now();
     let time = Timestamp::now();
     let time = match *last {

@@ -11,6 +11,7 @@ use rand::RngExt;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
+use trireme_backoff::Backoff;
 use trireme_model::kinds::Kind;
 use trireme_model::meta;
 
@@ -184,17 +185,17 @@ fn key(object: &Value) -> (String, String) {
     )
 }
 
-/// Sleeps for a random 50 to 100 % of `backoff`, then doubles `backoff`. The jitter keeps clients from reconnecting
-/// simultaneously.
-async fn sleep_with_backoff(backoff: &mut Duration) {
-    let jittered = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
-    *backoff = (*backoff * 2).min(MAX_BACKOFF);
+/// Sleeps for a random 50 to 100 % of the next delay. The jitter keeps clients from reconnecting simultaneously.
+async fn sleep_with_backoff(backoff: &mut Backoff) {
+    let jittered = backoff
+        .next_delay()
+        .mul_f64(rand::rng().random_range(0.5..1.0));
     tokio::time::sleep(jittered).await;
 }
 
 impl Reflector {
     async fn run(mut self) {
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut listed = false;
         loop {
             if !listed {
@@ -226,7 +227,7 @@ impl Reflector {
             }
 
             if delivered {
-                backoff = INITIAL_BACKOFF;
+                backoff.reset();
             }
             sleep_with_backoff(&mut backoff).await;
         }

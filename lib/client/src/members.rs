@@ -16,6 +16,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tonic::{Code, Streaming};
 use trireme_atomic_file::{KnownServers, ServersFile};
+use trireme_backoff::Backoff;
 use trireme_model::kinds;
 
 use crate::authentication::{Authentication, Channel};
@@ -116,7 +117,7 @@ async fn until_quorum(
 ) -> (Probe, Members) {
     tokio::time::sleep(delay).await;
     let is_member = pool.known.borrow().members.contains(&address);
-    let mut backoff = MIN_BACKOFF;
+    let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
     let mut connection = pool.connection(&address);
     loop {
         let Ok(current) = connection else {
@@ -133,8 +134,7 @@ async fn until_quorum(
                 Report::Failed => break false,
             }
         };
-        tokio::time::sleep(jittered(backoff)).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+        tokio::time::sleep(jittered(backoff.next_delay())).await;
         connection = match redial {
             true => pool.dial(&address),
             false => Ok(current),

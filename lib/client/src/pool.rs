@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use trireme_atomic_file::KnownServers;
+use trireme_sync::lock;
 
 use crate::connect::{self, Dialer};
 use crate::error::Error;
@@ -102,10 +103,6 @@ impl Pool {
         Ok(pool)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn addresses(&self, scope: Scope) -> Vec<String> {
         match scope {
             Scope::Cluster => self.known.borrow().candidates(&self.configured),
@@ -117,7 +114,7 @@ impl Pool {
     pub fn preferred(&self) -> &str {
         let address = match self.current(Scope::Cluster) {
             Some(connection) => connection.address.clone(),
-            None => self.state().preferred.clone(),
+            None => lock(&self.state).preferred.clone(),
         };
         let mut slot = &self.names;
         loop {
@@ -150,7 +147,7 @@ impl Pool {
 
     /// Returns the shared connection to an address.
     pub fn connection(&self, address: &str) -> Result<Arc<Connection>, Error> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if let Some(connection) = state.connections.get(address) {
             return Ok(connection.clone());
         }
@@ -172,7 +169,7 @@ impl Pool {
         if let Some(connection) = self.current(scope) {
             return Ok(connection);
         }
-        let preferred = self.state().preferred.clone();
+        let preferred = lock(&self.state).preferred.clone();
         match scope == Scope::Cluster || self.configured.contains(&preferred) {
             true => self.connection(&preferred),
             false => self.connection(&self.configured[0]),
@@ -192,7 +189,7 @@ impl Pool {
         let all = self.addresses(scope);
         let next = successor(&all, &failed.address);
         let Some(confirmed) = self.current(scope) else {
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             if state.preferred == failed.address {
                 state.preferred.clone_from(&next);
             }
@@ -213,7 +210,7 @@ impl Pool {
     /// Returns all addresses in the order in which to look for a server with quorum.
     pub fn search_order(&self) -> Vec<String> {
         let mut all = self.addresses(Scope::Cluster);
-        let preferred = self.state().preferred.clone();
+        let preferred = lock(&self.state).preferred.clone();
         let start = all.iter().position(|address| *address == preferred);
         all.rotate_left(start.unwrap_or(0));
         let known = self.known.borrow();
@@ -229,7 +226,7 @@ impl Pool {
     /// Makes `connection`, whose server has reported quorum, the connection that new calls and watches use. The pool's
     /// other connections close once they are idle.
     pub fn confirm(&self, connection: &Arc<Connection>) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.preferred.clone_from(&connection.address);
         let only = BTreeMap::from([(connection.address.clone(), connection.clone())]);
         for other in std::mem::replace(&mut state.connections, only).values() {
@@ -244,7 +241,7 @@ impl Pool {
     /// address in the list first from now on.
     pub fn leave(&self, connection: &Connection) {
         let next = successor(&self.addresses(Scope::Cluster), &connection.address);
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if state.preferred == connection.address {
             state.preferred = next;
         }
@@ -253,7 +250,7 @@ impl Pool {
     /// Fails over from a server that did not respond in time, even if it reports quorum.
     pub fn suspect(&self, connection: &Arc<Connection>) {
         if let Some(confirmed) = self.current(Scope::Cluster) {
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             let is_recent = |at: Instant| at.elapsed() < MIN_SUSPICION_INTERVAL;
             if !Arc::ptr_eq(&confirmed, connection)
                 || state.last_suspected_at.is_some_and(is_recent)

@@ -1,7 +1,7 @@
 //! A TLS certificate that can be replaced at run time.
 
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
@@ -43,15 +43,12 @@ impl ReloadableCertificate {
     /// Replaces the certificate. The new certificate is used from the next TLS handshake on.
     pub fn replace(&self, credential: &Credential) -> Result<(), AuthorityError> {
         let loaded = read(credential)?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = loaded;
+        *trireme_sync::write(&self.current) = loaded;
         Ok(())
     }
 
     pub fn validity(&self) -> Validity {
-        self.current
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .1
+        trireme_sync::read(&self.current).1
     }
 
     /// Returns true if the certificate is on the revocation list of `trust`.
@@ -62,7 +59,7 @@ impl ReloadableCertificate {
     }
 
     fn key(&self) -> Arc<CertifiedKey> {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = trireme_sync::read(&self.current);
         current.0.clone()
     }
 

@@ -1,6 +1,6 @@
 //! Trust store: the CA bundle that a process trusts and the certificates that it rejects. Both change at run time.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -73,7 +73,7 @@ impl TrustStore {
     /// Replaces the CA bundle. The new bundle is used from the next TLS handshake on.
     pub fn replace(&self, ca_bundle_pem: &str) -> Result<(), AuthorityError> {
         let verifiers = Verifiers::of(ca_bundle_pem)?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = verifiers;
+        *trireme_sync::write(&self.current) = verifiers;
         Ok(())
     }
 
@@ -84,14 +84,12 @@ impl TrustStore {
 
     /// Adds revocations, and returns true if any was new. None is ever removed, so an outdated source does no harm.
     pub fn revoke(&self, additional: &Revocations) -> bool {
-        let current = self.revocations.write();
-        let mut current = current.unwrap_or_else(PoisonError::into_inner);
+        let mut current = trireme_sync::write(&self.revocations);
         Arc::make_mut(&mut current).merge(additional)
     }
 
     pub fn revocations(&self) -> Arc<Revocations> {
-        let current = self.revocations.read();
-        current.unwrap_or_else(PoisonError::into_inner).clone()
+        trireme_sync::read(&self.revocations).clone()
     }
 
     /// Checks that a client's `chain` was issued by a trusted CA, is valid at time `at`, and has not been revoked.
@@ -101,8 +99,7 @@ impl TrustStore {
     }
 
     fn current(&self) -> Verifiers {
-        let verifiers = self.current.read();
-        verifiers.unwrap_or_else(PoisonError::into_inner).clone()
+        trireme_sync::read(&self.current).clone()
     }
 
     #[deprecated(since = "0.2.0", note = "renamed to `ca_bundle_pem`")]

@@ -1,7 +1,9 @@
 //! Metric families that store their own values. They can be declared as statics.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
+
+use trireme_sync::lock;
 
 use crate::{Buckets, Encoder, Labels, MetricType};
 
@@ -21,12 +23,8 @@ impl<T: Default> Series<T> {
         Series(Mutex::new(BTreeMap::new()))
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Labels, T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn update(&self, labels: &Labels, change: impl FnOnce(&mut T)) {
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         if let Some(value) = all.get_mut(labels) {
             return change(value);
         }
@@ -74,11 +72,11 @@ impl Metric {
 
     /// Removes all series.
     pub fn clear(&self) {
-        self.series.lock().clear();
+        lock(&self.series.0).clear();
     }
 
     pub fn encode(&self, encoder: &mut Encoder<'_>) {
-        let series = self.series.lock().clone();
+        let series = lock(&self.series.0).clone();
         let mut family = encoder.family(self.name, self.metric_type, self.help);
         series
             .iter()
@@ -122,7 +120,7 @@ impl Histogram {
 
     pub fn encode(&self, encoder: &mut Encoder<'_>) {
         // Formatting is much slower than copying, and must not block the threads that record values.
-        let series = self.series.lock().clone();
+        let series = lock(&self.series.0).clone();
         let mut family = encoder.family(self.name, MetricType::Histogram, self.help);
         for (labels, buckets) in series {
             family.histogram(

@@ -3,7 +3,6 @@
 //! Go clients can send the socket path as `:authority`, which hyper rejects. This module therefore uses the HTTP/2 server
 //! of `trireme-http-codec`. Its connections cannot move between threads, so each one runs on a blocking thread.
 
-use crate::host::sync::lock;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use http_body_util::{BodyExt, Limited};
@@ -21,6 +20,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 use trireme_http_codec::h1::{BodyError, Transport};
 use trireme_http_codec::{Body, Drain, Response, h2};
+use trireme_sync::lock;
 
 /// Delay after `accept` fails, for example when file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use trireme_backoff::Backoff;
 use trireme_node_lifecycle::Report;
 
 /// Subdirectories of the kubelet directory that driver pods expect.
@@ -69,7 +70,7 @@ struct Plugin {
     in_flight: bool,
     /// The time at which the plugin's socket is queried next, if a query is scheduled.
     next_query: Option<Instant>,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -219,7 +220,7 @@ impl Plugins {
                 name: None,
                 in_flight: false,
                 next_query: Some(now),
-                backoff: INITIAL_BACKOFF,
+                backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
             });
             if !plugin.in_flight && plugin.next_query.is_some_and(|at| at <= now) {
                 plugin.in_flight = true;
@@ -253,8 +254,7 @@ impl Plugins {
                 {
                     watcher.dra.claims.deregister_driver(&path);
                 }
-                plugin.next_query = Some(Instant::now() + plugin.backoff);
-                plugin.backoff = (plugin.backoff * 2).min(MAX_BACKOFF);
+                plugin.next_query = Some(Instant::now() + plugin.backoff.next_delay());
                 return false;
             }
         };
@@ -274,7 +274,7 @@ impl Plugins {
             }
         };
         plugin.next_query = period.map(|period| Instant::now() + period);
-        plugin.backoff = INITIAL_BACKOFF;
+        plugin.backoff.reset();
 
         let is_new = plugin.name.is_none();
         if is_new {

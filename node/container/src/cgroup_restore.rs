@@ -1,7 +1,7 @@
 //! Restores the cgroup limits of pods and containers after another program has changed them.
 
 use std::fs;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{RwLock, RwLockReadGuard};
 
 use crate::cgroup::{CPU_PERIOD_US, Cgroup, Cpuset, Limits, Qos, shares_to_weight};
 use crate::cpu_weight::{self, V1_SHARES};
@@ -20,7 +20,7 @@ static LIMITS: RwLock<()> = RwLock::new(());
 
 /// Defers restorations while the returned guard lives.
 pub(crate) fn changing_limits() -> RwLockReadGuard<'static, ()> {
-    LIMITS.read().unwrap_or_else(PoisonError::into_inner)
+    trireme_sync::read(&LIMITS)
 }
 
 impl Cgroup {
@@ -113,7 +113,7 @@ impl Runtime {
         &self,
         cpuset_of: &dyn Fn(&str) -> Option<Cpuset>,
     ) -> Result<(), ContainerError> {
-        let _exclusive = LIMITS.write().unwrap_or_else(PoisonError::into_inner);
+        let _exclusive = trireme_sync::write(&LIMITS);
         let mut result = Ok(());
         for mut container in self.list()? {
             let cpuset = cpuset_of(&container.id);
@@ -136,7 +136,7 @@ impl Runtime {
     /// Restores the limits of all pods and running containers, and the CPU weights of the QoS classes. Adds the paths of
     /// the cgroups that had changed to `restored`.
     pub fn restore_limits(&self, restored: &mut Vec<String>) -> Result<(), ContainerError> {
-        let _exclusive = LIMITS.write().unwrap_or_else(PoisonError::into_inner);
+        let _exclusive = trireme_sync::write(&LIMITS);
         let mut result = Ok(());
 
         // Pods come first, because cgroup v1 rejects a container's CPU quota that exceeds its pod's.

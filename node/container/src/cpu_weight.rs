@@ -4,7 +4,9 @@
 //! The cgroups of Guaranteed pods are siblings of the Burstable and BestEffort cgroups, and compete with them for CPU.
 //! The weight of each of these two QoS cgroups must therefore equal the combined weight of the pods in it.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use trireme_sync::lock;
 
 use crate::cgroup::{Cgroup, Qos};
 use crate::error::ContainerError;
@@ -41,7 +43,7 @@ pub(crate) fn update_qos_weight(parent: &Cgroup, class: Qos) -> Result<bool, Con
         min,
         max,
     } = if is_unified() { V2_WEIGHT } else { V1_SHARES };
-    let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = lock(&UPDATE_LOCK);
     let weight = match class {
         Qos::Guaranteed => return Ok(false),
         Qos::BestEffort => min,

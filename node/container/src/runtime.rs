@@ -13,6 +13,7 @@ use futures_util::future::{BoxFuture, try_join_all};
 use jiff::Timestamp;
 use tokio::process::Command;
 use tokio::sync::watch;
+use trireme_sync::lock;
 
 use crate::attach::{self, AttachHandle};
 use crate::cgroup::{Cgroup, Stats};
@@ -99,17 +100,8 @@ impl Runtime {
         &self.inner.config
     }
 
-    fn watchers(&self) -> MutexGuard<'_, BTreeMap<String, watch::Receiver<Option<Exit>>>> {
-        // Ignore poisoning, because a panic cannot leave the map inconsistent.
-        self.inner
-            .watchers
-            .lock()
-            .unwrap_or_else(|e| e.into_inner())
-    }
-
     pub(crate) fn warmup_deadline(&self) -> MutexGuard<'_, Option<Instant>> {
-        let until = self.inner.warmup_deadline.lock();
-        until.unwrap_or_else(|e| e.into_inner())
+        lock(&self.inner.warmup_deadline)
     }
 
     pub(crate) fn directory(&self, id: &str) -> PathBuf {
@@ -139,7 +131,7 @@ impl Runtime {
         };
         if let Some(exit) = read_json::<Exit>(&directory.join(EXIT_FILE))? {
             let (_, receiver) = watch::channel(Some(exit));
-            self.watchers().insert(id.to_string(), receiver);
+            lock(&self.inner.watchers).insert(id.to_string(), receiver);
             return Ok(());
         }
         let shim = read_json::<ProcessIdentity>(&directory.join(SHIM_FILE))?;
@@ -157,7 +149,7 @@ impl Runtime {
     /// Registers the container so that `wait` can wait for its exit.
     fn register_exit_watcher(&self, id: &str) -> watch::Sender<Option<Exit>> {
         let (sender, receiver) = watch::channel(None);
-        self.watchers().insert(id.to_string(), receiver);
+        lock(&self.inner.watchers).insert(id.to_string(), receiver);
         sender
     }
 
@@ -332,7 +324,7 @@ impl Runtime {
             return Ok(None);
         };
         // With a full disk, only the watcher has the exit of a container whose shim is gone.
-        let watched_exit = || self.watchers().get(id)?.borrow().clone();
+        let watched_exit = || lock(&self.inner.watchers).get(id)?.borrow().clone();
         let exit = read_json::<Exit>(&directory.join(EXIT_FILE))?.or_else(watched_exit);
         let state = if let Some(exit) = exit {
             ContainerState::Exited(exit)
@@ -360,7 +352,7 @@ impl Runtime {
     /// Waits for the container to exit, returning immediately if it already has. Cancel-safe.
     pub fn wait<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Exit, ContainerError>> {
         Box::pin(async move {
-            let receiver = self.watchers().get(id).cloned();
+            let receiver = lock(&self.inner.watchers).get(id).cloned();
             let Some(mut receiver) = receiver else {
                 return Err(ContainerError::NotFound { id: id.to_string() });
             };
@@ -423,8 +415,7 @@ impl Runtime {
                 Err(ContainerError::NotFound { .. }) => return Ok(()),
                 Err(e) => return Err(e),
             };
-            let exited = self
-                .watchers()
+            let exited = lock(&self.inner.watchers)
                 .get(id)
                 .is_some_and(|receiver| receiver.borrow().is_some());
             if !exited {
@@ -441,7 +432,7 @@ impl Runtime {
     async fn clean_up(&self, spec: &ContainerSpec) -> Result<(), ContainerError> {
         let directory = self.directory(&spec.id);
         let cgroup = Cgroup::new(spec.cgroup_path());
-        self.watchers().remove(&spec.id);
+        lock(&self.inner.watchers).remove(&spec.id);
         tokio::task::spawn_blocking(move || {
             cgroup.kill();
             cgroup.remove()?;

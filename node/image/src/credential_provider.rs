@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use trireme_secret::{Secret, redact_parse_error};
+use trireme_sync::lock;
 
 use crate::credentials::{PullSecrets, key_matches};
-use crate::layer::lock;
 use crate::{ImageError, Reference};
 
 /// The kubelet's timeout for a plugin.

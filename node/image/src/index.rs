@@ -9,11 +9,12 @@ use std::sync::{Mutex, MutexGuard};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use trireme_sync::lock;
 
 use crate::access::Access;
 use crate::config::ImageConfig;
 use crate::error::ImageError;
-use crate::layer::{Layers, lock};
+use crate::layer::Layers;
 use crate::staging::flock_exclusive;
 
 const FILE: &str = "images.json";

@@ -6,9 +6,10 @@ use std::io::{self, BufReader, Read};
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
+use trireme_sync::lock;
 
 use crate::digest::{self, Hashing};
 use crate::error::ImageError;
@@ -51,11 +52,6 @@ impl Drop for Pin<'_> {
             }
         }
     }
-}
-
-/// Locks a mutex, ignoring poisoning, because a panic cannot leave the guarded maps inconsistent.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(|e| e.into_inner())
 }
 
 impl Layers {

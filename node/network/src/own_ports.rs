@@ -4,8 +4,10 @@
 //! another program.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use trireme_sync::lock;
 
 /// The time for the monitor to read the notifications of a port that has been closed. It usually needs milliseconds. If it
 /// is later than this, a table is rebuilt without need.
@@ -18,23 +20,19 @@ pub(crate) struct OwnPort(u32);
 
 impl OwnPort {
     pub fn register(port: u32) -> OwnPort {
-        own_ports().open.push(port);
+        lock(&OWN_PORTS).open.push(port);
         OwnPort(port)
     }
 }
 
 impl Drop for OwnPort {
     fn drop(&mut self) {
-        own_ports().close(self.0, Instant::now());
+        lock(&OWN_PORTS).close(self.0, Instant::now());
     }
 }
 
 pub(crate) fn is_own_port(port: u32) -> bool {
-    own_ports().contains(port, Instant::now())
-}
-
-fn own_ports() -> MutexGuard<'static, Ports> {
-    OWN_PORTS.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&OWN_PORTS).contains(port, Instant::now())
 }
 
 struct Ports {

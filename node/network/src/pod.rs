@@ -12,7 +12,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use netlink_packet_route::address::AddressScope;
@@ -21,6 +21,7 @@ use crate::namespace::{self, run_in};
 use crate::netlink::{Link, Netlink, Route, RouteDetail};
 use crate::{Address, Addresses, Cidr, NetworkError, Repair, sysctl};
 use interface::PodInterface;
+use trireme_sync::lock;
 
 /// The IPv4 default gateway of every pod. It is not assigned to any interface.
 pub const POD_GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
@@ -232,7 +233,7 @@ impl PodNetwork {
         interface
             .create(node)
             .inspect_err(|_| sysctl::forget_interface(&interface.name))?;
-        self.interfaces().insert(pod_uid.to_owned(), interface);
+        lock(&self.interfaces).insert(pod_uid.to_owned(), interface);
         Ok(())
     }
 
@@ -253,12 +254,6 @@ impl PodNetwork {
         }
     }
 
-    fn interfaces(&self) -> MutexGuard<'_, BTreeMap<String, PodInterface>> {
-        self.interfaces
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes responsibility for the complete pod networks that an earlier process has set up.
     pub fn adopt(&self) -> Result<(), NetworkError> {
         for link in Netlink::open()?.links()? {
@@ -267,7 +262,7 @@ impl PodNetwork {
             {
                 let interface = self.interface(uid, addresses, link.name.clone(), link.mtu);
                 interface.keep_sysctls()?;
-                self.interfaces().insert(uid.to_owned(), interface);
+                lock(&self.interfaces).insert(uid.to_owned(), interface);
             }
         }
         Ok(())
@@ -275,7 +270,7 @@ impl PodNetwork {
 
     /// Restores the pods' interfaces, routes and neighbour entries on the node, and adds them to `repairs`.
     pub fn restore(&self, repairs: &mut Vec<Repair>) -> Result<(), NetworkError> {
-        let interfaces = self.interfaces();
+        let interfaces = lock(&self.interfaces);
         if interfaces.is_empty() {
             return Ok(());
         }
@@ -291,7 +286,7 @@ impl PodNetwork {
     /// Removes the pod's network, even if it is incomplete. Succeeds if it does not exist.
     pub fn teardown(&self, pod_uid: &str) -> Result<(), NetworkError> {
         let path = self.checked_path(pod_uid)?;
-        if let Some(interface) = self.interfaces().remove(pod_uid) {
+        if let Some(interface) = lock(&self.interfaces).remove(pod_uid) {
             sysctl::forget_interface(&interface.name);
         }
         let mut node = Netlink::open()?;

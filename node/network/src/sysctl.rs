@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
+
+use trireme_sync::lock;
 
 use crate::NetworkError;
 
@@ -24,10 +26,6 @@ impl Setting {
             None => current != self.value,
         })
     }
-}
-
-fn kept() -> MutexGuard<'static, BTreeMap<String, Setting>> {
-    KEPT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn path(name: &str) -> PathBuf {
@@ -59,7 +57,7 @@ pub(crate) fn keep(name: &str, value: &'static str) -> Result<(), NetworkError> 
         only_instead_of: None,
     };
     set(name, value)?;
-    kept().insert(name.to_owned(), setting);
+    lock(&KEPT).insert(name.to_owned(), setting);
     Ok(())
 }
 
@@ -76,7 +74,7 @@ pub(crate) fn avoid(
     if setting.is_violated(name) {
         set(name, value)?;
     }
-    kept().insert(name.to_owned(), setting);
+    lock(&KEPT).insert(name.to_owned(), setting);
     Ok(())
 }
 
@@ -96,12 +94,12 @@ fn belongs_to(name: &str, interface: &str) -> bool {
 
 /// Forgets the sysctls of a network interface that has been deleted.
 pub(crate) fn forget_interface(interface: &str) {
-    kept().retain(|name, _| !belongs_to(name, interface));
+    lock(&KEPT).retain(|name, _| !belongs_to(name, interface));
 }
 
 /// Applies the sysctls of a network interface that has been created again.
 pub(crate) fn reapply_to_interface(interface: &str) -> Result<(), NetworkError> {
-    kept()
+    lock(&KEPT)
         .iter()
         .filter(|(name, _)| belongs_to(name, interface))
         .try_for_each(|(name, setting)| set(name, setting.value))
@@ -109,7 +107,7 @@ pub(crate) fn reapply_to_interface(interface: &str) -> Result<(), NetworkError> 
 
 /// Restores the node's sysctls, and adds the names of those that had changed to `restored`.
 pub fn restore(restored: &mut Vec<String>) -> Result<(), NetworkError> {
-    let kept = kept();
+    let kept = lock(&KEPT);
     // Global settings come first, because writing one also changes the setting of every interface.
     let (global, of_interfaces): (Vec<_>, Vec<_>) = kept
         .iter()

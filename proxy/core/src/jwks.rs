@@ -2,10 +2,11 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
 use trireme_jwt::{Dialect, Key, Token, VerifyError, parse_jwks};
+use trireme_sync::lock;
 
 /// Limits of the cache of verified JWTs: the number of tokens, and the length of one token in bytes. Both limits are
 /// the defaults of Envoy's JWT cache.
@@ -61,12 +62,8 @@ impl Jwks {
         self.keys.is_empty()
     }
 
-    fn verified(&self) -> MutexGuard<'_, VecDeque<(Digest, Arc<Token>)>> {
-        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn cached(&self, digest: &Digest) -> Option<Arc<Token>> {
-        self.verified()
+        lock(&self.verified)
             .iter()
             .find(|(of, _)| of == digest)
             .map(|(_, token)| token.clone())
@@ -83,7 +80,7 @@ impl Jwks {
         }
         token.verify(&self.keys)?;
         if text.len() <= MAX_CACHED_TOKEN_BYTES {
-            let mut cache = self.verified();
+            let mut cache = lock(&self.verified);
             cache.truncate(MAX_CACHED_TOKENS - 1);
             cache.push_front((digest, token.clone()));
         }

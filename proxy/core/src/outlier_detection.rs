@@ -15,10 +15,11 @@ mod sweep;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rand_core::Rng;
+use trireme_sync::lock;
 
 pub use monitor::Monitor;
 
@@ -227,25 +228,25 @@ impl Detector {
     /// Returns the number of currently ejected hosts.
     #[must_use]
     pub fn ejected(&self) -> u32 {
-        self.lock().ejected
+        lock(&self.state).ejected
     }
 
     /// Returns the total number of hosts.
     #[must_use]
     pub fn hosts(&self) -> usize {
-        self.lock().hosts.len()
+        lock(&self.state).hosts.len()
     }
 
     /// Returns when the next periodic outlier check (sweep) is due.
     #[must_use]
     pub fn next_sweep(&self) -> Nanos {
-        self.lock().next_sweep
+        lock(&self.state).next_sweep
     }
 
     /// Replaces the host set. Hosts that remain in the set keep their state, and a removed host stops counting as
     /// ejected.
     pub fn set_hosts(&self, hosts: Vec<Arc<Host>>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.ejected = count_ejected(&hosts);
         state.hosts = hosts;
         self.generation.fetch_add(1, Ordering::Release);
@@ -262,7 +263,7 @@ impl Detector {
     ) -> Option<EjectionEvent> {
         let mut change = None;
         if planted::is_enabled(planted::Bug::UnejectBetweenSweeps) {
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             if self.ejection_has_expired(host, now) {
                 self.uneject(&mut state, host, now);
                 change = Some(EjectionEvent::Unejected { host: host.clone() });
@@ -321,7 +322,7 @@ impl Detector {
         now: Nanos,
         rng: &mut dyn Rng,
     ) -> Option<EjectionEvent> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if host.is_ejected() || !state.hosts.iter().any(|other| Arc::ptr_eq(other, host)) {
             return None;
         }
@@ -401,10 +402,6 @@ impl Detector {
                 config.enforcing_failure_percentage_local_origin
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use http::HeaderValue;
 use rand::{Rng as _, SeedableRng as _};
@@ -16,6 +16,7 @@ use trireme_proxy_core::config::{Cluster, Endpoints, Snapshot, Update};
 use trireme_proxy_core::fault::ActiveFaults;
 use trireme_proxy_core::upstream::LiveConfig;
 use trireme_proxy_xds::Kind;
+use trireme_sync::lock;
 
 use crate::telemetry::istio::{Labels, Metrics, Peer, Series};
 use crate::telemetry::reporting::Reports;
@@ -90,10 +91,6 @@ pub struct Shared {
     workers_listening: AtomicU64,
     draining: AtomicBool,
     active: AtomicU64,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shared {

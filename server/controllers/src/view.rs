@@ -22,8 +22,10 @@ mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
+use trireme_backoff::exponential;
 use trireme_model::kinds::{self, Kind, Kinds};
 use trireme_reconcile::ObjectKey;
 
@@ -81,8 +83,8 @@ pub enum ViewError {
 
 /// Initial scheduling backoff for a pod whose binding to a node failed. The backoff doubles with each failure, up to
 /// `MAX_BINDING_BACKOFF`. The initial and maximum values are kube-scheduler's defaults.
-const INITIAL_BINDING_BACKOFF: SignedDuration = SignedDuration::from_secs(1);
-const MAX_BINDING_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
+const INITIAL_BINDING_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BINDING_BACKOFF: Duration = Duration::from_secs(10);
 
 /// How many pods on each side of a pod's key are searched for parts to share. Replicas change their status in any order,
 /// so the adjacent pod often has another one. A greater distance would cost more time for pods that share nothing.
@@ -329,8 +331,8 @@ impl View {
             .get(pod)
             .copied()
             .unwrap_or((0, self.now));
-        let doubled = INITIAL_BINDING_BACKOFF * 2i32.saturating_pow(count.min(8));
-        let until = self.now + doubled.min(MAX_BINDING_BACKOFF);
+        let backoff = exponential(INITIAL_BINDING_BACKOFF, MAX_BINDING_BACKOFF, count);
+        let until = self.now + backoff;
         self.failed_bindings
             .insert(pod.clone(), (count.saturating_add(1), until));
         if let Some(existing) = self.objects.pods.get(pod).cloned() {

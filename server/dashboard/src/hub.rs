@@ -1,7 +1,7 @@
 //! Telemetry hub: connects dashboard users' queries with the reports from mesh proxies. The hub tracks which telemetry
 //! this server requests from its proxies, and stores what the proxies report.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
@@ -10,6 +10,7 @@ use trireme_proto_telemetry::report::{
     Call, FlowKey, MAX_CALLS, MAX_FLOWS, MAX_TEXT_BYTES, Party, Report, ReportSubscription,
     truncated,
 };
+use trireme_sync::lock;
 
 use crate::history::{History, Step, current_minute};
 use crate::tap::Taps;
@@ -62,15 +63,11 @@ impl Default for Hub {
 }
 
 impl Hub {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Calls `change` with the state and the current time in seconds. `change` may either start queries or expire
     /// queries, but not both: a subscription change is detected by comparing the number of active queries before and
     /// after the call.
     fn with<T>(&self, change: impl FnOnce(&mut State, u64) -> T) -> T {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let before = state.active_queries();
         let result = change(&mut state, self.start.elapsed().as_secs());
         if state.active_queries() != before {
@@ -104,12 +101,12 @@ impl Hub {
 
     pub fn join(&self, proxy: ProxyIdentity) -> Arc<ProxyIdentity> {
         let proxy = Arc::new(proxy);
-        self.lock().taps.join(Arc::downgrade(&proxy));
+        lock(&self.state).taps.join(Arc::downgrade(&proxy));
         proxy
     }
 
     pub fn subscription(&self, proxy: &ProxyIdentity) -> ReportSubscription {
-        let state = self.lock();
+        let state = lock(&self.state);
         ReportSubscription {
             figures: state.traffic.is_observed(&proxy.workload.namespace),
             taps: state.taps.filters(proxy),

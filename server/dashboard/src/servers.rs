@@ -1,7 +1,7 @@
 //! Queries the other servers for their partial results and their health.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use trireme_client::{Client, ClientConfig, Error};
 use trireme_model::status::Status;
 use trireme_raft::Replica;
+use trireme_sync::lock;
 
 use crate::query::QueryResponse;
 
@@ -50,12 +51,8 @@ impl Servers {
         }
     }
 
-    fn clients(&self) -> MutexGuard<'_, BTreeMap<String, Client>> {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn client(&self, address: &str) -> Result<Client, Error> {
-        let mut clients = self.clients();
+        let mut clients = lock(&self.clients);
         if let Some(client) = clients.get(address) {
             return Ok(client.clone());
         }
@@ -70,7 +67,7 @@ impl Servers {
 
     /// Closes all connections to other servers. Idle connections would otherwise keep sending keepalive pings.
     pub fn close_connections(&self) {
-        self.clients().clear();
+        lock(&self.clients).clear();
     }
 
     /// Returns a client for this server's own API. The client authenticates with the server's credentials.

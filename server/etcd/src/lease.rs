@@ -10,11 +10,12 @@ use futures_util::StreamExt;
 use tokio::time::{Instant, sleep};
 use trireme_proto_etcd::{self as pb, Request};
 use trireme_state::etcd::Error;
+use trireme_sync::lock;
 
+use crate::Result;
 use crate::message::{MessageStream, RpcResponse, decode};
 use crate::server::Server;
 use crate::session::Session;
-use crate::{Result, locked};
 
 /// The lease ID with which a request specifies no lease, or leaves the choice of the ID to the server.
 pub const NO_LEASE: i64 = 0;
@@ -68,7 +69,7 @@ pub async fn time_to_live(
     let mut response: pb::LeaseTimeToLiveResponse = stored.decode()?;
 
     server.dispatch_changes();
-    let deadline = locked(&server.lease_deadlines).get(request.id);
+    let deadline = lock(&server.lease_deadlines).get(request.id);
     let remaining = deadline.map_or(Duration::ZERO, |deadline| deadline - Instant::now());
     response.ttl = response.ttl.min(remaining.as_secs() as i64);
     Ok(RpcResponse::new(stored.revision, response))
@@ -119,7 +120,7 @@ async fn expire_due_leases(session: &Session) -> Result<()> {
 /// Returns the leases for the next expiry command. No lease expires while the cluster has no leader.
 fn due_leases(server: &Server) -> Vec<pb::Lease> {
     let leadership = *server.leadership.borrow();
-    let mut deadlines = locked(&server.lease_deadlines);
+    let mut deadlines = lock(&server.lease_deadlines);
     if !server.has_leader() {
         deadlines.observe_no_leader();
         return Vec::new();

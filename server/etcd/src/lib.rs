@@ -49,15 +49,8 @@ mod snapshot;
 mod watch;
 mod write;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use call::Identity;
 pub use server::{Config, Server};
 
 /// A result whose error is sent to the client as a gRPC status.
 type Result<T> = std::result::Result<T, trireme_state::etcd::Error>;
-
-/// Locks a mutex, even if a thread panicked while it held the lock.
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

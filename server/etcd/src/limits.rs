@@ -8,8 +8,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout};
 use trireme_state::etcd::Error;
 use trireme_state::etcd::admission::{Charge, SLOT_COST, SLOTS, WriteClass};
+use trireme_sync::lock;
 
-use crate::{Result, locked};
+use crate::Result;
 
 /// etcd's default `--max-request-bytes`.
 pub const MAX_REQUEST_BYTES: usize = 1536 << 10;
@@ -133,7 +134,7 @@ impl Limits {
             WriteClass::Renewal => RENEWAL_LEAD,
             WriteClass::Bounded | WriteClass::Scan => Duration::ZERO,
         };
-        let paused_until = *locked(&self.writes_paused_until);
+        let paused_until = *lock(&self.writes_paused_until);
         if paused_until > Instant::now() + lead {
             sleep_until(paused_until - lead).await;
         }
@@ -143,7 +144,7 @@ impl Limits {
     pub fn charge_write(&self, cost: u64) {
         if cost > SLOT_COST {
             let pause = Duration::from_secs_f64((cost - SLOT_COST) as f64 / COST_PER_SECOND);
-            let mut paused_until = locked(&self.writes_paused_until);
+            let mut paused_until = lock(&self.writes_paused_until);
             *paused_until = Instant::now().max(*paused_until) + pause;
         }
     }

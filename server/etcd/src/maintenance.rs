@@ -6,11 +6,12 @@ use prost::Message;
 use tokio::time::Instant;
 use trireme_proto_etcd as pb;
 use trireme_state::etcd::{Error, Store};
+use trireme_sync::lock;
 
+use crate::Result;
 use crate::message::RpcResponse;
 use crate::server::Server;
 use crate::session::Session;
-use crate::{Result, locked};
 
 /// The etcd release whose behaviour the tests compare against. Clients enable features by this version.
 pub const ETCD_VERSION: &str = "3.5.30";
@@ -136,7 +137,7 @@ pub async fn move_leader(session: &Session, request: pb::MoveLeaderRequest) -> R
 
 /// Records the start of a leader transfer, or returns an error if the previous one was too recent.
 fn admit_leader_transfer(server: &Server) -> Result<()> {
-    let mut last_transfer = locked(&server.last_leader_transfer);
+    let mut last_transfer = lock(&server.last_leader_transfer);
     if last_transfer.is_some_and(|started| started.elapsed() < MIN_LEADER_TRANSFER_INTERVAL) {
         return Err(Error::TOO_MANY_REQUESTS);
     }

@@ -9,11 +9,12 @@ use trireme_http_codec::{Body, Response};
 use trireme_metrics::MetricType::{Gauge, Histogram};
 use trireme_metrics::{Encoder, Labels};
 use trireme_raft::SYNC_BUCKETS_MS;
+use trireme_sync::lock;
 
 use crate::body::http_response;
 use crate::maintenance::ETCD_VERSION;
+use crate::read;
 use crate::server::{KeyCount, Server};
-use crate::{locked, read};
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Counting the keys scans them. A count is reused for this multiple of its duration, so it takes at most 1% of a CPU.
@@ -41,10 +42,10 @@ async fn update_key_count(server: &Arc<Server>) {
     let owner = server.clone();
     let update = read::blocking(server, move |store| {
         let started = Instant::now();
-        if locked(&owner.key_count).is_none_or(|count| count.valid_until <= started) {
+        if lock(&owner.key_count).is_none_or(|count| count.valid_until <= started) {
             let keys = store.count_keys()?;
             let valid_until = started + started.elapsed() * KEY_COUNT_REUSE_FACTOR;
-            *locked(&owner.key_count) = Some(KeyCount { keys, valid_until });
+            *lock(&owner.key_count) = Some(KeyCount { keys, valid_until });
         }
         Ok(())
     });
@@ -153,7 +154,7 @@ fn encode_key_space(server: &Server, encoder: &mut Encoder<'_>) {
         "Watches on this server.",
         server.limits.watch_count() as u64,
     );
-    if let Some(count) = *locked(&server.key_count) {
+    if let Some(count) = *lock(&server.key_count) {
         gauge(
             "etcd_debugging_mvcc_keys_total",
             "Number of keys.",

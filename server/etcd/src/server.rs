@@ -11,13 +11,14 @@ use tokio_util::task::TaskTracker;
 use trireme_proto_etcd as pb;
 use trireme_raft::{Leadership, ReadError, Replica};
 use trireme_state::etcd::{self, Error, Space, Store};
+use trireme_sync::lock;
 
+use crate::Result;
 use crate::call_metrics::CallMetrics;
 use crate::deadlines::LeaseDeadlines;
 use crate::limits::Limits;
 use crate::message::{self, RpcResponse};
 use crate::write::WriteQueue;
-use crate::{Result, locked};
 
 /// The settings of a [`Server`].
 pub struct Config {
@@ -153,7 +154,7 @@ impl Server {
     /// Brings the watches and the lease deadlines up to date with the applied state.
     pub(crate) fn dispatch_changes(&self) {
         // The lock also keeps calls of `dispatch_etcd` from overlapping.
-        let mut deadlines = locked(&self.lease_deadlines);
+        let mut deadlines = lock(&self.lease_deadlines);
         if let Some(changed_leases) = self.replica.dispatch_etcd() {
             for lease in changed_leases {
                 deadlines.update(lease);

@@ -15,10 +15,11 @@ use trireme_proto_etcd as pb;
 use trireme_raft::{Batcher, ProposeError, Replica};
 use trireme_state::etcd::{self, Code, Error};
 use trireme_state::{Command, Reply};
+use trireme_sync::lock;
 
+use crate::Result;
 use crate::limits::{Limits, REQUEST_TIMEOUT};
 use crate::message::RpcResponse;
-use crate::{Result, locked};
 
 /// The [write slots](crate::limits) of the writes that share an entry. Each slot can return a value of the maximum size,
 /// and the reply must fit in one message between servers.
@@ -117,7 +118,7 @@ impl WriteQueue {
     }
 
     fn take_batcher(&self) -> Option<Batcher<PendingWrite>> {
-        locked(&self.batcher).take()
+        lock(&self.batcher).take()
     }
 }
 

@@ -279,10 +279,7 @@ impl Mesh {
         key: &ObjectKey,
         find: impl FnOnce() -> Vec<String>,
     ) -> Vec<String> {
-        let mut cached = self
-            .rejections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut cached = trireme_sync::lock(&self.rejections);
         cached
             .entry(format!("{kind} {key}"))
             .or_insert_with(find)
@@ -301,7 +298,7 @@ impl Mesh {
     /// Returns the workload's scope: the services and rules that are visible to it.
     pub fn scope(&self, workload: &Workload) -> Arc<Scope> {
         let key = scope_key(&self.view, self.routings(), self.rules(), workload);
-        let scopes = || self.scopes.lock().unwrap_or_else(PoisonError::into_inner);
+        let scopes = || trireme_sync::lock(&self.scopes);
         if let Some(scope) = scopes().get(&key) {
             return scope;
         }
@@ -433,11 +430,7 @@ impl Mesh {
             location,
         );
 
-        let lock = || {
-            self.assignments
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        };
+        let lock = || trireme_sync::lock(&self.assignments);
         if let Some(cached) = lock().get(&key) {
             return Some(cached.clone());
         }

@@ -13,7 +13,7 @@ mod mesh;
 mod owners;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -24,6 +24,7 @@ use trireme_model::istio::host_ownership::{
 use trireme_model::kinds::Kind;
 use trireme_model::{Value, meta};
 use trireme_reconcile::ObjectKey;
+use trireme_sync::lock;
 
 use crate::view::View;
 use crate::workload::Workload;
@@ -183,10 +184,7 @@ fn mesh_owners(view: &View) -> &mesh::MeshOwners {
 fn gateway_owners(view: &View, workload: &Workload) -> Arc<GatewayOwners> {
     let is_pod = view.pods.contains_key(&workload.key());
     let key = (workload.namespace.clone(), workload.labels.clone(), is_pod);
-    let cached = || {
-        let locked = view.owners.gateways.lock();
-        locked.unwrap_or_else(PoisonError::into_inner)
-    };
+    let cached = || lock(&view.owners.gateways);
     if let Some(owners) = cached().get(&key) {
         return owners.clone();
     }

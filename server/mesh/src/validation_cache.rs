@@ -1,9 +1,10 @@
 //! Caches which generated xDS resources the proxy's parser accepts.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use trireme_proxy_xds::parse;
+use trireme_sync::lock;
 
 use crate::resource::Resource;
 
@@ -25,7 +26,7 @@ impl ValidationCache {
         mut message: M,
         repair: fn(&mut M),
     ) -> Resource {
-        let passed = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let passed = || lock(&self.0);
         let resource = Resource::new(name, &message);
         if passed().contains(&resource.version) {
             return resource;

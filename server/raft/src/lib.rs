@@ -49,7 +49,6 @@
 
 #[doc(hidden)]
 pub mod fault_point;
-mod locking;
 pub mod metrics;
 
 mod capacity;

@@ -260,7 +260,7 @@ impl Replica {
 
     /// Returns the measurements of the disk, the network and the elections since the replica started.
     pub fn measurements(&self) -> Measurements {
-        self.measurements.lock().clone()
+        self.measurements.current().clone()
     }
 
     /// Sets whether requests that do not name their recipient are rejected. A server that is being

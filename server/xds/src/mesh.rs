@@ -5,9 +5,7 @@
 //! workload, and never for a client that is not reading.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{
-    Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
-};
+use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockWriteGuard};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -20,6 +18,7 @@ use trireme_mesh::{
 use trireme_model::kinds::Kind as ObjectKind;
 use trireme_proxy_xds::Kind;
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
+use trireme_sync::lock;
 
 use crate::source::{ChangeLog, Resource, Resources, Source, SourceError, View, Workload};
 
@@ -112,12 +111,12 @@ impl MeshSource {
     /// Makes every xDS stream check again whether its client may read the Secrets that it subscribes to. Call this
     /// after an RBAC change.
     pub fn reauthorize(&self) {
-        let state = self.shared.state.write();
+        let state = trireme_sync::write(&self.shared.state);
         let invalidation = Invalidation {
             types: Types::SECRETS,
             ..Invalidation::default()
         };
-        self.notify_streams(state.unwrap_or_else(PoisonError::into_inner), invalidation);
+        self.notify_streams(state, invalidation);
     }
 
     /// Applies a batch of Kubernetes and Istio object changes atomically, and wakes the xDS streams. Returns the xDS
@@ -126,11 +125,7 @@ impl MeshSource {
         &self,
         batch: impl IntoIterator<Item = (&'static ObjectKind, Change)>,
     ) -> Invalidation {
-        let mut state = self
-            .shared
-            .state
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut state = trireme_sync::write(&self.shared.state);
         let mut all = Invalidation::default();
         for (kind, change) in batch {
             match state.mesh.update(kind, change) {
@@ -162,11 +157,7 @@ impl MeshSource {
     /// Records that the initial list of all watched objects has been loaded. xDS streams only receive configuration
     /// after this call.
     pub fn complete(&self) {
-        let mut state = self
-            .shared
-            .state
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut state = trireme_sync::write(&self.shared.state);
         state.complete = true;
         let generation = state.generation;
         drop(state);
@@ -175,11 +166,7 @@ impl MeshSource {
 
     /// Clears all state before a relist. Connected workloads keep their current configuration.
     pub fn restart(&self) {
-        let mut state = self
-            .shared
-            .state
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut state = trireme_sync::write(&self.shared.state);
         let generation = state.generation + 1;
         *state = State {
             generation,
@@ -197,15 +184,8 @@ impl MeshSource {
     /// Calls a function with the mesh, for example to explain a route or compute conditions. Returns `None` until the
     /// initial list is complete.
     pub fn with<R>(&self, inspect: impl FnOnce(&Mesh) -> R) -> Option<R> {
-        let state = self.shared.read();
+        let state = trireme_sync::read(&self.shared.state);
         state.complete.then(|| inspect(&state.mesh))
-    }
-}
-
-impl Shared {
-    fn read(&self) -> RwLockReadGuard<'_, State> {
-        // A panic during an update is a bug, but the state remains readable, so ignore poisoning.
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -250,7 +230,7 @@ impl MeshSource {
         node: &Node,
         principal: Option<Principal>,
     ) -> Result<Arc<dyn Workload>, SourceError> {
-        let state = self.shared.read();
+        let state = trireme_sync::read(&self.shared.state);
         if !state.complete {
             return Err(SourceError::NotReady(
                 "the server has not finished loading the cluster's objects; retry later".to_owned(),
@@ -319,41 +299,33 @@ struct Generated {
     certificate: Option<(CertificateRequest, Arc<Resource>)>,
 }
 
-impl ConnectedWorkload {
-    fn generated(&self) -> MutexGuard<'_, Generated> {
-        self.generated
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Workload for ConnectedWorkload {
     fn changes(&self) -> watch::Receiver<u64> {
         self.shared.changes.subscribe()
     }
 
     fn certificate_lifetime(&self) -> Option<Duration> {
-        self.generated()
+        lock(&self.generated)
             .certificate
             .as_ref()
             .map(|(issue_request, _)| issue_request.lifetime)
     }
 
     fn renew(&self, request: &str) {
-        let mut generated = self.generated();
+        let mut generated = lock(&self.generated);
         generated.csr = Some(request.to_owned());
         let secrets = generated.logs.entry(Kind::Secret).or_default();
         secrets.record(trireme_mesh::mtls::WORKLOAD_CERT_SECRET.into());
     }
 
     fn with_view(&self, visit: &mut dyn FnMut(&mut dyn View)) {
-        let state = self.shared.read();
+        let state = trireme_sync::read(&self.shared.state);
         if !state.complete {
             // The watched objects are being listed again, so the mesh is incomplete. Send nothing, because objects that
             // have not been loaded yet would look as if they had been deleted.
             return;
         }
-        let mut generated = self.generated();
+        let mut generated = lock(&self.generated);
         generated.catch_up(&state, &self.node, self.principal.as_ref());
         visit(&mut WorkloadView {
             mesh: &state.mesh,

@@ -1,10 +1,11 @@
 //! Registry of connected workloads and their xDS sync status.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use trireme_proxy_xds::Kind;
+use trireme_sync::lock;
 
 use crate::session::Protocol;
 
@@ -77,11 +78,11 @@ impl Registry {
 
     /// Returns all workloads, in the order in which they connected.
     pub fn workloads(&self) -> Vec<WorkloadStatus> {
-        self.lock().workloads.values().cloned().collect()
+        lock(&self.state).workloads.values().cloned().collect()
     }
 
     pub(crate) fn register(self: &Arc<Self>, workload: WorkloadStatus) -> Registered {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.last_id += 1;
         let id = state.last_id;
         state.workloads.insert(id, workload);
@@ -89,11 +90,6 @@ impl Registry {
             registry: self.clone(),
             id,
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // No code panics while holding the lock, so poisoning can be ignored.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -105,7 +101,7 @@ pub(crate) struct Registered {
 
 impl Registered {
     pub fn update(&self, kinds: Vec<KindStatus>) {
-        if let Some(workload) = self.registry.lock().workloads.get_mut(&self.id) {
+        if let Some(workload) = lock(&self.registry.state).workloads.get_mut(&self.id) {
             workload.kinds = kinds;
         }
     }
@@ -117,6 +113,6 @@ impl Registered {
 
 impl Drop for Registered {
     fn drop(&mut self) {
-        self.registry.lock().workloads.remove(&self.id);
+        lock(&self.registry.state).workloads.remove(&self.id);
     }
 }

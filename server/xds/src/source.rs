@@ -1,7 +1,7 @@
 //! The traits through which the xDS server obtains configuration, and a static source for tests.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use prost::{Message, Name};
 use tokio::sync::watch;
@@ -10,6 +10,7 @@ use trireme_proxy_xds::pb::envoy::config::cluster::v3::Cluster;
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 use trireme_proxy_xds::pb::google::protobuf::Any;
 use trireme_proxy_xds::{Kind, pack, unpack};
+use trireme_sync::lock;
 use twox_hash::XxHash64;
 
 /// An encoded xDS resource.
@@ -257,7 +258,7 @@ impl StaticSource {
 
     /// Atomically replaces all resources of the given types. Other types are unchanged.
     pub fn set(&self, resources: Vec<(Kind, Vec<Resource>)>) {
-        let mut tables = self.lock();
+        let mut tables = lock(&self.shared.tables);
         for (kind, resources) in resources {
             let table: Resources = resources
                 .into_iter()
@@ -284,7 +285,7 @@ impl StaticSource {
 
     /// Sets or removes one route configuration, endpoint resource or secret.
     pub fn set_one(&self, kind: Kind, name: &str, resource: Option<Resource>) {
-        self.lock().set(kind, name, resource.map(Arc::new));
+        lock(&self.shared.tables).set(kind, name, resource.map(Arc::new));
         self.notify_streams();
     }
 
@@ -292,12 +293,6 @@ impl StaticSource {
         self.shared
             .changes
             .send_modify(|generation| *generation += 1);
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Tables> {
-        // No code panics while holding the lock, so poisoning can be ignored.
-        let locked = self.shared.tables.lock();
-        locked.unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -313,7 +308,7 @@ impl Workload for StaticSource {
     }
 
     fn with_view(&self, visit: &mut dyn FnMut(&mut dyn View)) {
-        visit(&mut *self.lock());
+        visit(&mut *lock(&self.shared.tables));
     }
 }
 
@@ -350,11 +345,14 @@ mod tests {
         let source = StaticSource::new();
         let one = || Resource::new("a", Any::default());
         source.set_one(Kind::Endpoint, "a", Some(one()));
-        let before = source.lock().generation(Kind::Endpoint);
+        let before = lock(&source.shared.tables).generation(Kind::Endpoint);
         source.set(vec![(Kind::Endpoint, vec![one()])]);
-        assert_eq!(source.lock().generation(Kind::Endpoint), before);
+        assert_eq!(
+            lock(&source.shared.tables).generation(Kind::Endpoint),
+            before
+        );
         source.set(vec![(Kind::Endpoint, vec![])]);
-        let changed = source.lock().changed_since(Kind::Endpoint, before);
+        let changed = lock(&source.shared.tables).changed_since(Kind::Endpoint, before);
         assert_eq!(changed, Some(vec!["a".into()]));
     }
 }

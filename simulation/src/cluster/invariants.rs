@@ -123,11 +123,11 @@ pub fn check_clients(clients: &Clients, sim: &mut Sim, world: &World) -> Result<
 
     let steps = 0..SETTLE_MS + 4 * server::HISTORY.as_millis() as u64;
     steps
-        .take_while(|_| record.lock().watchers.is_empty())
+        .take_while(|_| record.recorded().watchers.is_empty())
         .try_for_each(|_| sim.step())?;
 
     let (writes, watchers) = {
-        let recorded = record.lock();
+        let recorded = record.recorded();
         (recorded.writes, recorded.watchers.len())
     };
     if writes < MIN_WRITES || watchers == 0 {

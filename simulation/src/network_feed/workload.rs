@@ -289,7 +289,7 @@ impl<'a> Workload<'a> {
         let result = request.await;
         match &result {
             Ok(_) => {
-                record.lock().writes += 1;
+                record.recorded().writes += 1;
                 record.note("client", format_args!("{write} is acknowledged"));
             }
             // Otherwise a kind could drop out of the workload unnoticed.

@@ -350,7 +350,7 @@ pub fn run(
     }
 
     verdict::check_consensus(&record.servers);
-    let faults = record.servers.lock().faults;
+    let faults = record.servers.recorded().faults;
     Ok(record.outcome(vec![
         ("proxies", SLOTS as u64),
         ("faults", faults),

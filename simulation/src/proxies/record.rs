@@ -1,10 +1,11 @@
 //! The record of a proxy simulation: its trace, and the traffic history for the checkers.
 
 use std::fmt::Display;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use trireme_check::configuration::Version;
 use trireme_check::traffic::{Arrival, Outage, Request, RequestOutcome, Traffic, UpstreamOutage};
+use trireme_sync::lock;
 
 use crate::determinism;
 use crate::outcome::Outcome;
@@ -37,8 +38,8 @@ pub fn now_ms() -> u64 {
 }
 
 impl Record {
-    pub fn lock(&self) -> MutexGuard<'_, Recorded> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn recorded(&self) -> MutexGuard<'_, Recorded> {
+        lock(&self.inner)
     }
 
     pub fn note(&self, host: impl AsRef<str>, message: impl Display) {
@@ -61,18 +62,18 @@ impl Record {
 
     /// Takes the trace and the violations of a finished simulation.
     pub fn outcome(&self, counts: Vec<(&'static str, u64)>) -> Outcome {
-        Outcome::new(std::mem::take(&mut *self.servers.lock()), counts)
+        Outcome::new(std::mem::take(&mut *self.servers.recorded()), counts)
     }
 
     pub fn version(&self, version: Version) {
         let message = format!("version {} of {}", version.number, version.route);
         self.note("objects", message);
-        self.lock().versions.push(version);
+        self.recorded().versions.push(version);
     }
 
     /// Records the start of a proxy outage. The sampler records the end of the outage when the proxy is ready again.
     pub fn outage(&self, proxy: u64) {
-        self.lock().traffic.outages.push(Outage {
+        self.recorded().traffic.outages.push(Outage {
             proxy,
             from_ms: now_ms(),
             to_ms: u64::MAX,
@@ -81,17 +82,20 @@ impl Record {
 
     /// Records that an upstream is down, or unreachable from one proxy.
     pub fn upstream_failed(&self, upstream: usize, proxy: Option<u64>) {
-        self.lock().traffic.upstream_outages.push(UpstreamOutage {
-            host: upstream_name(upstream),
-            proxy,
-            from_ms: now_ms(),
-            to_ms: u64::MAX,
-        });
+        self.recorded()
+            .traffic
+            .upstream_outages
+            .push(UpstreamOutage {
+                host: upstream_name(upstream),
+                proxy,
+                from_ms: now_ms(),
+                to_ms: u64::MAX,
+            });
     }
 
     pub fn upstream_recovered(&self, upstream: usize, proxy: Option<u64>) {
         let host = upstream_name(upstream);
-        for outage in &mut self.lock().traffic.upstream_outages {
+        for outage in &mut self.recorded().traffic.upstream_outages {
             if outage.host == host && outage.proxy == proxy && outage.to_ms == u64::MAX {
                 outage.to_ms = now_ms();
             }
@@ -101,7 +105,7 @@ impl Record {
     /// Returns the maximum time that a message may have spent on the link between `proxy` and `upstream` if it arrives
     /// now. This includes any injected delay.
     pub fn transit_ms(&self, proxy: u64, upstream: usize) -> u64 {
-        let recorded = self.lock();
+        let recorded = self.recorded();
         let usual_ms = recorded.transit_ms;
         let host = upstream_name(upstream);
         let mut outages = recorded.traffic.upstream_outages.iter();
@@ -118,7 +122,7 @@ impl Record {
 
     /// Records a request's arrival at an upstream, and returns its index for later updates.
     pub fn arrived(&self, arrival: Arrival) -> usize {
-        let mut recorded = self.lock();
+        let mut recorded = self.recorded();
         let line = format!(
             "request {} attempt {} of proxy-{} for {} by version {:?}",
             arrival.request,
@@ -133,7 +137,7 @@ impl Record {
     }
 
     pub fn mark_truncated(&self, index: usize) {
-        self.lock().traffic.arrivals[index].truncated = true;
+        self.recorded().traffic.arrivals[index].truncated = true;
     }
 
     pub fn cancelled(&self, proxy: u64, request: u64) {
@@ -141,7 +145,7 @@ impl Record {
             client_name(proxy),
             format_args!("request {request} cancelled"),
         );
-        self.lock().cancelled += 1;
+        self.recorded().cancelled += 1;
     }
 
     pub fn ended(&self, request: Request) {
@@ -155,7 +159,7 @@ impl Record {
             request.ended_ms - request.began_ms
         );
         self.note(client_name(request.proxy), line);
-        self.lock().traffic.requests.push(request);
+        self.recorded().traffic.requests.push(request);
     }
 }
 

@@ -105,7 +105,7 @@ impl ClusterHistory {
         if self.last.as_ref().map(describe_hosts).as_ref() != Some(&summary) {
             record.note(proxy_name(sample.proxy), summary);
         }
-        record.lock().traffic.samples.push(sample.clone());
+        record.recorded().traffic.samples.push(sample.clone());
         self.last = Some(sample);
     }
 
@@ -162,7 +162,7 @@ fn describe_hosts(Sample { cluster, hosts, .. }: &Sample) -> String {
 
 /// Records that a proxy that was down is ready again.
 fn end_outage(proxy: u64, record: &Record) {
-    let mut recorded = record.lock();
+    let mut recorded = record.recorded();
     let mut outages = recorded.traffic.outages.iter_mut();
     let open = outages.find(|outage| outage.proxy == proxy && outage.to_ms == u64::MAX);
     if let Some(outage) = open {

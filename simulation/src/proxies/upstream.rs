@@ -2,7 +2,7 @@
 //! on another.
 
 use std::io::{self, ErrorKind};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Body, Frame, Incoming};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use trireme_check::traffic::Arrival;
+use trireme_sync::lock;
 
 use super::record::{Record, now_ms};
 use super::topology::{
@@ -67,7 +68,7 @@ impl Upstream {
     }
 
     pub fn set(&self, behavior: Behavior) {
-        *self.behavior.lock().unwrap_or_else(PoisonError::into_inner) = behavior;
+        *lock(&self.behavior) = behavior;
     }
 
     fn body(&self) -> String {
@@ -77,7 +78,7 @@ impl Upstream {
     /// Returns the status of the response and the way in which its body ends, or `None` if the connection must be
     /// closed without a response. If the upstream is stalling, this function never returns.
     async fn respond(&self, index: usize) -> Option<(u16, BodyEnd)> {
-        let behavior = *self.behavior.lock().unwrap_or_else(PoisonError::into_inner);
+        let behavior = *lock(&self.behavior);
         let (status, end) = match behavior {
             Behavior::Healthy => (200, BodyEnd::Complete),
             Behavior::Failing(status) => (status, BodyEnd::Complete),

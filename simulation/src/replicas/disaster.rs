@@ -130,9 +130,9 @@ impl World {
         }
 
         let record = &self.cluster.record;
-        let last_seen = record.lock().written_through;
+        let last_seen = record.recorded().written_through;
         verdict::restart_history(record, successor)?;
-        let is_newer = record.lock().written_through > last_seen;
+        let is_newer = record.recorded().written_through > last_seen;
         ensure!(is_newer, "a recovered cluster reuses revisions");
         Ok(())
     }

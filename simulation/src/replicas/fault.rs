@@ -117,7 +117,7 @@ impl World {
 
     pub fn damage(&mut self, machine: u64, damage: Damage) -> Result<()> {
         self.record_fault(format_args!("{damage:?} on {}", name(machine)));
-        self.cluster.record.lock().damaged += 1;
+        self.cluster.record.recorded().damaged += 1;
         self.cluster.disk(machine)?.damage(damage);
         self.damaged.insert(machine);
         Ok(())

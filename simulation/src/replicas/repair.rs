@@ -1,5 +1,5 @@
 //! The repair of a simulated server's store. The decision is that of the real server, and the steps follow
-//! `server/daemon/src/store_replacement.rs`.
+//! `server/daemon/src/replication/store_replacement.rs`.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -97,7 +97,7 @@ fn start_refill(cluster: &Cluster, machine: u64, members: BTreeMap<u64, Member>)
         ..Directory::default()
     };
 
-    let mut recorded = cluster.record.lock();
+    let mut recorded = cluster.record.recorded();
     recorded.replaced += 1;
     recorded.note(&name(machine), "deletes its store");
 }

@@ -90,7 +90,7 @@ impl World {
 
     /// Returns the number of stores that servers have deleted and replaced.
     pub fn replaced(&self) -> u64 {
-        self.cluster.record.lock().replaced
+        self.cluster.record.recorded().replaced
     }
 
     /// Returns the machines of the cluster's permanent servers.
@@ -190,7 +190,10 @@ impl World {
         if !self.damaged.is_empty() && !self.expects_quarantine {
             self.track_repairs();
         }
-        ensure!(self.cluster.record.lock().violations.is_empty(), Violated);
+        ensure!(
+            self.cluster.record.recorded().violations.is_empty(),
+            Violated
+        );
         Ok(())
     }
 
@@ -291,7 +294,7 @@ impl World {
     /// Waits until the cluster has acknowledged several more writes and linearizable reads.
     pub fn wait_for_progress(&mut self, situation: &str) -> Result<()> {
         let counts = |world: &World| {
-            let recorded = world.cluster.record.lock();
+            let recorded = world.cluster.record.recorded();
             (recorded.writes, recorded.reads)
         };
         let (writes, reads) = counts(self);

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
@@ -13,6 +13,7 @@ use rustls::client::ResolvesClientCert;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use trireme_sync::lock;
 
 use super::KubeconfigError;
 use super::exec::Plugin;
@@ -90,7 +91,7 @@ impl Credentials {
             loading: tokio::sync::Mutex::default(),
         };
         match &credentials.source {
-            Source::Fields(fields) => *credentials.current() = credentials.read(fields)?,
+            Source::Fields(fields) => *lock(&credentials.current) = credentials.read(fields)?,
             Source::Plugin(_) => credentials.invalidate(),
         }
         Ok(credentials)
@@ -101,21 +102,17 @@ impl Credentials {
     pub fn headers(&self) -> BoxFuture<'_, Result<Arc<HeaderMap>, KubeconfigError>> {
         Box::pin(async move {
             let _loading = self.loading.lock().await;
-            let expires = self.current().expires;
+            let expires = lock(&self.current).expires;
             if expires.is_some_and(|expires| expires <= SystemTime::now()) {
                 self.reload().await?;
             }
-            Ok(self.current().headers.clone())
+            Ok(lock(&self.current).headers.clone())
         })
     }
 
     /// Makes the next request reload the credentials. Call it when a server responds with 401.
     pub fn invalidate(&self) {
-        self.current().expires = Some(SystemTime::UNIX_EPOCH);
-    }
-
-    fn current(&self) -> MutexGuard<'_, LoadedCredentials> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.current).expires = Some(SystemTime::UNIX_EPOCH);
     }
 
     async fn reload(&self) -> Result<(), KubeconfigError> {
@@ -138,7 +135,7 @@ impl Credentials {
                 self.load(&credential.token, certificate, expires)?
             }
         };
-        *self.current() = loaded;
+        *lock(&self.current) = loaded;
         Ok(())
     }
 
@@ -211,11 +208,11 @@ impl fmt::Debug for Credentials {
 
 impl ResolvesClientCert for Credentials {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.current().certificate.clone()
+        lock(&self.current).certificate.clone()
     }
 
     fn has_certs(&self) -> bool {
-        self.current().certificate.is_some()
+        lock(&self.current).certificate.is_some()
     }
 }
 

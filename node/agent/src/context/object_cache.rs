@@ -4,12 +4,13 @@
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use trireme_client::{Change, Client, Informer, InformerOptions};
 use trireme_model::kinds;
+use trireme_sync::lock;
 
 /// Capacity of the channel that reports changed ConfigMaps and Secrets. The watch tasks block while the channel is
 /// full.
@@ -94,16 +95,9 @@ impl ObjectCache {
         (references, receiver)
     }
 
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<Reference, Entry>> {
-        // Ignore poisoning: a panic under the lock leaves the map consistent.
-        self.entries
-            .lock()
-            .unwrap_or_else(|poison| poison.into_inner())
-    }
-
     /// Replaces the set of objects that a pod references. Pass an empty set when the pod is deleted.
     pub fn set_references(&self, uid: &str, referenced: &BTreeSet<Reference>) {
-        let mut entries = self.entries();
+        let mut entries = lock(&self.entries);
         entries.retain(|reference, entry| {
             if !referenced.contains(reference) {
                 entry.users.remove(uid);
@@ -120,7 +114,7 @@ impl ObjectCache {
 
     /// Returns the UIDs of the pods that reference an object.
     pub fn referencing_pods(&self, reference: &Reference) -> Vec<String> {
-        self.entries()
+        lock(&self.entries)
             .get(reference)
             .map(|entry| entry.users.iter().cloned().collect())
             .unwrap_or_default()
@@ -161,8 +155,7 @@ impl ObjectCache {
 
     /// Returns the object, `None` if it does not exist, or an error if it cannot be read.
     pub async fn get(&self, reference: &Reference) -> Result<Option<Arc<Value>>, ObjectReadError> {
-        let state = self
-            .entries()
+        let state = lock(&self.entries)
             .get(reference)
             .map(|entry| entry.state.clone());
         let mut cached: CachedObject = None;

@@ -4,9 +4,10 @@
 use super::mailbox::PodMessage;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use tokio::sync::{mpsc, watch};
 use trireme_node_lifecycle::PodRuntime;
+use trireme_sync::lock;
 
 /// Shared handle to a pod worker.
 #[derive(Clone)]
@@ -32,15 +33,8 @@ pub(crate) struct PodIndex {
 }
 
 impl PodIndex {
-    fn handles(&self) -> MutexGuard<'_, BTreeMap<String, PodHandle>> {
-        // Ignore poisoning: a panic under the lock leaves the map consistent.
-        self.handles
-            .lock()
-            .unwrap_or_else(|poison| poison.into_inner())
-    }
-
     pub fn get(&self, uid: &str) -> Option<PodHandle> {
-        self.handles().get(uid).cloned()
+        lock(&self.handles).get(uid).cloned()
     }
 
     pub async fn send(&self, uid: &str, message: PodMessage) {
@@ -51,7 +45,7 @@ impl PodIndex {
     }
 
     pub fn all(&self) -> Vec<PodHandle> {
-        self.handles().values().cloned().collect()
+        lock(&self.handles).values().cloned().collect()
     }
 
     /// Returns the pods that were admitted and have not terminated.
@@ -98,11 +92,11 @@ impl PodIndexWriter {
     }
 
     pub fn insert(&self, uid: &str, handle: PodHandle) {
-        self.0.handles().insert(uid.to_owned(), handle);
+        lock(&self.0.handles).insert(uid.to_owned(), handle);
     }
 
     pub fn remove(&self, uid: &str) {
-        self.0.handles().remove(uid);
+        lock(&self.0.handles).remove(uid);
     }
 }
 

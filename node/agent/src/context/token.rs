@@ -7,10 +7,11 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, ServiceAccountTokenProjection};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 use tokio::sync::watch;
 use trireme_client::Client;
 use trireme_model::kinds;
+use trireme_sync::lock;
 
 /// Token lifetime if `expirationSeconds` is not set.
 const DEFAULT_TTL_SECONDS: i64 = 3600;
@@ -86,13 +87,6 @@ impl Tokens {
             && (key_id.is_empty() || key_id_of(&token.text).as_ref() == Some(&key_id))
     }
 
-    fn cache(&self) -> MutexGuard<'_, BTreeMap<Key, Token>> {
-        // Ignore poisoning: a panic under the lock leaves the map consistent.
-        self.cache
-            .lock()
-            .unwrap_or_else(|poison| poison.into_inner())
-    }
-
     /// Returns a token, renewing it first if renewal is due. If renewal fails, returns the cached token as long as that
     /// token has not expired.
     pub async fn get(
@@ -120,7 +114,7 @@ impl Tokens {
             projection.path.clone(),
         );
         let now = trireme_client::now();
-        if let Some(token) = self.cache().get(&key)
+        if let Some(token) = lock(&self.cache).get(&key)
             && token.renew_at > now
             && self.is_current(token, Timestamp::now())
         {
@@ -129,10 +123,10 @@ impl Tokens {
         match self.request(pod, projection, now).await {
             Ok(token) => {
                 let result = (token.text.clone(), token.expires_at);
-                self.cache().insert(key, token);
+                lock(&self.cache).insert(key, token);
                 Ok(result)
             }
-            Err(error) => match self.cache().get(&key) {
+            Err(error) => match lock(&self.cache).get(&key) {
                 Some(token) if token.expires_at > Timestamp::now() => {
                     Ok((token.text.clone(), token.expires_at))
                 }
@@ -216,7 +210,7 @@ impl Tokens {
     /// a clock was wrong, or whose key is being rotated. Returns the UIDs of their pods. Each token is reported once.
     pub fn expire_stale(&self, time: Timestamp) -> BTreeSet<String> {
         let mut pods = BTreeSet::new();
-        for ((uid, _, _), token) in self.cache().iter_mut() {
+        for ((uid, _, _), token) in lock(&self.cache).iter_mut() {
             if !token.is_stale && !self.is_current(token, time) {
                 token.is_stale = true;
                 token.renew_at = trireme_client::now();
@@ -228,7 +222,7 @@ impl Tokens {
 
     /// Returns the earliest renewal time among a pod's tokens.
     pub fn next_renewal(&self, uid: &str) -> Option<Timestamp> {
-        self.cache()
+        lock(&self.cache)
             .iter()
             .filter(|((owner, _, _), _)| owner == uid)
             .map(|(_, token)| token.renew_at)
@@ -237,7 +231,7 @@ impl Tokens {
 
     /// Removes a pod's tokens from the cache.
     pub fn remove_pod(&self, uid: &str) {
-        self.cache().retain(|(owner, _, _), _| owner != uid);
+        lock(&self.cache).retain(|(owner, _, _), _| owner != uid);
     }
 }
 

@@ -163,9 +163,7 @@ impl Devices {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // Ignore poisoning: a panic under the lock leaves the state consistent.
-        self.state
-            .lock()
-            .unwrap_or_else(|poison| poison.into_inner())
+        trireme_sync::lock(&self.state)
     }
 
     /// Allocates devices, exclusive CPUs and memory to the pod's containers, in start order. On failure, nothing stays

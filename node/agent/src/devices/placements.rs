@@ -2,7 +2,6 @@
 
 use crate::host::checkpoint::{self, PodDirectory};
 use crate::host::container_id;
-use crate::host::sync::lock;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -13,6 +12,7 @@ use trireme_container::{ContainerError, Cpuset, Runtime};
 use trireme_node_lifecycle::numa::{
     self, Allocator, ContainerPlacement, DevicePools, PlacementError, PodPlacement,
 };
+use trireme_sync::lock;
 
 /// The kubelet's checkpoint. KubeVirt reads the policy from it.
 const POLICY_FILE: &str = "cpu_manager_state";

@@ -4,7 +4,6 @@ use super::plugin::{DevicePluginError, Plugin, Timeouts};
 use super::{DeviceManager, TooManyResources};
 use crate::context::mailbox::PodMessage;
 use crate::grpc_socket::{self, Handler, convert_response};
-use crate::host::sync::lock;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use http_body_util::Full;
@@ -23,6 +22,7 @@ use trireme_node_lifecycle::Report;
 use trireme_node_lifecycle::devices::is_extended;
 use trireme_proto::deviceplugin::registration_server::{Registration, RegistrationServer};
 use trireme_proto::deviceplugin::{Empty, RegisterRequest};
+use trireme_sync::lock;
 
 /// The device plugin directory, relative to the kubelet directory.
 pub(crate) const DIRECTORY: &str = "device-plugins";

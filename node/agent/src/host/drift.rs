@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
+use trireme_backoff::exponential;
 
 /// The interval for resources without notifications. It leaves time to restore them within 30 s.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(25);
@@ -161,7 +162,9 @@ impl Check {
             let outcome = self.run_once().await;
             let pause = (started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
             backoff = outcome.failure.as_ref().map(|_| {
-                backoff.map_or(INITIAL_BACKOFF, |backoff| (backoff * 2).min(POLL_INTERVAL))
+                backoff.map_or(INITIAL_BACKOFF, |backoff| {
+                    exponential(backoff, POLL_INTERVAL, 1)
+                })
             });
 
             if !outcome.repairs.is_empty() || outcome.failure != last_failure {

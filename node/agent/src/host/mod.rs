@@ -15,5 +15,4 @@ pub(crate) mod pod_logs;
 pub(crate) mod resolver;
 pub(crate) mod safe_open;
 pub(crate) mod start_marker;
-pub(crate) mod sync;
 pub(crate) mod topology;

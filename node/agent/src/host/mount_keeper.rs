@@ -4,13 +4,13 @@
 //! empty directory, Secrets would no longer be updated, and the next agent would have to recreate the pod.
 
 use super::drift::{CheckError, Repair, Resource};
-use super::sync::lock;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 use trireme_container::{MountCopy, MountPoint};
+use trireme_sync::lock;
 
 /// The file systems that exist only as long as they are mounted somewhere.
 const VOLATILE_TYPES: [&str; 3] = ["nsfs", "tmpfs", "hugetlbfs"];

@@ -8,12 +8,13 @@ use crate::http_response::{Body, text};
 use http::{HeaderMap, Method, Response, StatusCode, header};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use trireme_client::Error;
 use trireme_identity::CertificateId;
 use trireme_model::daemon::ORDER_PATH;
 use trireme_model::kinds;
+use trireme_sync::lock;
 
 const MASTERS: &str = "system:masters";
 /// How long an authorization decision is cached, and thus how long a revoked token keeps its access.
@@ -94,13 +95,6 @@ fn bearer(headers: &HeaderMap) -> Option<&str> {
 }
 
 impl Authorizer {
-    fn cache(&self) -> MutexGuard<'_, Cache> {
-        // Ignore poisoning: a panic under the lock leaves the map consistent.
-        self.cache
-            .lock()
-            .unwrap_or_else(|poison| poison.into_inner())
-    }
-
     /// Checks that the caller may make this request. On failure, returns the error response.
     pub async fn check(
         &self,
@@ -128,7 +122,7 @@ impl Authorizer {
 
         let access = Access::of(request.method, request.path);
         let key = (cache_key, access);
-        let cached = self.cache().get(&key).cloned();
+        let cached = lock(&self.cache).get(&key).cloned();
         let decision = match cached.filter(|(at, _)| at.elapsed() < CACHE_TTL) {
             Some((_, decision)) => decision,
             None => {
@@ -137,7 +131,7 @@ impl Authorizer {
                         format!("failed to review the request with the API server: {error}");
                     status_error(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", message)
                 })?;
-                let mut cache = self.cache();
+                let mut cache = lock(&self.cache);
                 cache.retain(|_, (at, _)| at.elapsed() < CACHE_TTL);
                 if cache.len() < MAX_CACHE_ENTRIES {
                     cache.insert(key, (Instant::now(), decision.clone()));

@@ -5,9 +5,10 @@ use crate::host::machine::{self, HostUsage};
 use crate::pod::running_containers::running;
 use jiff::{SignedDuration, Timestamp};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 use trireme_container::Runtime;
 use trireme_container::{Cgroup, Stats};
+use trireme_sync::lock;
 
 /// Minimum time between the two CPU samples from which a usage rate is computed.
 const MIN_RATE_WINDOW: SignedDuration = SignedDuration::from_millis(500);
@@ -74,16 +75,9 @@ pub(crate) struct Traffic {
 }
 
 impl Usage {
-    fn samples(&self) -> MutexGuard<'_, BTreeMap<String, Sample>> {
-        // Ignore poisoning: a panic under the lock leaves the map consistent.
-        self.samples
-            .lock()
-            .unwrap_or_else(|poison| poison.into_inner())
-    }
-
     /// Returns the CPU usage in nanocores since the previous sample, or since `started` if there is no previous sample.
     fn rate(&self, id: &str, cpu_ns: u64, started: Timestamp, now: Timestamp) -> u64 {
-        let mut samples = self.samples();
+        let mut samples = lock(&self.samples);
         let last = samples.entry(id.to_owned()).or_insert(Sample {
             at: started,
             cpu_ns: 0,
@@ -179,7 +173,7 @@ impl Usage {
                     *id == pod.uid || pod.containers.iter().any(|container| container.id == *id)
                 })
         };
-        self.samples().retain(|id, _| is_running(id));
+        lock(&self.samples).retain(|id, _| is_running(id));
         usage
     }
 }

@@ -2,7 +2,6 @@
 
 use crate::context::pod_index::PodIndex;
 use crate::host::checkpoint::PodDirectory;
-use crate::host::sync::lock;
 use crate::volumes::{self, claim};
 use futures_util::future::join_all;
 use rustix::fs::{StatVfs, statvfs};
@@ -13,6 +12,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 use trireme_metrics::{Encoder, Labels, Metric, MetricType};
 use trireme_model::volumes::claim_of;
+use trireme_sync::lock;
 
 /// A volume that does not respond in this time is omitted. Prometheus' default scrape timeout is 10 s.
 const STAT_TIMEOUT: Duration = Duration::from_secs(2);

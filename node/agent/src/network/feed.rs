@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use trireme_backoff::Backoff;
 use trireme_client::Client;
 use trireme_client::v1::NetworkFeedRequest;
 use trireme_network_feed::{ApplyError, Nodes, Policies};
@@ -101,7 +102,7 @@ impl Feed {
 
     /// Follows the feed across failures of servers. Never returns.
     pub async fn run(mut self) {
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         loop {
             let mut has_delivered = false;
             let mut result = self.follow_stream(&mut has_delivered).await;
@@ -129,10 +130,9 @@ impl Feed {
 
             // A reload is expensive, so a view that diverges again and again must not reset the backoff.
             if has_delivered && !matches!(result, Err(StreamError::Apply(_))) {
-                backoff = INITIAL_BACKOFF;
+                backoff.reset();
             }
-            tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            tokio::time::sleep(backoff.next_delay().mul_f64(rand::random_range(0.5..1.0))).await;
         }
     }
 

@@ -8,7 +8,6 @@ use super::checkpoint::{Checkpoint, Checkpoints};
 use super::firewall::FirewallPlan;
 use super::routes::RoutePlan;
 use crate::host::drift::{Check, CheckError, Outcome, POLL_INTERVAL, Repair, Resource};
-use crate::host::sync::lock;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +22,7 @@ use trireme_network::dns::{self, Snapshot};
 use trireme_network::monitor::{Change, Monitor};
 use trireme_network::table::Table;
 use trireme_network::{NetworkError, NodeRoutes, PodNetwork, PolicyRules, ServiceRules, sysctl};
+use trireme_sync::lock;
 
 pub(crate) const FIREWALL_CHECK: &str = "the host firewall rules";
 /// The delay before the first check of everything. An agent that reaches a server has replaced the checkpoints by then.

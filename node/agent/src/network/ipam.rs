@@ -2,13 +2,13 @@
 
 use super::{NodeNetwork, ipv6};
 use crate::host::checkpoint;
-use crate::host::sync::lock;
 use k8s_openapi::api::core::v1::Node;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use trireme_model::cidr::ADDITIONAL_CIDRS_ANNOTATION;
 use trireme_network::{Address, AddressPool, Addresses, Cidr, NetworkError, PoolError};
+use trireme_sync::lock;
 
 /// The reason that no IP address could be allocated to a pod.
 #[derive(Debug, thiserror::Error)]

@@ -17,7 +17,6 @@ pub(crate) mod routes;
 pub(crate) mod services;
 
 use crate::context::NodeContext;
-use crate::host::sync::lock;
 use data_plane::Inputs;
 use firewall::FirewallPlan;
 use ipv6::Ipv6Cidrs;
@@ -30,6 +29,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 use trireme_network::{AddressPool, Cidr, NetworkError, PodNetwork};
 use trireme_network_feed::Nodes;
+use trireme_sync::lock;
 
 /// The state that the networking tasks share with each other and with pod workers.
 pub(crate) struct NodeNetwork {

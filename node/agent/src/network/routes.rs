@@ -1,6 +1,5 @@
 //! Maintains routes to the pod CIDRs of the other nodes.
 
-use crate::host::sync::lock;
 use crate::network::backend::Peer;
 use crate::network::checkpoint::Checkpoint;
 use crate::network::{NodeNetwork, probe};
@@ -12,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use trireme_network::{Addresses, NodeRoutes, PeerRoute};
 use trireme_network_feed::Nodes;
 use trireme_network_feed::node::Node;
+use trireme_sync::lock;
 
 /// Debounce delay. It batches the changes of nodes that join together into one sync.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);

@@ -2,11 +2,11 @@
 //! mirror pod is deleted, the node recreates it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use trireme_backoff::Backoff;
 use trireme_client::{Client, DeleteOptions, PatchType};
 use trireme_model::typed::Written;
 use trireme_model::{kinds, meta, mirror_pod};
@@ -96,7 +96,7 @@ impl MirrorSyncer {
         mut statuses: watch::Receiver<Option<PodStatus>>,
         mut events: watch::Receiver<Option<MirrorEvent>>,
     ) {
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut last_error = String::new();
         loop {
             let status = statuses.borrow_and_update().clone();
@@ -117,13 +117,12 @@ impl MirrorSyncer {
                     );
                     last_error = error;
                 }
-                tokio::time::sleep(backoff).await;
-                backoff = (backoff * 2).min(MAX_BACKOFF);
+                tokio::time::sleep(backoff.next_delay()).await;
                 continue;
             }
 
             last_error.clear();
-            backoff = INITIAL_BACKOFF;
+            backoff.reset();
             tokio::select! {
                 changed = statuses.changed() => if changed.is_err() { return },
                 changed = events.changed() => if changed.is_err() { return },
@@ -241,14 +240,13 @@ async fn remove(client: &Client, object: &Value) -> Result<(), trireme_client::E
 
 /// Deletes the mirror pod of a removed static pod, retrying until it succeeds.
 pub(crate) async fn remove_with_retry(context: Arc<WorkerContext>, object: Arc<Value>) {
-    let mut backoff: Duration = INITIAL_BACKOFF;
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     while let Err(error) = remove(&context.client, &object).await {
         tracing::debug!(
             pod = meta::name(&object),
             error = error.to_string(),
             "failed to delete a mirror pod; retrying"
         );
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }

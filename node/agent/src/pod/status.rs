@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use trireme_backoff::Backoff;
 use trireme_client::{Client, PatchType};
 use trireme_model::typed::{Typed, Written};
 use trireme_model::{ambient, kinds, resize};
@@ -159,7 +160,7 @@ impl Task {
         mut desired: watch::Receiver<VersionedStatus>,
         written: watch::Sender<u64>,
     ) {
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut watched_revision = revision_of(&self.baseline);
         loop {
             let (version, status) = next_status(&mut desired).await;
@@ -185,10 +186,9 @@ impl Task {
             if version > 0 {
                 if self.write(&status).await {
                     written.send_replace(version);
-                    backoff = INITIAL_BACKOFF;
+                    backoff.reset();
                 } else {
-                    tokio::time::sleep(backoff).await;
-                    backoff = (backoff * 2).min(MAX_BACKOFF);
+                    tokio::time::sleep(backoff.next_delay()).await;
                     continue;
                 }
             }

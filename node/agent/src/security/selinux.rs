@@ -5,7 +5,6 @@ use crate::context::pod_index::PodIndex;
 use crate::error::FileError;
 use crate::host::checkpoint::{self, PodDirectory};
 use crate::host::machine;
-use crate::host::sync::lock;
 use crate::volumes;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use std::collections::BTreeSet;
@@ -14,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Once};
 use trireme_container::{PodSandbox, SeLinux};
 use trireme_node_lifecycle::lsm::labels::{self, Categories, InvalidSeLinuxOption, Label, Policy};
+use trireme_sync::lock;
 
 const CONFIG: &str = "/etc/selinux/config";
 /// Path of the file that lists the SELinux labels for containers. It exists if a container policy is installed

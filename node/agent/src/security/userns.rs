@@ -2,9 +2,10 @@
 //! the creation of its first sandbox until the pod is removed.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 
 use trireme_node_lifecycle::userns::{IdRanges, RangeError};
+use trireme_sync::lock;
 
 use crate::config::AgentConfig;
 use crate::host::checkpoint::{self, PodDirectory, Record};
@@ -48,17 +49,10 @@ impl UserNamespaces {
         }
     }
 
-    fn allocated(&self) -> MutexGuard<'_, BTreeMap<String, u32>> {
-        // Ignore poisoning: a panic under the lock leaves the map consistent.
-        self.allocated
-            .lock()
-            .unwrap_or_else(|poison| poison.into_inner())
-    }
-
     /// Returns the first host user ID of the range for the pod's user namespace. Allocates and checkpoints the range on
     /// the first call.
     pub fn allocate(&self, uid: &str, directory: &PodDirectory) -> Result<u32, UserNamespaceError> {
-        let mut allocated = self.allocated();
+        let mut allocated = lock(&self.allocated);
         if let Some(first) = allocated.get(uid) {
             return Ok(*first);
         }
@@ -73,6 +67,6 @@ impl UserNamespaces {
     }
 
     pub fn release(&self, uid: &str) {
-        self.allocated().remove(uid);
+        lock(&self.allocated).remove(uid);
     }
 }

@@ -1,10 +1,10 @@
 //! The `ReadWriteOncePod` access mode. The node enforces it too, because a pod can bypass the scheduler.
 
 use crate::host::checkpoint::{self, PodDirectory};
-use crate::host::sync::lock;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use std::io;
 use std::sync::Mutex;
+use trireme_sync::lock;
 
 /// Makes checking for another pod and reserving a claim one step.
 static RESERVING: Mutex<()> = Mutex::new(());

@@ -2,7 +2,6 @@
 //! As with the kubelet, a blank device is formatted.
 
 use super::is_mounted;
-use crate::host::sync::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -10,6 +9,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::Mutex;
+use trireme_sync::lock;
 
 /// The exit code of `blkid` if it finds no signature, and also if it cannot read the device.
 const NO_SIGNATURE: i32 = 2;

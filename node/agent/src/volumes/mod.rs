@@ -37,6 +37,7 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use trireme_backoff::Backoff;
 use trireme_model::quantity::{Quantity, QuantityError};
 use trireme_node_lifecycle::{EventRecord, resources};
 
@@ -442,7 +443,7 @@ pub(crate) async fn tear_down(
     directory: &PodDirectory,
 ) {
     let mut last_error = String::new();
-    let mut backoff = INITIAL_REMOVE_BACKOFF;
+    let mut backoff = Backoff::new(INITIAL_REMOVE_BACKOFF, MAX_REMOVE_BACKOFF);
     loop {
         // Attempt to release both the DRA claims and the CSI volumes before checking for errors. A failing DRA driver
         // then does not block the release of CSI volumes, and vice versa.
@@ -459,8 +460,7 @@ pub(crate) async fn tear_down(
             manager.context.events.pod(pod, record);
         }
         last_error = error;
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(MAX_REMOVE_BACKOFF);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -11,6 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use trireme_sync::lock;
 
 use crate::liveness::Liveness;
 
@@ -74,11 +75,6 @@ struct Entry {
 }
 
 type Streams = Arc<Mutex<BTreeMap<u32, Entry>>>;
-
-fn lock(streams: &Streams) -> MutexGuard<'_, BTreeMap<u32, Entry>> {
-    // Ignore poisoning, because no code that holds the lock can panic in the middle of an update.
-    streams.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The server side of a SPDY connection.
 pub(crate) struct Connection {

@@ -1,9 +1,10 @@
 //! Load balancer for one host set: selects a priority, then a locality, then a host.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use rand_core::Rng;
+use trireme_sync::lock;
 
 use super::LbContext;
 use super::edf::Edf;
@@ -98,7 +99,7 @@ impl Balancer {
         rng: &mut dyn Rng,
     ) -> Option<Arc<Host>> {
         let generation = generation.load(Ordering::Acquire);
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         if state
             .as_ref()
             .is_none_or(|state| state.generation != generation)

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use rand_core::Rng;
+use trireme_sync::lock;
 
 use super::LbContext;
 use super::balancer::Balancer;
@@ -97,7 +98,7 @@ impl Subsets {
 
     /// Returns the load balancer for the hosts with `labels`, or `None` if no host has them.
     fn subset(&self, labels: &[(Arc<str>, Arc<str>)]) -> Option<Arc<Balancer>> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = lock(&self.cache);
         if let Some(subset) = cache.get(labels) {
             return subset.clone();
         }

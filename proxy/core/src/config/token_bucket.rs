@@ -2,7 +2,9 @@
 //!
 //! A bucket refills continuously instead of at timer ticks, like Envoy's `AtomicTokenBucketImpl`.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use trireme_sync::lock;
 
 use super::rate_limit::{DescriptorEntry, Entries, LocalRateLimit, TokenBucket};
 use crate::time::Nanos;
@@ -68,7 +70,7 @@ impl LimitState {
         descriptors: &[Entries],
         now: Nanos,
     ) -> LimitDecision {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.0);
         if state.descriptors.len() != limit.descriptors.len() {
             state.descriptors = vec![None; limit.descriptors.len()];
         }

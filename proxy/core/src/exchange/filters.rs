@@ -1,8 +1,9 @@
 //! Runs the HTTP filter chain up to the router, and implements the CORS, fault injection and rate limit filters.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use http::{HeaderName, HeaderValue};
+use trireme_sync::lock;
 
 use super::connection::Context;
 use super::effect::{Effect, RateLimitQuery, RateLimitVerdict};
@@ -288,11 +289,7 @@ impl Exchange {
     /// Returns this connection's own token buckets for a per-connection limit.
     fn connection_limit(&self, limit: &Arc<LocalRateLimit>) -> LimitState {
         let key = Arc::as_ptr(limit) as usize;
-        let mut limits = self
-            .connection
-            .limits
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut limits = lock(&self.connection.limits);
         if let Some((_, state)) = limits.iter().find(|(of, _)| *of == key) {
             return state.clone();
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use rand_core::Rng;
+use trireme_sync::lock;
 
 use super::{Detector, EjectionEvent, Reason, State};
 use crate::time::Nanos;
@@ -20,7 +21,7 @@ impl Detector {
     /// interval later.
     pub fn sweep(&self, now: Nanos, rng: &mut dyn Rng) -> Vec<EjectionEvent> {
         let mut changes = Vec::new();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if now < state.next_sweep {
             return changes;
         }

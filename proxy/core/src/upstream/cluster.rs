@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use rand_core::Rng;
+use trireme_sync::lock;
 
 use super::host::Host;
 use super::host_set::HostSet;
@@ -152,10 +153,7 @@ impl ClusterState {
             Some(port) => SocketAddr::new(address.ip(), port),
             None => address,
         };
-        let mut cache = self
-            .destinations
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut cache = lock(&self.destinations);
         if let Some(host) = cache.get(&address) {
             return Some(host.clone());
         }

@@ -1,13 +1,14 @@
 //! Istio standard metrics, with Istio's names and labels. Each worker records its own series, and a scrape merges them.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use trireme_metrics::Buckets;
 use trireme_proxy_core::config::MetricOverride;
 use trireme_proxy_core::flags::Flags;
 use trireme_proxy_core::format::StreamInfo;
+use trireme_sync::lock;
 
 /// Envoy's default histogram buckets, which Istio also uses. The unit is milliseconds or bytes.
 pub const BUCKETS: [f64; 19] = [
@@ -237,7 +238,7 @@ type Hashing = trireme_http_codec::FastHashBuilder;
 
 impl Metrics {
     fn with(&self, labels: Labels, change: impl FnOnce(&mut Series)) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         if let Some(series) = all.get_mut(&labels) {
             return change(series);
         }
@@ -299,7 +300,7 @@ impl Metrics {
 
     /// Adds this worker's series to `all`.
     pub fn merge_into(&self, all: &mut BTreeMap<Labels, Series>) {
-        let local = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let local = lock(&self.0);
         for (labels, series) in &*local {
             all.entry(labels.clone()).or_default().merge(series);
         }

@@ -4,9 +4,9 @@
 //! reports its request totals, which it takes from the metrics that it keeps anyway.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -19,6 +19,7 @@ use trireme_proxy_core::config::PathMatch;
 use trireme_proxy_core::exchange::{Exchange, Outcome};
 use trireme_proxy_core::span::SpanIds;
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
+use trireme_sync::lock;
 
 use super::istio::{Labels, Peer, Protocol, Reporter};
 use crate::grpc::{self, Requests, Responses, StreamError};
@@ -51,14 +52,10 @@ struct PendingReport {
 }
 
 impl Reports {
-    fn lock(&self) -> MutexGuard<'_, PendingReport> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn set_subscription(&self, subscription: ReportSubscription) {
         self.watched
             .store(subscription != ReportSubscription::default(), Relaxed);
-        self.lock().subscription = subscription;
+        lock(&self.pending).subscription = subscription;
         self.wakeup.notify_one();
     }
 
@@ -130,7 +127,7 @@ impl Reports {
             subscription,
             flows,
             report,
-        } = &mut *self.lock();
+        } = &mut *lock(&self.pending);
         if span.is_some() && report.spans.len() < MAX_CALLS {
             report.spans.push(call());
             self.wakeup.notify_one();
@@ -281,7 +278,7 @@ async fn send_reports(shared: &Shared, requests: &Requests) -> Result<!, StreamE
                 subscription,
                 flows,
                 report,
-            } = &mut *reports.lock();
+            } = &mut *lock(&reports.pending);
             (
                 subscription.figures,
                 std::mem::take(flows),

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use trireme_proxy_core::circuit_breaker::Resource;
 use trireme_proxy_core::config::Priority;
 use trireme_proxy_core::outlier_detection::Detector;
 use trireme_proxy_core::rbac::ShadowResult;
+use trireme_sync::lock;
 
 use crate::shared::Shared;
 
@@ -93,19 +94,14 @@ impl Codes {
     pub fn add(&self, code: u16) {
         // Ignore invalid statuses from a peer, so that the map has at most 500 entries.
         if (100..600).contains(&code) {
-            *self
-                .0
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .entry(code)
-                .or_insert(0) += 1;
+            *lock(&self.0).entry(code).or_insert(0) += 1;
         }
     }
 
     /// Returns every status seen so far with its count.
     #[must_use]
     pub fn all(&self) -> Vec<(u16, u64)> {
-        let codes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let codes = lock(&self.0);
         codes.iter().map(|(code, count)| (*code, *count)).collect()
     }
 
@@ -204,7 +200,7 @@ pub struct DryRunStat {
 }
 
 fn get_or_create<T: Default>(map: &Mutex<BTreeMap<Arc<str>, Arc<T>>>, name: &str) -> Arc<T> {
-    let mut map = map.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut map = lock(map);
     if let Some(found) = map.get(name) {
         return found.clone();
     }
@@ -214,7 +210,7 @@ fn get_or_create<T: Default>(map: &Mutex<BTreeMap<Arc<str>, Arc<T>>>, name: &str
 }
 
 fn sorted_entries<T>(map: &Mutex<BTreeMap<Arc<str>, Arc<T>>>) -> Vec<(Arc<str>, Arc<T>)> {
-    let map = map.lock().unwrap_or_else(PoisonError::into_inner);
+    let map = lock(map);
     map.iter()
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect()
@@ -252,21 +248,13 @@ impl Registry {
             prefix: shadow_result.prefix.clone(),
             result: shadow_result.result(),
         };
-        *self
-            .dry_runs
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry(stat)
-            .or_default() += 1;
+        *lock(&self.dry_runs).entry(stat).or_default() += 1;
     }
 
     /// Returns all dry-run counters.
     #[must_use]
     pub fn dry_runs(&self) -> BTreeMap<DryRunStat, u64> {
-        self.dry_runs
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        lock(&self.dry_runs).clone()
     }
 
     /// Returns the statistics of all clusters.
@@ -277,10 +265,7 @@ impl Registry {
 
     /// Removes the statistics of deleted clusters.
     pub fn retain_clusters(&self, keep: impl Fn(&str) -> bool) {
-        self.clusters
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .retain(|name, _| keep(name));
+        lock(&self.clusters).retain(|name, _| keep(name));
     }
 }
 

@@ -15,6 +15,7 @@ use prost::Message as _;
 use thiserror::Error;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trireme_backoff::Backoff;
 use trireme_http_codec::h2;
 use trireme_proxy_core::config::{SecretSource, UpstreamTls, ValidationContext};
 use trireme_proxy_core::planted::{self, Bug};
@@ -155,7 +156,7 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
         renewing: false,
     };
 
-    let mut backoff = MIN_BACKOFF;
+    let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
     let mut failures = 0;
     loop {
         let begin = Instant::now();
@@ -169,7 +170,8 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
                     );
                     (server, connection) = (address, Some(sender));
                 }
-                (backoff, failures) = (MIN_BACKOFF, 0);
+                backoff.reset();
+                failures = 0;
                 continue;
             }
             Err(error) => error,
@@ -178,7 +180,7 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
 
         let healthy = begin.elapsed() >= HEALTHY_STREAM_DURATION;
         if healthy {
-            backoff = MIN_BACKOFF;
+            backoff.reset();
             failures = 0;
         }
 
@@ -190,12 +192,12 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
             if failures == servers.count() {
                 tracing::warn!(%server, %error, "no control plane server is available; keeping the last configuration");
             }
+            let delay = backoff.next_delay();
             let jitter = client.shared.random_u64() % 1000;
             tokio::time::sleep(
-                backoff + backoff.mul_f64(f64::from(u32::try_from(jitter).unwrap_or(0)) / 1000.0),
+                delay + delay.mul_f64(f64::from(u32::try_from(jitter).unwrap_or(0)) / 1000.0),
             )
             .await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use trireme_atomic_file::{KnownServers, ServersFile};
+use trireme_backoff::Backoff;
 use trireme_http_codec::h2;
 
 use super::client::{Options, dial};
@@ -212,7 +213,7 @@ impl Servers {
                 !known.members.contains(server),
             )
         });
-        let mut backoff = MIN_SEARCH_BACKOFF;
+        let mut backoff = Backoff::new(MIN_SEARCH_BACKOFF, MAX_SEARCH_BACKOFF);
         loop {
             for address in &order {
                 let probing = tokio::time::timeout(PROBE_TIMEOUT, self.probe(address));
@@ -221,8 +222,8 @@ impl Servers {
                     return Target { address, sender };
                 }
             }
-            tokio::time::sleep(backoff + backoff * u32::from(seed) / 256).await;
-            backoff = (backoff * 2).min(MAX_SEARCH_BACKOFF);
+            let delay = backoff.next_delay();
+            tokio::time::sleep(delay + delay * u32::from(seed) / 256).await;
         }
     }
 

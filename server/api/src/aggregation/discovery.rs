@@ -1,7 +1,7 @@
 //! Discovery and OpenAPI documents of extension API servers, fetched on demand and cached.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -9,6 +9,7 @@ use serde_json::json;
 use tokio::time::Instant;
 use trireme_model::Value;
 use trireme_rules::aggregation::documents::{RemoteGroupVersion, extract_openapi};
+use trireme_sync::lock;
 
 use super::{Aggregation, Remote, fetch};
 
@@ -39,10 +40,7 @@ async fn cached_document(
     remote: &Remote,
     document_name: &'static str,
 ) -> Entry {
-    let entries = || {
-        let cached = &aggregator.discovery_cache.0;
-        cached.lock().unwrap_or_else(PoisonError::into_inner)
-    };
+    let entries = || lock(&aggregator.discovery_cache.0);
     let key = (remote.name.clone(), document_name);
     let previous = entries().get(&key).cloned();
     if let Some(previous) = &previous

@@ -5,7 +5,7 @@
 //! extension API servers read the CA certificate and the header names from the `extension-apiserver-authentication`
 //! ConfigMap. Deleting the Secret rotates the CA, and the ConfigMap then publishes the new CA certificate.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use base64::Engine;
@@ -15,6 +15,7 @@ use trireme_identity::{AuthorityError, CertificateAuthority, ReloadableCertifica
 use trireme_model::kinds::SECRET;
 use trireme_model::status::Status;
 use trireme_state::Revision;
+use trireme_sync::lock;
 
 use crate::storage::store::{Store, Stored};
 
@@ -60,7 +61,7 @@ impl Certificate {
         let stored = store
             .read(&SECRET.key(NAMESPACE, CA_SECRET))?
             .ok_or(CertificateError::NoSecret)?;
-        let mut issued = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut issued = lock(&self.0);
         if let Some(cached) = issued.as_ref()
             && cached.revision == stored.mod_revision
             && cached.issued_at.elapsed() < RENEWAL_INTERVAL

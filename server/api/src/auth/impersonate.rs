@@ -6,7 +6,7 @@ mod metrics;
 mod mode;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use http::{HeaderMap, HeaderValue};
 use percent_encoding::percent_decode_str;
@@ -14,6 +14,7 @@ use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use trireme_metrics::Encoder;
 use trireme_model::status::Status;
+use trireme_sync::lock;
 
 use crate::auth::authorize::Authorizer;
 use crate::request::attributes::Attributes;
@@ -177,7 +178,7 @@ impl ImpersonationAuthorizer {
         request: &Attributes<'_>,
     ) -> Result<Mode, Status> {
         let key: [u8; 32] = Sha256::digest(&caller.user).into();
-        let last_mode = self.last_modes().get(&key).copied();
+        let last_mode = lock(&self.last_modes).get(&key).copied();
         let mut modes = Mode::ALL.to_vec();
         modes.retain(|mode| mode.applies(caller, wanted));
         modes.sort_by_key(|mode| Some(*mode) != last_mode);
@@ -202,14 +203,8 @@ impl ImpersonationAuthorizer {
         Err(first_error.unwrap_or_else(|| Status::internal("all impersonation modes failed")))
     }
 
-    fn last_modes(&self) -> MutexGuard<'_, BTreeMap<[u8; 32], Mode>> {
-        self.last_modes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn remember(&self, key: [u8; 32], mode: Mode) {
-        let mut last_modes = self.last_modes();
+        let mut last_modes = lock(&self.last_modes);
         if last_modes.len() >= MAX_REMEMBERED_CALLERS && !last_modes.contains_key(&key) {
             last_modes.pop_first();
         }

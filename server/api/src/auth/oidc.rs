@@ -10,7 +10,7 @@ pub(crate) mod mesh_jwks;
 mod metrics;
 mod token;
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 
 use trireme_jwt::Token;
 use trireme_metrics::Encoder;
@@ -52,8 +52,7 @@ impl Issuers {
     }
 
     fn current(&self) -> Arc<ActiveConfig> {
-        let now = self.current.read();
-        now.unwrap_or_else(PoisonError::into_inner).clone()
+        trireme_sync::read(&self.current).clone()
     }
 
     /// Applies the content of an AuthenticationConfiguration file. An invalid file changes nothing. Requires a Tokio
@@ -74,7 +73,7 @@ impl Issuers {
             anonymous,
             providers: providers.collect(),
         };
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
+        *trireme_sync::write(&self.current) = Arc::new(next);
         Ok(())
     }
 

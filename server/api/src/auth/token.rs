@@ -1,6 +1,6 @@
 //! Service account tokens: JSON Web Tokens (RFC 7519) signed with ES256 by the cluster's key.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 
 use jiff::Timestamp;
 use ring::rand::SystemRandom;
@@ -103,13 +103,12 @@ impl TokenKey {
 
     pub fn replace(&self, pem: &str) -> Result<(), ConfigError> {
         let keys = Arc::new(Keys::from_pem(pem, &self.random)?);
-        *self.keys.write().unwrap_or_else(PoisonError::into_inner) = keys;
+        *trireme_sync::write(&self.keys) = keys;
         Ok(())
     }
 
     fn keys(&self) -> Arc<Keys> {
-        let keys = self.keys.read();
-        keys.unwrap_or_else(PoisonError::into_inner).clone()
+        trireme_sync::read(&self.keys).clone()
     }
 
     pub fn signing_key_id(&self) -> String {

@@ -19,7 +19,7 @@ pub(crate) use rest::{
 };
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, RwLock};
 
 use trireme_metrics::{Encoder, Labels, MetricType};
 use trireme_rules::audit::Policy;
@@ -54,12 +54,12 @@ impl Audit {
 
     /// Replaces the audit policy for subsequent requests.
     pub fn set_policy(&self, policy: Policy) {
-        let mut current = self.policy.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = trireme_sync::write(&self.policy);
         *current = Arc::new(policy);
     }
 
     fn policy(&self) -> Arc<Policy> {
-        let current = self.policy.read().unwrap_or_else(PoisonError::into_inner);
+        let current = trireme_sync::read(&self.policy);
         current.clone()
     }
 

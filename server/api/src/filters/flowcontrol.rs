@@ -6,7 +6,7 @@ mod metrics;
 mod pacing;
 mod work_estimator;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use trireme_flowcontrol::{Classification, Configuration, Dispatcher, Request, Ta
 
 use trireme_model::status::Status;
 use trireme_state::{Event, Revision};
+use trireme_sync::lock;
 
 use crate::config::Limits;
 use crate::request::identity::Identity;
@@ -85,17 +86,12 @@ impl WaitQueues {
         queues
     }
 
-    /// Locks the state. Poisoning is ignored, because no holder can leave the state inconsistent.
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn now_us(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
     fn configure(&self, configuration: Configuration) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let dispatched = state.dispatcher.configure(configuration, self.now_us());
         let wakers = state.wakers(dispatched);
         drop(state);
@@ -114,7 +110,7 @@ impl Permit {
     /// Waits until the request is dispatched.
     async fn dispatched(&self) {
         std::future::poll_fn(|context| {
-            let mut state = self.queues.state();
+            let mut state = lock(&self.queues.state);
             let Some(ticket) = self.ticket else {
                 return Poll::Ready(());
             };
@@ -137,7 +133,7 @@ impl Permit {
         let Some(ticket) = self.ticket else {
             return Ok(self);
         };
-        let mut state = self.queues.state();
+        let mut state = lock(&self.queues.state);
         let rejected = state.dispatcher.time_out(ticket, self.queues.now_us());
         let Some((seconds, dispatched)) = rejected else {
             // The request was dispatched just before the timeout.
@@ -159,7 +155,7 @@ impl Drop for Permit {
         let Some(ticket) = self.ticket else {
             return;
         };
-        let mut state = self.queues.state();
+        let mut state = lock(&self.queues.state);
         let dispatched = state.dispatcher.finish(ticket, self.queues.now_us());
         let own_waker = state.take_waker(ticket);
         let wakers = state.wakers(dispatched);
@@ -233,9 +229,7 @@ impl FlowControl {
         };
 
         let now_us = self.queues.now_us();
-        let arrived = self
-            .queues
-            .state()
+        let arrived = lock(&self.queues.state)
             .dispatcher
             .arrive(&request, seats, now_us);
         let permit = |ticket| Permit {
@@ -260,7 +254,7 @@ impl FlowControl {
 
     /// Renders the flow control metrics in the Prometheus text format.
     pub fn render(&self) -> String {
-        metrics::render(&self.queues.state().dispatcher)
+        metrics::render(&lock(&self.queues.state).dispatcher)
     }
 }
 

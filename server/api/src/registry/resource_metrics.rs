@@ -3,7 +3,7 @@
 mod node;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -14,6 +14,7 @@ use trireme_model::kinds::{Kind, NODE, NODE_METRICS, POD};
 use trireme_model::quantity::{Format, Quantity};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
+use trireme_sync::lock;
 
 use crate::egress::Egress;
 use crate::registry::verb::Selection;
@@ -60,13 +61,6 @@ impl ResourceMetrics {
         }
     }
 
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<String, Arc<tokio::sync::Mutex<NodeCache>>>> {
-        // A panic cannot leave the map inconsistent.
-        self.nodes
-            .lock()
-            .unwrap_or_else(|poison| poison.into_inner())
-    }
-
     fn evict_stale(&self) {
         let is_recent = |cached: &NodeCache| {
             let result = cached.result.as_ref();
@@ -74,14 +68,17 @@ impl ResourceMetrics {
         };
         // Keep recently used cache entries. Also keep locked entries, because an entry is locked while its node is
         // being queried.
-        self.nodes()
+        lock(&self.nodes)
             .retain(|_, cached| cached.try_lock().map_or(true, |cached| is_recent(&cached)));
     }
 }
 
 /// Returns the usage of a node and its pods, or `None` if the node does not respond.
 async fn node_usage(usage: &ResourceMetrics, node: &str) -> Option<Arc<NodeUsage>> {
-    let cached = usage.nodes().entry(node.to_owned()).or_default().clone();
+    let cached = lock(&usage.nodes)
+        .entry(node.to_owned())
+        .or_default()
+        .clone();
     // Concurrent requests for the same node wait on this lock, and then reuse the usage that the first request fetched.
     let mut cached = cached.lock().await;
     if let Some((at, result)) = &cached.result

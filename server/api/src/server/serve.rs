@@ -10,7 +10,7 @@ mod unauthenticated;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,6 +29,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_identity::{Guard, GuardedStream, VerifiedChain};
+use trireme_sync::lock;
 
 use crate::auth::authenticate;
 use crate::auth::token_session::TokenSession;
@@ -339,7 +340,7 @@ impl Port {
                     if let Some((handshake, websocket)) = upgrade.map(|boxed| *boxed) {
                         let session;
                         (response, session) = handshake.complete(response);
-                        *websocket.lock().unwrap_or_else(PoisonError::into_inner) = session;
+                        *lock(&websocket) = session;
                     }
                     if close_policy.closes_after(&response, &budget) {
                         failover.close.cancel();
@@ -380,10 +381,7 @@ impl Port {
             }
         }
 
-        let session = websocket
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let session = lock(&websocket).take();
         if let Some(session) = session {
             session.run(Box::pin(early_end.next().map(drop))).await;
         }

@@ -4,7 +4,7 @@
 //! stay in the store. Every server indexes all groups, so a watch also resumes cheaply after a failover.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 use trireme_model::kinds::{NODE, POD};
 use trireme_raft::{Watch, WatchBatch, WatchError};
 use trireme_state::{Event, EventKind, RangeError, Revision};
+use trireme_sync::lock;
 
 use super::node_topology;
 use super::store::{Store, event_bytes, node_name, prefix_range};
@@ -99,7 +100,7 @@ impl WatchIndex {
             .await
             .ok()?
             .ok()?;
-        let state = self.shared.state();
+        let state = lock(&self.shared.state);
         state.loaded_at?;
         let keys = state
             .groups
@@ -116,7 +117,7 @@ impl WatchIndex {
         range: (Bytes, Bytes),
         after: Revision,
     ) -> Result<IndexedWatch, RangeError> {
-        let wake = self.shared.state().group(group).wake.clone();
+        let wake = lock(&self.shared.state).group(group).wake.clone();
         // Starting the scan checks that `after` has not been compacted.
         let scan = self
             .shared
@@ -135,10 +136,6 @@ impl WatchIndex {
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn run(self: Arc<Self>) {
         loop {
             let shared = self.clone();
@@ -151,7 +148,7 @@ impl Shared {
                 self.follow(watch).await;
             }
             tracing::debug!(grouping = ?self.grouping, "reloading a watch index");
-            self.state().unload();
+            lock(&self.state).unload();
             tokio::time::sleep(RELOAD_DELAY).await;
         }
     }
@@ -161,7 +158,7 @@ impl Shared {
             Grouping::PodsByNode => (POD, self.load_pod_keys()?),
             Grouping::NodeTopology => (NODE, self.store.revision()),
         };
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         (state.loaded_at, state.revision) = (Some(revision), revision);
         let (start, end) = prefix_range(&kind.prefix(None));
         self.store.replica().watch(start, end, revision).ok()
@@ -170,7 +167,7 @@ impl Shared {
     fn load_pod_keys(&self) -> Option<Revision> {
         let scanned = self.store.scan(prefix_range(&POD.prefix(None)), |kv| {
             if let Some(node) = node_name(&kv.value) {
-                self.state().group(&node).insert(&kv.key);
+                lock(&self.state).group(&node).insert(&kv.key);
             }
             Ok(())
         });
@@ -198,7 +195,7 @@ impl Shared {
             });
             tokio::select! {
                 biased;
-                _ = prunes.tick() => self.state().prune(self.store.replica().compacted()),
+                _ = prunes.tick() => lock(&self.state).prune(self.store.replica().compacted()),
                 () = self.catch_up.notified() => {}
                 batch = watch.next() => self.apply(&batch?.ok()?),
             }
@@ -206,7 +203,7 @@ impl Shared {
     }
 
     fn apply(&self, batch: &WatchBatch) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         for event in &batch.events {
             match self.grouping {
                 Grouping::PodsByNode => state.apply_pod_event(event),
@@ -330,7 +327,7 @@ impl IndexedWatch {
     }
 
     fn look_up(&mut self) -> Lookup {
-        let state = self.shared.state();
+        let state = lock(&self.shared.state);
         let reaches_back = |group: &&Group| {
             state
                 .loaded_at

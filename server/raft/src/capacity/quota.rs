@@ -64,7 +64,7 @@ impl Quota {
 
     /// Measures the store periodically. Runs until the replica stops.
     pub async fn monitor(self: Arc<Self>, stop: CancellationToken) {
-        self.measurements.lock().quota_bytes = self.quota_bytes;
+        self.measurements.current().quota_bytes = self.quota_bytes;
         let measuring = async {
             while self.measure_store() {
                 tokio::time::sleep(MEASURE_INTERVAL).await;
@@ -79,7 +79,7 @@ impl Quota {
             return false;
         };
         self.unmeasured_bytes.store(0, Ordering::Relaxed);
-        self.measurements.lock().store_bytes = bytes;
+        self.measurements.current().store_bytes = bytes;
 
         // The etcd key space must not use up the cluster's quota. Its deleted data stays in the files for a while, so
         // allow it twice its largest size.
@@ -109,7 +109,7 @@ impl Quota {
                 "{REASON_PREFIX} of {} MiB and holds {} MiB; delete objects until it is below {} MiB, or restart the \
                  servers with a higher --store-quota-mib",
                 self.quota_bytes >> 20,
-                self.measurements.lock().store_bytes >> 20,
+                self.measurements.current().store_bytes >> 20,
                 self.clear_bytes() >> 20,
             )
         })

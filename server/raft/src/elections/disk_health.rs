@@ -164,7 +164,7 @@ impl DiskHealth {
     }
 
     fn export_measurements(&self) {
-        let mut measurements = self.measurements.lock();
+        let mut measurements = self.measurements.current();
         self.log.syncs.export(&mut measurements);
         measurements.round_trips = self.round_trips.current();
     }

@@ -1,13 +1,13 @@
 //! Leader failure detection: the last messages from the leader and from candidates.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use trireme_sync::lock;
 
 use crate::consensus::quorum_health::QuorumHealth;
-use crate::locking::locked;
 use crate::protocol::entry::Vote;
 use crate::transport::round_trip::{RoundTrips, from_micros};
 use crate::types::measurements::ElectionCause;
@@ -55,13 +55,9 @@ impl Observed {
 }
 
 impl LeaderObserver {
-    fn observed(&self) -> MutexGuard<'_, Observed> {
-        locked(&self.observed)
-    }
-
     /// Returns a copy of the recorded messages.
     pub fn current(&self) -> Observed {
-        *self.observed()
+        *lock(&self.observed)
     }
 
     /// Waits until the next campaign may have become due earlier.
@@ -71,27 +67,27 @@ impl LeaderObserver {
 
     /// Returns the term of the last message from another server that was the leader.
     pub fn leader_term(&self) -> Option<u64> {
-        self.observed().leader.map(|leader| leader.term)
+        lock(&self.observed).leader.map(|leader| leader.term)
     }
 
     /// Returns the time since the last message from a leader of `term` or of a later term. Returns `None` if there was
     /// no such message, or if that leader has started a leader transfer.
     pub fn leader_silence(&self, term: u64) -> Option<Duration> {
-        let observed = *self.observed();
+        let observed = *lock(&self.observed);
         let leader = observed.leader.filter(|leader| leader.term >= term)?;
         (observed.transfer_term != Some(leader.term)).then(|| leader.at.elapsed())
     }
 
     /// Records that the leader of `term` has started a leader transfer, which ends its lease.
     pub fn record_transfer(&self, term: u64) {
-        self.observed().transfer_term = Some(term);
+        lock(&self.observed).transfer_term = Some(term);
         self.advanced.notify_one();
     }
 
     /// Records that this server has won the election of `term`, which supersedes the leaders up to that term. Returns the
     /// messages that were recorded before.
     pub fn record_win(&self, term: u64) -> Observed {
-        let mut observed = self.observed();
+        let mut observed = lock(&self.observed);
         let before = *observed;
         observed.leader = observed.leader.filter(|leader| leader.term > term);
         before
@@ -99,7 +95,7 @@ impl LeaderObserver {
 
     /// Records that this server has just granted a pre-vote.
     pub fn record_pre_vote_granted(&self) {
-        self.observed().pre_vote_granted = Some(Instant::now());
+        lock(&self.observed).pre_vote_granted = Some(Instant::now());
     }
 }
 
@@ -138,7 +134,7 @@ impl LeaderStream {
             self.round_trips.record(from, round_trip);
         }
 
-        let mut observed = self.observer.observed();
+        let mut observed = lock(&self.observer.observed);
         if observed.leader.is_none_or(|last| last.term <= term) {
             observed.leader = Some(LastMessage {
                 from,
@@ -155,7 +151,7 @@ impl Drop for LeaderStream {
         // A healthy leader also closes streams after a single message: it does so while it probes a follower's log, and
         // Trireme's first release does so for every heartbeat.
         if self.messages > 1
-            && let Some(last) = &mut self.observer.observed().leader
+            && let Some(last) = &mut lock(&self.observer.observed).leader
             && last.term == self.term
         {
             last.is_disconnected = true;

@@ -224,7 +224,12 @@ impl ElectionTimer {
             (_, None) => ElectionCause::Startup,
         };
         campaigns.won_term = Some(term);
-        *self.measurements.lock().elections.entry(cause).or_default() += 1;
+        *self
+            .measurements
+            .current()
+            .elections
+            .entry(cause)
+            .or_default() += 1;
         tracing::info!(term, cause = cause.as_str(), "won the leader election");
     }
 

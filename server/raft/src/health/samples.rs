@@ -3,12 +3,11 @@
 //! They record times rather than results, so a replica whose tasks are stuck becomes unhealthy as time passes.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
-
-use crate::locking::locked;
+use trireme_sync::lock;
 
 /// Interval between the monitor's linearizable reads. A read costs one heartbeat round, which at this interval is
 /// small compared with the regular heartbeats.
@@ -29,13 +28,9 @@ struct State {
 }
 
 impl HealthSamples {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        locked(&self.0)
-    }
-
     /// Adds a sample of the commit index, and drops those that [`overdue_index`](Self::overdue_index) no longer needs.
     pub fn record_commit(&self, now: Instant, index: u64, timeout: Duration) {
-        let commits = &mut self.lock().commits;
+        let commits = &mut lock(&self.0).commits;
         commits.push_back((now, index));
         while commits.get(1).is_some_and(|(at, _)| *at + timeout <= now) {
             commits.pop_front();
@@ -44,14 +39,14 @@ impl HealthSamples {
 
     /// Returns the newest sample of the commit index that is at least `timeout` old, or 0 if there is none.
     pub fn overdue_index(&self, now: Instant, timeout: Duration) -> u64 {
-        let state = self.lock();
+        let state = lock(&self.0);
         let overdue = state.commits.iter().rfind(|(at, _)| *at + timeout <= now);
         overdue.map_or(0, |(_, index)| *index)
     }
 
     /// Records whether the log has entries beyond the commit index.
     pub fn record_log(&self, now: Instant, commit_index: u64, last_log_index: u64) {
-        let waiting_at = &mut self.lock().waiting_at;
+        let waiting_at = &mut lock(&self.0).waiting_at;
         waiting_at.take_if(|(index, _)| *index != commit_index || last_log_index <= commit_index);
         if last_log_index > commit_index {
             waiting_at.get_or_insert((commit_index, now));
@@ -60,13 +55,13 @@ impl HealthSamples {
 
     /// Returns true if entries have waited at `commit_index` for longer than `timeout`.
     pub fn is_commit_stalled(&self, now: Instant, commit_index: u64, timeout: Duration) -> bool {
-        let waiting_at = self.lock().waiting_at;
+        let waiting_at = lock(&self.0).waiting_at;
         waiting_at.is_some_and(|(index, since)| index == commit_index && since + timeout < now)
     }
 
     /// Returns a message if no linearizable read has succeeded yet, or if a read is overdue by more than `timeout`.
     pub fn read_failure(&self, timeout: Duration) -> Option<String> {
-        match self.lock().read_due {
+        match lock(&self.0).read_due {
             None => Some("catching up with the leader".to_owned()),
             Some(due) if due + timeout < Instant::now() => {
                 Some("linearizable reads are failing".to_owned())
@@ -77,19 +72,21 @@ impl HealthSamples {
 
     /// Returns true if the next linearizable read is due.
     pub fn is_read_due(&self) -> bool {
-        self.lock().read_due.is_none_or(|due| due <= Instant::now())
+        lock(&self.0)
+            .read_due
+            .is_none_or(|due| due <= Instant::now())
     }
 
     /// Records the start of a read. The read remains due until [`record_read_success`](Self::record_read_success).
     pub fn record_read_start(&self) {
-        if let Some(due) = &mut self.lock().read_due {
+        if let Some(due) = &mut lock(&self.0).read_due {
             *due = Instant::now().min(*due);
         }
     }
 
     /// Records that a read has succeeded, and schedules the next one.
     pub fn record_read_success(&self) {
-        self.lock().read_due = Some(Instant::now() + READ_INTERVAL);
+        lock(&self.0).read_due = Some(Instant::now() + READ_INTERVAL);
     }
 }
 
@@ -124,7 +121,7 @@ mod tests {
             let expected = (second + 1).saturating_sub(5) * 50_000;
             assert_eq!(samples.overdue_index(at(second), timeout), expected);
         }
-        assert_eq!(samples.lock().commits.len(), 6);
+        assert_eq!(lock(&samples.0).commits.len(), 6);
         assert_eq!(samples.overdue_index(at(200), timeout), 100 * 50_000);
     }
 }

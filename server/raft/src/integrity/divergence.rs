@@ -8,8 +8,7 @@ use tokio::time::Instant;
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 use trireme_proto::raft::CompareRequest;
-
-use crate::locking::locked;
+use trireme_sync::lock;
 
 /// The header with which the leader's consistency check tells the followers that no quorum agrees on a hash.
 const UNDECIDED_HEADER: &str = "trireme-undecided-divergence";
@@ -27,12 +26,12 @@ pub struct UndecidedDivergence {
 impl UndecidedDivergence {
     /// Records whether the consistency check has just found an undecided divergence.
     pub fn set(&self, is_undecided: bool) {
-        *locked(&self.found_at) = is_undecided.then(Instant::now);
+        *lock(&self.found_at) = is_undecided.then(Instant::now);
     }
 
     /// Returns true if the consistency check has recently found an undecided divergence.
     pub fn exists(&self) -> bool {
-        let found_at = *locked(&self.found_at);
+        let found_at = *lock(&self.found_at);
         found_at.is_some_and(|at| at.elapsed() < UNDECIDED_EXPIRY)
     }
 

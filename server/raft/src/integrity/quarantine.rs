@@ -119,7 +119,7 @@ impl Quarantine {
             }
             let start = Instant::now();
             match await_callback(|done| self.engine.scrub(done)).await {
-                Ok(()) => self.measurements.lock().scrubs += 1,
+                Ok(()) => self.measurements.current().scrubs += 1,
                 Err(error) => match damage_of(&error) {
                     Some(cause) => return self.activate(cause),
                     None => tracing::warn!(%error, "failed to scrub the store"),

@@ -23,9 +23,9 @@ use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use trireme_proto::raft::Payload;
+use trireme_sync::lock;
 
 use crate::fault_point::FaultPoint;
-use crate::locking::locked;
 use crate::protocol::message::parse;
 use crate::transport::dial::Dial;
 use crate::transport::link::{Links, Purpose};
@@ -66,7 +66,7 @@ impl LeaderAddress {
     fn as_member(&self) -> Option<Member> {
         Some(Member {
             name: "leader".to_owned(),
-            peer_address: locked(&self.0).clone()?,
+            peer_address: lock(&self.0).clone()?,
             api_address: String::new(),
         })
     }
@@ -170,7 +170,7 @@ impl<B> tower_service::Service<http::Request<B>> for RejectionService {
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
         let address = request.headers().get(LEADER_ADDRESS_HEADER);
         if let Some(address) = address.and_then(|address| address.to_str().ok()) {
-            *locked(&self.leader.0) = Some(address.to_owned());
+            *lock(&self.leader.0) = Some(address.to_owned());
         }
 
         let status = Status::new(DAMAGED_CODE, "the server's store is damaged");

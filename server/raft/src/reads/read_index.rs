@@ -4,10 +4,11 @@
 //! is in flight therefore wait together for the next confirmation.
 
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
+use trireme_sync::lock;
 
 use crate::types::error::ReadError;
 
@@ -29,12 +30,6 @@ struct State {
 }
 
 impl ReadIndexBatcher {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
     /// Waits for a leadership confirmation that starts after this call, and returns its read index.
     pub async fn wait<F, R>(self: &Arc<Self>, tasks: &TaskTracker, confirm: F) -> ReadIndexResult
     where
@@ -42,7 +37,7 @@ impl ReadIndexBatcher {
         R: Future<Output = ReadIndexResult> + Send,
     {
         let mut result = {
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             let result = state
                 .next
                 .get_or_insert_with(|| watch::Sender::new(None))
@@ -66,7 +61,7 @@ impl ReadIndexBatcher {
     }
 
     fn begin(&self) -> Option<Round> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let round = state.next.take();
         state.running = round.is_some();
         round

@@ -19,11 +19,11 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 use trireme_proto::raft::Payload;
+use trireme_sync::lock;
 
 use crate::consensus::node::RaftNode;
 use crate::fault_point::FaultPoint;
 use crate::integrity::quarantine::Quarantine;
-use crate::locking::locked;
 use crate::protocol::entry::{LogId, StoredMembership};
 use crate::protocol::message::parse;
 use crate::storage::log::LogStore;
@@ -106,14 +106,14 @@ impl TermCheck {
         let (term, membership) = self.established_leadership()?;
         let index = self.links.announced_commit.load(Ordering::SeqCst);
 
-        let previous = locked(&self.quorum).take();
+        let previous = lock(&self.quorum).take();
         let mut quorum = previous
             .filter(|quorum| quorum.is_current(&membership))
             .or_else(|| self.nearest_quorum(&membership))?;
         quorum.check_term(term).await;
 
         let is_confirmed = quorum.peers.is_some() && self.stored_term() == Some(term);
-        *locked(&self.quorum) = Some(quorum);
+        *lock(&self.quorum) = Some(quorum);
         (is_confirmed || FaultPoint::IgnoreTermCheck.fires()).then_some(index)
     }
 

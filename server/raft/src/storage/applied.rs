@@ -8,11 +8,12 @@ pub mod watcher_index;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use tokio::sync::Notify;
 use trireme_state::{ClusterVersion, Event, Meta, Revision, in_range};
+use trireme_sync::lock;
 
 use crate::storage::applied::history_size::HistorySize;
 use crate::storage::applied::read_cache::ReadCache;
@@ -134,12 +135,6 @@ impl Applied {
         }
     }
 
-    fn recent(&self) -> MutexGuard<'_, EventBuffer> {
-        self.recent
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
     pub fn progress(&self) -> Progress {
         *self.progress.borrow()
     }
@@ -160,7 +155,7 @@ impl Applied {
             self.history.record(meta, &revision_events);
         }
         {
-            let mut recent = self.recent();
+            let mut recent = lock(&self.recent);
             for revision_events in revision_events {
                 for event in &revision_events.events {
                     for watcher in recent.watchers.matching(&event.kv.key) {
@@ -188,7 +183,7 @@ impl Applied {
     /// state and the snapshot are unknown. Also wakes all watchers.
     pub fn replace(&self, index: u64, meta: Meta) {
         {
-            let mut recent = self.recent();
+            let mut recent = lock(&self.recent);
             recent.revisions.clear();
             recent.bytes = 0;
             recent.since = meta.revision;
@@ -201,7 +196,7 @@ impl Applied {
     }
 
     pub fn register(&self, start: Bytes, end: Bytes) -> (u64, Arc<Watcher>) {
-        let mut recent = self.recent();
+        let mut recent = lock(&self.recent);
         let watcher = Arc::new(Watcher {
             start,
             end,
@@ -216,16 +211,16 @@ impl Applied {
     }
 
     pub fn unregister(&self, id: u64, watcher: &Watcher) {
-        self.recent().watchers.remove(id, watcher);
+        lock(&self.recent).watchers.remove(id, watcher);
     }
 
     pub fn watchers(&self) -> usize {
-        self.recent().watchers.all().count()
+        lock(&self.recent).watchers.all().count()
     }
 
     /// Marks the buffer as closed and wakes all watchers so that they terminate.
     pub fn close(&self) {
-        let mut recent = self.recent();
+        let mut recent = lock(&self.recent);
         recent.closed = true;
         for watcher in recent.watchers.all() {
             watcher.wake.notify_one();
@@ -234,14 +229,14 @@ impl Applied {
 
     /// Returns the events of a revision if they are still buffered.
     pub fn buffered(&self, revision: Revision) -> Option<Arc<RevisionEvents>> {
-        let revisions = &self.recent().revisions;
+        let revisions = &lock(&self.recent).revisions;
         let position = revisions.binary_search_by_key(&revision, |buffered| buffered.revision);
         revisions.get(position.ok()?).cloned()
     }
 
     /// Returns true if the buffered events prove that `keys` have the same content at both revisions.
     pub fn is_unchanged(&self, keys: &Range<Bytes>, older: Revision, newer: Revision) -> bool {
-        let recent = self.recent();
+        let recent = lock(&self.recent);
         let is_buffered = recent.since <= older && newer <= recent.newest;
         if !is_buffered || recent.newest.saturating_sub(older) > MAX_EXAMINED_REVISIONS {
             return false;
@@ -258,7 +253,7 @@ impl Applied {
 
     /// Returns up to `limit` revisions after `after` that have events in the watcher's key range.
     pub fn poll_events(&self, watcher: &Watcher, after: Revision, limit: usize) -> BufferPoll {
-        let recent = self.recent();
+        let recent = lock(&self.recent);
         if recent.closed {
             return BufferPoll::Closed;
         }

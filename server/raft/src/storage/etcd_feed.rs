@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 use trireme_state::etcd::{Changes, pb};
 use trireme_state::{Event, etcd};
+use trireme_sync::lock;
 
-use crate::locking::locked;
 use crate::storage::applied::{Applied, RevisionEvents, event_bytes};
 use crate::storage::engine::Engine;
 use crate::storage::key_space::KeySpace;
@@ -65,14 +65,14 @@ impl EtcdFeed {
     /// Continues from the state of an installed snapshot.
     pub fn reset(&self, engine: &dyn Engine) -> std::io::Result<()> {
         let state = stored_state(engine)?;
-        *locked(&self.pending) = Pending { state, queue: None };
+        *lock(&self.pending) = Pending { state, queue: None };
         self.changed.notify_one();
         Ok(())
     }
 
     /// Returns the applied state of the key space.
     pub fn state(&self) -> pb::State {
-        locked(&self.pending).state.clone()
+        lock(&self.pending).state.clone()
     }
 
     /// Queues the changes of a batch that the state machine has applied.
@@ -83,7 +83,7 @@ impl EtcdFeed {
             leases,
         } = changes;
 
-        let mut pending = locked(&self.pending);
+        let mut pending = lock(&self.pending);
         if state.generation != pending.state.generation || state.is_importing() {
             // An import changes keys and leases without reporting them.
             pending.queue = None;
@@ -115,7 +115,7 @@ impl EtcdFeed {
     /// Delivers the queued events to the watches. Returns the changed leases, or `None` if all must be read again. Calls
     /// must not overlap.
     pub fn dispatch(&self) -> Option<Vec<pb::Lease>> {
-        let mut pending = locked(&self.pending);
+        let mut pending = lock(&self.pending);
         let meta = etcd::meta(&pending.state);
         let queue = pending.queue.replace(Queue::default());
         drop(pending);

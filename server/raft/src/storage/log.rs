@@ -12,15 +12,15 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use tokio::sync::{Notify, oneshot};
+use trireme_sync::lock;
 
 use crate::fault_point::FaultPoint;
-use crate::locking::locked;
 use crate::protocol::codec::{decode, encode};
 use crate::protocol::entry::{Entry, LogId, Types, Vote};
 use crate::storage::engine::{Column, Done, Engine, Write};
@@ -187,7 +187,7 @@ impl LogStore {
     /// Returns two values. The first is the total number of bytes ever appended to the log. The second is the index up
     /// to which the log must be purged to fit its size limit, or `None` if it already fits.
     pub fn size_and_purge_index(&self) -> (u64, Option<u64>) {
-        let shared = self.shared();
+        let shared = lock(&self.shared);
         (
             shared.log_size.appended(),
             shared.log_size.excess(self.limit_bytes),
@@ -196,12 +196,12 @@ impl LogStore {
 
     /// Returns the index up to which the log must be purged to fit in `limit` bytes, or `None` if it already fits.
     pub fn excess(&self, limit: u64) -> Option<u64> {
-        self.shared().log_size.excess(limit)
+        lock(&self.shared).log_size.excess(limit)
     }
 
     /// Returns the term of the stored vote and the index of the last entry.
     pub fn position(&self) -> LogPosition {
-        let shared = self.shared();
+        let shared = lock(&self.shared);
         LogPosition {
             term: shared.vote.map_or(0, |vote| vote.leader_id.term),
             last_index: shared.last.map_or(0, |last| last.index),
@@ -210,7 +210,7 @@ impl LogStore {
 
     /// Returns the total number of bytes ever appended to the log.
     pub fn appended_bytes(&self) -> u64 {
-        self.shared().log_size.appended()
+        lock(&self.shared).log_size.appended()
     }
 
     /// Returns the approximate size limit of the retained log.
@@ -220,11 +220,7 @@ impl LogStore {
 
     /// Returns the ID of the last purged entry.
     pub fn purged(&self) -> Option<LogId> {
-        self.shared().purged
-    }
-
-    fn shared(&self) -> MutexGuard<'_, Shared> {
-        locked(&self.shared)
+        lock(&self.shared).purged
     }
 
     /// Reads the entries from `start` (inclusive) to `end` (exclusive), stopping once they reach `limit` bytes. Returns
@@ -235,7 +231,7 @@ impl LogStore {
         let mut at = start;
         while at < end && bytes < limit {
             let disk_end = {
-                let shared = self.shared();
+                let shared = lock(&self.shared);
                 let first = shared.first_recent().unwrap_or(u64::MAX);
                 if at >= first {
                     for entry in shared.recent(at, end) {
@@ -311,7 +307,7 @@ impl LogStore {
     async fn wait_for_capacity(&self) {
         loop {
             let written = self.written.notified();
-            if self.shared().unwritten_bytes < MAX_UNWRITTEN_BYTES {
+            if lock(&self.shared).unwritten_bytes < MAX_UNWRITTEN_BYTES {
                 return;
             }
             written.await;
@@ -345,7 +341,7 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.shared().vote)
+        Ok(lock(&self.shared).vote)
     }
 }
 
@@ -353,7 +349,7 @@ impl RaftLogStorage<Types> for LogStore {
     type LogReader = LogStore;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
-        let shared = self.shared();
+        let shared = lock(&self.shared);
         Ok(LogState {
             last_purged_log_id: shared.purged,
             last_log_id: shared.last,
@@ -373,7 +369,7 @@ impl RaftLogStorage<Types> for LogStore {
             value,
         }])
         .await?;
-        self.shared().vote = Some(*vote);
+        lock(&self.shared).vote = Some(*vote);
         Ok(())
     }
 
@@ -398,7 +394,7 @@ impl RaftLogStorage<Types> for LogStore {
         let bytes: usize = entries.iter().map(size).sum();
         let last = entries.last().map(|entry| entry.log_id);
         {
-            let mut shared = self.shared();
+            let mut shared = lock(&self.shared);
             let mut grown = false;
             for entry in entries {
                 grown |= shared.push(entry);
@@ -412,7 +408,7 @@ impl RaftLogStorage<Types> for LogStore {
         let written = self.written.clone();
         let done = move |result: io::Result<()>| {
             {
-                let mut shared = locked(&shared);
+                let mut shared = lock(&shared);
                 shared.unwritten_bytes -= bytes;
                 if let (Ok(()), Some(last)) = (&result, last) {
                     shared.evict(last);
@@ -427,7 +423,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let from = last_log_id.map_or(0, |id| id.index + 1);
-        let Some(last) = self.shared().last.filter(|last| last.index >= from) else {
+        let Some(last) = lock(&self.shared).last.filter(|last| last.index >= from) else {
             return Ok(());
         };
         let delete = |index| Write::Delete {
@@ -438,7 +434,7 @@ impl RaftLogStorage<Types> for LogStore {
         // that it replaces is still on disk.
         self.persist((from..=last.index).map(delete).collect())
             .await?;
-        let mut shared = self.shared();
+        let mut shared = lock(&self.shared);
         while shared
             .recent
             .back()
@@ -477,7 +473,7 @@ impl RaftLogStorage<Types> for LogStore {
             }),
         );
 
-        let mut shared = self.shared();
+        let mut shared = lock(&self.shared);
         shared.log_size.purge(log_id.index);
         shared.purged = shared.purged.max(Some(log_id));
         shared.last = shared.last.max(Some(log_id));

@@ -7,11 +7,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::Instant;
+use trireme_sync::lock;
 
 use crate::storage::engine::{Engine, await_callback};
 use crate::storage::snapshot::Snapshot;
@@ -86,14 +87,10 @@ impl Retention {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a guard to hold while building a snapshot, or `None` if the snapshot must be deferred. `appended` is the
     /// total number of bytes ever appended to the log.
     pub fn begin_build(&self, appended: u64) -> Option<OwnedMutexGuard<()>> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let growth = appended.saturating_sub(state.appended_at_snapshot);
         state.followers.retain(|server, follower| {
             let limit = self.log_bytes.saturating_mul(GROWTH_FACTOR);
@@ -139,14 +136,14 @@ impl Retention {
             goal: None,
             last_progress: Instant::now(),
         };
-        self.state().followers.insert(server, follower);
+        lock(&self.state).followers.insert(server, follower);
         self.changed.notify_one();
         Some(RunningTransfer { _alive: alive })
     }
 
     /// Returns true while a follower depends on the current snapshot.
     pub fn is_retaining(&self) -> bool {
-        !self.state().followers.is_empty()
+        !lock(&self.state).followers.is_empty()
     }
 
     /// Waits until entries are retained for another follower, or a snapshot is deferred.
@@ -156,7 +153,7 @@ impl Retention {
 
     /// Returns true if a snapshot was deferred and has not been built since.
     pub fn is_snapshot_deferred(&self) -> bool {
-        self.state().is_deferred
+        lock(&self.state).is_deferred
     }
 
     /// Stops retaining entries for the followers for which `is_catching_up` returns false, or for all followers if disk
@@ -166,7 +163,7 @@ impl Retention {
         is_short_of_space: bool,
         mut is_catching_up: impl FnMut(u64, &mut Follower) -> bool,
     ) -> bool {
-        let followers = &mut self.state().followers;
+        let followers = &mut lock(&self.state).followers;
         if !followers.is_empty() && is_short_of_space {
             tracing::warn!(
                 "too little free disk space to retain the Raft log during a snapshot transfer, so the receiving server \
@@ -180,7 +177,7 @@ impl Retention {
 
     /// Stops retaining entries for `server`.
     pub fn release(&self, server: u64) {
-        self.state().followers.remove(&server);
+        lock(&self.state).followers.remove(&server);
     }
 
     /// Replaces the checkpoint of `snapshot` with a new checkpoint, unless it has already been replaced.

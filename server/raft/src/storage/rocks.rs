@@ -31,9 +31,9 @@ use bytes::Bytes;
 use rocksdb::{ColumnFamilyDescriptor, DBWithThreadMode, MultiThreaded, ReadOptions, WriteBatch};
 use trireme_metrics::Labels;
 use trireme_state::{ClusterVersion, FIRST_CLUSTER_VERSION, View};
+use trireme_sync::lock;
 
 use crate::fault_point::FaultPoint;
-use crate::locking::locked;
 use crate::storage::engine::{Checkpoint, Column, Done, Engine, IncomingCheckpoint, Tuning, Write};
 use crate::types::damage::{damaged, is_io_error};
 pub use lock::Lock;
@@ -178,10 +178,7 @@ fn missing(name: &str) -> io::Error {
 
 impl Inner {
     fn state_family(&self) -> String {
-        self.state_family
-            .read()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
-            .clone()
+        trireme_sync::read(&self.state_family).clone()
     }
 
     fn family_by_name(&self, name: &str) -> io::Result<Family<'_>> {
@@ -193,7 +190,7 @@ impl Inner {
             Column::Log => self.family_by_name(LOG),
             Column::Meta => self.family_by_name(META),
             Column::State => {
-                let name = self.state_family.read().unwrap_or_else(|p| p.into_inner());
+                let name = trireme_sync::read(&self.state_family);
                 self.family_by_name(&name)
             }
         }
@@ -226,7 +223,7 @@ impl Inner {
         disable_perf_counters();
         let batch = self.batch(writes)?;
         let written = {
-            let closed = self.closed.read().unwrap_or_else(|p| p.into_inner());
+            let closed = trireme_sync::read(&self.closed);
             match &*closed {
                 Some(reason) => return Err(io::Error::other(reason.clone())),
                 None => self
@@ -250,7 +247,7 @@ impl Inner {
 
     /// Returns an error if the store no longer accepts writes.
     fn check_open(&self) -> io::Result<()> {
-        match &*self.closed.read().unwrap_or_else(|p| p.into_inner()) {
+        match &*trireme_sync::read(&self.closed) {
             Some(reason) => Err(io::Error::other(reason.clone())),
             None => Ok(()),
         }
@@ -258,7 +255,7 @@ impl Inner {
 
     fn close_on_error(&self, written: io::Result<()>) -> io::Result<()> {
         if let Err(error) = &written {
-            let mut closed = self.closed.write().unwrap_or_else(|p| p.into_inner());
+            let mut closed = trireme_sync::write(&self.closed);
             closed.get_or_insert_with(|| format!("an earlier write failed: {error}"));
         }
         written
@@ -269,7 +266,7 @@ impl Inner {
     fn read_failed(&self, error: rocksdb::Error) -> io::Error {
         if is_damage(&error) {
             self.damage.get_or_init(|| error.to_string());
-            let mut closed = self.closed.write().unwrap_or_else(|p| p.into_inner());
+            let mut closed = trireme_sync::write(&self.closed);
             closed.get_or_insert_with(|| damaged(&error).to_string());
         }
         to_io_error(error)
@@ -324,8 +321,8 @@ impl Inner {
 
     fn close(&self) -> io::Result<()> {
         let _no_scrub_checkpoint =
-            (!FaultPoint::CloseDuringScrub.fires()).then(|| locked(&self.scrub_checkpoint));
-        let mut closed = self.closed.write().unwrap_or_else(|p| p.into_inner());
+            (!FaultPoint::CloseDuringScrub.fires()).then(|| lock(&self.scrub_checkpoint));
+        let mut closed = trireme_sync::write(&self.closed);
         if let Some(reason) = closed.replace("the store is closed".to_owned()) {
             return Err(io::Error::other(reason));
         }
@@ -356,7 +353,7 @@ impl Inner {
 
     fn set_current_checkpoint(&self, checkpoint: Arc<RocksCheckpoint>) -> io::Result<()> {
         checkpoint.persist(&self.directory)?;
-        let replaced = locked(&self.current).replace(checkpoint.clone());
+        let replaced = lock(&self.current).replace(checkpoint.clone());
         if let Some(replaced) = replaced
             && !Arc::ptr_eq(&replaced, &checkpoint)
         {
@@ -396,7 +393,7 @@ impl Inner {
         {
             // Switch the state machine to the imported column family. Hold the write lock on its name, so that nothing
             // writes to the old column family during the switch.
-            let mut name = self.state_family.write().unwrap_or_else(|p| p.into_inner());
+            let mut name = trireme_sync::write(&self.state_family);
             let meta = self.family_by_name(META)?;
             let log = self.family_by_name(LOG)?;
             let mut batch = WriteBatch::default();
@@ -512,7 +509,7 @@ impl Engine for RocksEngine {
     }
 
     fn current_checkpoint(&self) -> Option<Arc<dyn Checkpoint>> {
-        locked(&self.inner.current)
+        lock(&self.inner.current)
             .clone()
             .map(|current| current as Arc<dyn Checkpoint>)
     }

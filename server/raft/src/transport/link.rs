@@ -11,7 +11,7 @@ use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -21,11 +21,12 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tonic::body::Body;
+use trireme_backoff::exponential;
 use trireme_proto::raft::Payload;
 use trireme_proto::raft::raft_client::RaftClient;
+use trireme_sync::lock;
 
 use crate::fault_point::FaultPoint;
-use crate::locking::locked;
 use crate::metrics;
 use crate::transport::dial::Dial;
 use crate::transport::round_trip::{RoundTrips, from_micros};
@@ -33,9 +34,9 @@ use crate::types::member::Member;
 use crate::types::timing::Timing;
 
 /// Initial backoff after a failed dial. It doubles with each further failure.
-const INITIAL_DIAL_BACKOFF_MS: u64 = 25;
+const INITIAL_DIAL_BACKOFF: Duration = Duration::from_millis(25);
 /// Maximum dial backoff. After a peer recovers, the link reconnects within this time.
-const MAX_DIAL_BACKOFF_MS: u64 = 800;
+const MAX_DIAL_BACKOFF: Duration = Duration::from_millis(800);
 /// The configured dial timeout is multiplied by this factor if the peer's RTT is unknown, or if the previous dial timed
 /// out. The default then allows for a TCP and a TLS handshake at an RTT of 500 ms.
 const UNKNOWN_RTT_DIAL_FACTOR: u32 = 4;
@@ -155,10 +156,7 @@ impl Links {
     }
 
     pub fn get(&self, id: u64, member: &Member, purpose: Purpose) -> Arc<Link> {
-        let mut links = self
-            .links
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut links = lock(&self.links);
         let link = links
             .entry((id, purpose))
             .or_insert_with(|| self.link(id, member, purpose));
@@ -168,10 +166,7 @@ impl Links {
 
     /// Returns the peers that have reported a full disk.
     pub fn peers_with_full_disk(&self) -> Vec<u64> {
-        let links = self
-            .links
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner());
+        let links = lock(&self.links);
         let full = links
             .iter()
             .filter(|(_, link)| link.disk_full.load(Ordering::Acquire));
@@ -180,20 +175,18 @@ impl Links {
 
     /// Returns the last report of a peer.
     pub fn peer_report(&self, id: u64) -> Option<PeerReport> {
-        let links = self
-            .links
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner());
-        links.get(&(id, Purpose::Log))?.state().peer_report
+        let links = lock(&self.links);
+        let link = links.get(&(id, Purpose::Log))?;
+        lock(&link.state).peer_report
     }
 
     /// Returns true if the recent attempts to connect to a peer have all failed, including one that began after `since`.
     pub fn is_unreachable(&self, id: u64, since: Instant) -> bool {
-        let links = locked(&self.links);
+        let links = lock(&self.links);
         let Some(link) = links.get(&(id, Purpose::Log)) else {
             return false;
         };
-        let state = link.state();
+        let state = lock(&link.state);
         let is_recent = |at: Instant| at > since && at.elapsed() < DIAL_FAILURE_EXPIRY;
         state.failures >= FAILURES_BEFORE_WARNING && state.last_failure.is_some_and(is_recent)
     }
@@ -269,7 +262,7 @@ impl Link {
     /// Updates the peer's address. If the peer's `Member` record has changed, the current connection is dropped.
     /// Callers that already hold this `Link` connect to the new address from then on.
     fn update_member(&self, member: &Member) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if state.member != *member {
             *state = State::of(member);
         }
@@ -286,7 +279,7 @@ impl Link {
     /// Records the state of the peer from its response to an append or a heartbeat.
     pub fn record_peer_report(&self, response: &Payload) {
         self.disk_full.store(response.disk_full, Ordering::Release);
-        self.state().peer_report = Some(PeerReport {
+        lock(&self.state).peer_report = Some(PeerReport {
             received: Instant::now(),
             sync_latency: from_micros(response.sync_latency_us),
             is_leader_unreachable: response.leader_unreachable,
@@ -306,7 +299,7 @@ impl Link {
     }
 
     pub fn is_connected(&self) -> bool {
-        let state = self.state();
+        let state = lock(&self.state);
         state
             .sender
             .as_ref()
@@ -320,22 +313,16 @@ impl Link {
             return configured;
         }
         let round_trip = self.round_trips.bounded(self.id);
-        let factor = match round_trip.is_none() || self.state().has_timed_out {
+        let factor = match round_trip.is_none() || lock(&self.state).has_timed_out {
             true => UNKNOWN_RTT_DIAL_FACTOR,
             false => 1,
         };
         factor * configured + TIMEOUT_ROUND_TRIPS * round_trip.unwrap_or_default()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
     async fn sender(self: &Arc<Self>) -> Result<Sender, NotSent> {
         let mut dialing = {
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             if let Some(sender) = &state.sender {
                 if !sender.is_closed() {
                     return Ok(sender.clone());
@@ -374,13 +361,13 @@ impl Link {
     async fn connect(self: Arc<Self>, result_sender: watch::Sender<DialResult>) {
         let start = Instant::now();
         let limit = self.dial_timeout();
-        let member = self.state().member.clone();
+        let member = lock(&self.state).member.clone();
         let result = tokio::time::timeout(limit, self.handshake(&member)).await;
         let has_timed_out = result.is_err();
         let result = result.unwrap_or(Err(ConnectError::TimedOut(limit)));
         let result = result.map_err(|error| NotSent(format!("server {}: {error}", self.id)));
         {
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             if state.member != member {
                 // The peer's address changed during the dial, so the result does not apply.
                 drop(state);
@@ -409,8 +396,9 @@ impl Link {
                         tracing::warn!(server = %member, %error, "peer is unreachable");
                         state.is_reported = true;
                     }
-                    let backoff = INITIAL_DIAL_BACKOFF_MS << state.failures.min(5);
-                    let backoff = backoff.min(MAX_DIAL_BACKOFF_MS);
+                    let backoff =
+                        exponential(INITIAL_DIAL_BACKOFF, MAX_DIAL_BACKOFF, state.failures);
+                    let backoff = backoff.as_millis() as u64;
                     let backoff = rand::random_range(backoff / 2..=backoff);
                     state.failures += 1;
                     state.last_failure = Some(start);
@@ -561,7 +549,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(timing.heartbeat_ms)).await;
         }
         assert!(
-            link.state().failures > 1000,
+            lock(&link.state).failures > 1000,
             "the peer should have been redialled throughout"
         );
         let logs = String::from_utf8(logs.0.lock().expect("the lock is not poisoned").clone())

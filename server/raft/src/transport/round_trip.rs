@@ -3,10 +3,11 @@
 //! The leader measures its heartbeats and sends each follower the result. A candidate measures its pre-vote requests.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trireme_sync::lock;
 
 use crate::fault_point::FaultPoint;
 
@@ -31,16 +32,12 @@ fn estimate(samples: &Samples) -> Option<Duration> {
 }
 
 impl RoundTrips {
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<u64, Samples>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn record(&self, peer: u64, sample: Duration) {
         if FaultPoint::IgnoreRoundTrip.fires() {
             return;
         }
         let now = Instant::now();
-        let mut peers = self.peers();
+        let mut peers = lock(&self.0);
         let samples = peers.entry(peer).or_default();
         samples.retain(|(at, earlier)| now - *at <= WINDOW && *earlier < sample);
         samples.push_back((now, sample));
@@ -48,7 +45,7 @@ impl RoundTrips {
 
     /// Returns the RTT estimate for a peer, as measured.
     pub fn measured(&self, peer: u64) -> Option<Duration> {
-        estimate(self.peers().get(&peer)?)
+        estimate(lock(&self.0).get(&peer)?)
     }
 
     /// Returns the RTT estimate for a peer, limited to the largest RTT that timeouts adapt to.
@@ -58,13 +55,13 @@ impl RoundTrips {
 
     /// Returns the largest [bounded](Self::bounded) RTT estimate of all peers, or zero if there is none.
     pub fn slowest(&self) -> Duration {
-        let slowest = self.peers().values().filter_map(estimate).max();
+        let slowest = lock(&self.0).values().filter_map(estimate).max();
         slowest.unwrap_or_default().min(MAX_ADAPTED_ROUND_TRIP)
     }
 
     /// Removes the expired estimates, and returns the others by server ID.
     pub fn current(&self) -> BTreeMap<u64, Duration> {
-        let mut peers = self.peers();
+        let mut peers = lock(&self.0);
         peers.retain(|_, samples| estimate(samples).is_some());
         let estimates = peers.iter();
         estimates

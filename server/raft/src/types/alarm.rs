@@ -1,7 +1,9 @@
 //! Alarms: conditions of a running replica that make it unhealthy or that need an operator's attention.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use trireme_sync::lock;
 
 /// An alarm that a replica can raise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,7 +45,7 @@ pub struct Alarms(Mutex<BTreeSet<Alarm>>);
 impl Alarms {
     /// Raises or clears an alarm, and logs the change.
     pub fn set(&self, alarm: Alarm, is_raised: bool) {
-        let mut raised = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut raised = lock(&self.0);
         if is_raised && raised.insert(alarm) {
             tracing::error!(alarm = alarm.as_str(), "alarm raised");
         } else if !is_raised && raised.remove(&alarm) {
@@ -53,7 +55,7 @@ impl Alarms {
 
     /// Returns the raised alarms in their sort order.
     pub fn raised(&self) -> Vec<Alarm> {
-        let raised = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let raised = lock(&self.0);
         raised.iter().copied().collect()
     }
 }

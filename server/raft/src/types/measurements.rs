@@ -1,8 +1,10 @@
 //! Measurements of a replica's disk, network and elections, from which the server's metrics are built.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
+
+use trireme_sync::lock;
 
 /// Upper bounds of the buckets of the fsync latency histogram: powers of two from 1 ms to 8.192 s, as in etcd.
 pub const SYNC_BUCKETS_MS: [u64; 14] = [
@@ -67,7 +69,8 @@ pub struct Measurements {
 pub struct Recorder(Mutex<Measurements>);
 
 impl Recorder {
-    pub fn lock(&self) -> MutexGuard<'_, Measurements> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks and returns the current measurements.
+    pub fn current(&self) -> MutexGuard<'_, Measurements> {
+        lock(&self.0)
     }
 }

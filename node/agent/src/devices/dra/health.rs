@@ -3,7 +3,6 @@
 use super::Driver;
 use crate::context::mailbox::PodMessage;
 use crate::context::pod_index::PodIndex;
-use crate::host::sync::lock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,6 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 use trireme_model::dra::claims_of;
 use trireme_proto::dra::health::{DeviceHealth, HealthStatus};
+use trireme_sync::lock;
 
 /// How long a report is valid if the driver sets no timeout, as in the kubelet.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -18,7 +18,6 @@ use crate::context::NodeContext;
 use crate::context::pod_index::PodIndex;
 use crate::error::FileError;
 use crate::host::checkpoint::{self, PodDirectory};
-use crate::host::sync::lock;
 use health::{Health, HealthWatcher};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::api::resource::v1::ResourceClaim;
@@ -31,6 +30,7 @@ use trireme_model::dra::{claims_of, is_controlled_by, is_reserved_for, results_o
 use trireme_model::kinds;
 use trireme_model::typed::Typed;
 use trireme_proto::dra::v1::Claim;
+use trireme_sync::lock;
 
 /// A failure to prepare or release the ResourceClaims of a pod.
 #[derive(Debug, thiserror::Error)]

@@ -15,6 +15,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
+use trireme_backoff::Backoff;
 use trireme_container::Cgroup;
 
 /// Initial delay before restarting the proxy. It doubles while the proxy keeps exiting early.
@@ -60,7 +61,7 @@ impl ProxyStatus {
 /// Keeps the proxy running while any pod is enrolled. Never returns.
 pub(super) async fn supervise(ambient: &Ambient) {
     let mut configs = ambient.configs.subscribe();
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     loop {
         // Wait until at least one pod has a proxy configuration. The wait cannot fail, because `ambient` owns the
         // sender.
@@ -82,10 +83,9 @@ pub(super) async fn supervise(ambient: &Ambient) {
             failure,
         });
         if !is_needed || started.elapsed() >= BACKOFF_RESET_AFTER {
-            backoff = INITIAL_BACKOFF;
+            backoff.reset();
         }
-        sleep(backoff).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+        sleep(backoff.next_delay()).await;
     }
 }
 

@@ -8,7 +8,6 @@ use super::plugin::Plugins;
 use super::record::{Attachment, Record, public_netns};
 use crate::error::FileError;
 use crate::host::checkpoint;
-use crate::host::sync::lock;
 use jiff::SignedDuration;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +17,7 @@ use tokio::sync::RwLock;
 use trireme_network::pod::POD_INTERFACE;
 use trireme_network::{NetworkError, cni, namespace};
 use trireme_node_lifecycle::cni::Network;
+use trireme_sync::lock;
 
 const DIRECTORY: &str = "cni";
 /// DEL never succeeds for some invalid configurations.

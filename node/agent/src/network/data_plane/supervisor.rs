@@ -18,6 +18,7 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
+use trireme_backoff::exponential;
 use trireme_container::Cgroup;
 use trireme_network::dns::{self, Sockets};
 
@@ -223,7 +224,7 @@ async fn keep_standby(
             }
             Err(error) => {
                 tracing::error!(%error, "failed to start the standby process; DNS will stop when the agent does");
-                delay = (delay * 2).min(crate::host::drift::POLL_INTERVAL);
+                delay = exponential(delay, crate::host::drift::POLL_INTERVAL, 1);
             }
         }
         *standby = None;

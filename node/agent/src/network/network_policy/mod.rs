@@ -4,7 +4,6 @@ pub(crate) mod derive;
 pub(crate) mod enforcer;
 
 use crate::host::checkpoint::Record;
-use crate::host::sync::lock;
 use crate::network::checkpoint::Checkpoint;
 use crate::network::feed::PolicySnapshot;
 use crate::network::host::HostNetwork;
@@ -16,6 +15,7 @@ use tokio::sync::watch;
 use trireme_network::{Address, NetworkError, PolicyRules};
 use trireme_network_feed::Policies;
 use trireme_node_lifecycle::SandboxState;
+use trireme_sync::lock;
 
 /// A failure to write the kernel's NetworkPolicy rules.
 #[derive(Debug, thiserror::Error)]

@@ -12,7 +12,6 @@ mod unanswered;
 
 use crate::context::metrics;
 use crate::host::conntrack;
-use crate::host::sync::lock;
 use crate::network::NodeNetwork;
 use crate::network::checkpoint::Checkpoint;
 use crate::network::host::ServiceTables;
@@ -34,6 +33,7 @@ use trireme_network::{
 };
 use trireme_network_feed::endpoints::EndpointSlice;
 pub(crate) use trireme_network_feed::{ObjectKey as Key, Services as ServiceRecords};
+use trireme_sync::lock;
 
 /// Delay before retrying after the kernel rejected the rules.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

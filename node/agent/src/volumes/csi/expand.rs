@@ -2,7 +2,7 @@
 //! `NodeExpandVolume` to resize the file system. The node resizes the file system of a local block device itself.
 
 use super::error::{CsiError, final_code};
-use super::{MountRequest, lock, secrets, staging};
+use super::{MountRequest, secrets, staging};
 use crate::context::pod_index::PodSnapshot;
 use crate::host::checkpoint::PodDirectory;
 use crate::host::kubelet_dir::driver_path;
@@ -15,6 +15,7 @@ use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
+use trireme_backoff::exponential;
 use trireme_client::{Change, Informer, InformerOptions, PatchType};
 use trireme_model::quantity::{Quantity, QuantityError};
 use trireme_model::typed::Typed;
@@ -25,6 +26,7 @@ use trireme_node_lifecycle::csi::{
     expanded_status_patch, expansion_failure_patch, needs_node_expansion,
 };
 use trireme_proto::csi::{CapacityRange, NodeExpandVolumeRequest};
+use trireme_sync::lock;
 
 /// Initial delay before retrying a failed expansion. It doubles each time.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
@@ -107,8 +109,9 @@ async fn watch_claim(
     let directory = PodDirectory::new(&manager.context.config.data, &key.0);
     let local = resolved(&directory, &key.1).filter(is_resized_by_node);
     let mut due: Option<Value> = None;
-    let mut backoff = INITIAL_BACKOFF;
+    let mut retries = 0_u32;
     loop {
+        let backoff = exponential(INITIAL_BACKOFF, MAX_BACKOFF, retries);
         tokio::select! {
             change = changes.recv() => match change {
                 Some(Change::Upsert(claim)) => {
@@ -120,13 +123,13 @@ async fn watch_claim(
                         None => typed.is_ok_and(|claim| needs_node_expansion(&claim)),
                     };
                     due = is_due.then_some(claim);
-                    backoff = INITIAL_BACKOFF;
+                    retries = 0;
                 }
                 Some(Change::Delete(_)) => due = None,
                 Some(Change::Progress { .. }) => continue,
                 None => return,
             },
-            () = tokio::time::sleep(backoff), if due.is_some() => backoff = (backoff * 2).min(MAX_BACKOFF),
+            () = tokio::time::sleep(backoff), if due.is_some() => retries = retries.saturating_add(1),
         }
 
         let Some(claim) = &due else { continue };

@@ -25,7 +25,6 @@ use crate::context::object_cache::{self, ReferenceKind};
 use crate::context::token::Tokens;
 use crate::host::kubelet_dir::driver_path;
 use crate::host::machine;
-use crate::host::sync::lock;
 use crate::volumes::VolumeManager;
 use driver::Driver;
 use error::{ReadError, is_rejection};
@@ -50,6 +49,7 @@ use trireme_proto::csi::{
     NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest,
     NodeUnstageVolumeRequest, VolumeCapability,
 };
+use trireme_sync::lock;
 
 /// If a step of mounting a CSI volume, such as waiting for attachment, takes longer than this, a warning event is
 /// recorded on the pod.

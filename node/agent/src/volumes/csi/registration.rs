@@ -2,13 +2,14 @@
 
 use super::csi_node::{self, DriverInfos};
 use super::driver::Driver;
+use super::driver_spec;
 use super::error::CsiError;
-use super::{driver_spec, lock};
 use crate::volumes::VolumeManager;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use trireme_proto::csi::NodeGetInfoResponse;
+use trireme_sync::lock;
 
 /// A connected driver with its node info.
 pub(crate) struct ConnectedDriver {

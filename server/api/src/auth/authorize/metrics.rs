@@ -1,9 +1,10 @@
 //! Authorization metrics, with kube-apiserver's names and labels.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use trireme_metrics::{Encoder, Histogram, Labels, Metric, MetricType};
+use trireme_sync::lock;
 
 use crate::metrics::hash_label;
 use crate::request::clock;
@@ -75,17 +76,13 @@ impl AuthorizationMetrics {
         }
     }
 
-    fn config(&self) -> MutexGuard<'_, ConfigState> {
-        self.config.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn record_config(&self, text: &str) {
-        self.config().hash = Some(hash_label(text));
+        lock(&self.config).hash = Some(hash_label(text));
     }
 
     pub fn record_reload(&self, succeeded: bool) {
         let status = if succeeded { "success" } else { "failure" };
-        let mut config = self.config();
+        let mut config = lock(&self.config);
         let reloads = config.reloads.entry(status).or_default();
         reloads.count += 1;
         reloads.last_unix_seconds = clock::now().as_second();
@@ -100,7 +97,7 @@ impl AuthorizationMetrics {
         self.condition_exclusions.encode(encoder);
         self.condition_duration.encode(encoder);
 
-        let config = self.config();
+        let config = lock(&self.config);
         let server = Labels::of("apiserver_id_hash", &hash_label(server_id));
         let mut family = encoder.family(
             "apiserver_authorization_config_controller_automatic_reloads_total",

@@ -4,9 +4,10 @@
 //! state, such a request causes one call to each webhook and counts as one decision, and its audit event gets the
 //! decision that took effect.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::task::futures::TaskLocalFuture;
+use trireme_sync::lock;
 
 use super::Decision;
 use super::chain::{Responses, WebhookCall};
@@ -52,12 +53,6 @@ impl Subject {
     }
 }
 
-impl RequestScope {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// Runs `work` with `scope` as the state of the current request.
 pub(super) fn enter<Work: Future>(
     scope: Option<RequestScope>,
@@ -75,14 +70,14 @@ pub(super) async fn send(call: &WebhookCall) -> Decision {
     let scope = current();
     let known = scope
         .as_ref()
-        .and_then(|scope| scope.state().responses.get(call));
+        .and_then(|scope| lock(&scope.0).responses.get(call));
     if let Some(decision) = known {
         return decision;
     }
 
     let decision = call.webhook.authorize(&call.spec).await;
     if let Some(scope) = scope {
-        let mut state = scope.state();
+        let mut state = lock(&scope.0);
         if state.responses.count() < MAX_ENTRIES {
             state.responses.insert(call, decision.clone());
         }
@@ -96,7 +91,7 @@ pub(super) fn record(attributes: &Attributes<'_>, decision: &Decision) -> bool {
         return true;
     };
     let subject = Subject::of(attributes);
-    let mut state = scope.state();
+    let mut state = lock(&scope.0);
     if let Some((_, earlier)) = state.decisions.iter_mut().find(|(of, _)| *of == subject) {
         return std::mem::replace(earlier, decision.clone()) != *decision;
     }
@@ -122,7 +117,7 @@ impl DecisionSlot {
     }
 
     pub fn get(&self) -> Option<Decision> {
-        let state = self.scope.state();
+        let state = lock(&self.scope.0);
         let found = state.decisions.iter().find(|(of, _)| *of == self.subject);
         found.map(|(_, decision)| decision.clone())
     }

@@ -4,11 +4,12 @@
 //! while the stream is open, and announces each new response, so that the stream checks again.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
+use trireme_sync::lock;
 
 use super::chain::WebhookCall;
 use super::{Authorizer, Decision};
@@ -51,8 +52,7 @@ impl StreamChecks {
 
     fn latest_response(&self, call: &WebhookCall) -> Option<Decision> {
         let key = (call.webhook.name().to_owned(), call.spec.to_string());
-        let subscriptions = self.subscriptions.lock();
-        let mut subscriptions = subscriptions.unwrap_or_else(PoisonError::into_inner);
+        let mut subscriptions = lock(&self.subscriptions);
         if let Some(subscription) = subscriptions.get(&key) {
             return subscription.latest.borrow().clone();
         }

@@ -6,7 +6,7 @@ pub(super) mod conditions;
 mod kubeconfig;
 pub(super) mod review;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use rand::RngExt;
 use serde_json::Value;
 use tokio::time::Instant;
 use trireme_metrics::Labels;
+use trireme_sync::lock;
 
 use super::Decision;
 use super::metrics::AuthorizationMetrics;
@@ -75,10 +76,6 @@ impl Webhook {
         &self.settings.name
     }
 
-    fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the webhook's decision on the `spec` of a v1 SubjectAccessReview.
     pub async fn authorize(&self, spec: &Value) -> Decision {
         match self.matches(spec) {
@@ -87,7 +84,7 @@ impl Webhook {
             Err(error) => return self.failure(&error),
         }
         let key = Cache::key(spec);
-        if let Some(decision) = self.cache().get(&key, Instant::now()) {
+        if let Some(decision) = lock(&self.cache).get(&key, Instant::now()) {
             return decision;
         }
 
@@ -97,7 +94,7 @@ impl Webhook {
                     true => self.settings.authorized_ttl,
                     false => self.settings.unauthorized_ttl,
                 };
-                self.cache().insert(key, &decision, Instant::now(), ttl);
+                lock(&self.cache).insert(key, &decision, Instant::now(), ttl);
                 decision
             }
             Err(error) => {
@@ -162,8 +159,7 @@ impl Webhook {
 
     /// Logs an error, and returns the decision that the failure policy prescribes.
     fn failure(&self, error: &dyn std::error::Error) -> Decision {
-        let last_warning = self.last_warning.lock();
-        let mut last_warning = last_warning.unwrap_or_else(PoisonError::into_inner);
+        let mut last_warning = lock(&self.last_warning);
         if last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *last_warning = Some(Instant::now());
             tracing::warn!(webhook = self.name(), %error, "authorization webhook failed");

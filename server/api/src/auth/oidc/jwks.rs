@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
+use trireme_backoff::Backoff;
 use trireme_jwt::{Dialect, Key, Token, parse_jwks};
 use trireme_rules::authentication::Issuer;
 
@@ -102,7 +103,7 @@ impl JwksCache {
 }
 
 async fn refresh_loop(source: JwksSource, sender: watch::Sender<CachedKeys>, refresh: Arc<Notify>) {
-    let mut backoff = MIN_FETCH_INTERVAL;
+    let mut backoff = Backoff::new(2 * MIN_FETCH_INTERVAL, MAX_BACKOFF);
     loop {
         let delay = match discovery::fetch_jwks(&source).await {
             Ok(response) => {
@@ -117,7 +118,7 @@ async fn refresh_loop(source: JwksSource, sender: watch::Sender<CachedKeys>, ref
                     cached.fetches += 1;
                     cached.history.record_success(&response.body);
                 });
-                backoff = MIN_FETCH_INTERVAL;
+                backoff.reset();
                 REFRESH_INTERVAL
             }
             Err(error) => {
@@ -127,8 +128,7 @@ async fn refresh_loop(source: JwksSource, sender: watch::Sender<CachedKeys>, ref
                     "failed to fetch the JWKS of an OIDC issuer; cached keys remain valid"
                 );
                 sender.send_modify(|cached| cached.history.record_failure());
-                backoff = (2 * backoff).min(MAX_BACKOFF);
-                backoff
+                backoff.next_delay()
             }
         };
         tokio::time::sleep(MIN_FETCH_INTERVAL).await;

@@ -5,7 +5,7 @@
 //! An idle stream has no timer of its own and sends nothing.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status};
 use trireme_proto::v1::members_server::{Members, MembersServer};
 use trireme_proto::v1::{MemberList, WatchMembersRequest};
 use trireme_raft::Replica;
+use trireme_sync::lock;
 
 /// Interval between quorum checks. A check costs one Raft heartbeat round.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -122,7 +123,7 @@ impl Subscription {
 impl Service {
     fn subscribe(&self) -> Subscription {
         let replica = self.replica.clone();
-        let mut shared = self.monitor.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = lock(&self.monitor);
         let running = shared.upgrade();
         let monitor = running.unwrap_or_else(|| Arc::new(Monitor::start(replica.clone())));
         *shared = Arc::downgrade(&monitor);

@@ -1,9 +1,10 @@
 //! API Priority and Fairness work estimator: estimates a list's seats from the last observed size of its collection.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use trireme_model::kinds::Kind;
+use trireme_sync::lock;
 
 /// A list request takes one API Priority and Fairness seat for each this many bytes of listed objects, as in
 /// Kubernetes.
@@ -24,7 +25,7 @@ pub(crate) struct WorkEstimator(Mutex<BTreeMap<String, Size>>);
 impl WorkEstimator {
     /// Records the observed object count and total size of a collection.
     pub fn record_size(&self, prefix: &str, objects: u64, bytes: u64) {
-        let mut sizes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sizes = lock(&self.0);
         if bytes <= SEAT_BYTES {
             sizes.remove(prefix);
         } else if sizes.len() < MAX_COLLECTIONS || sizes.contains_key(prefix) {
@@ -35,7 +36,7 @@ impl WorkEstimator {
     /// Estimates the number of API Priority and Fairness seats that a list request needs. `limit` is the maximum number
     /// of objects to list, or 0 for no limit.
     pub fn list_seats(&self, kind: &Kind, namespace: Option<&str>, limit: u64) -> u64 {
-        let sizes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let sizes = lock(&self.0);
         if sizes.is_empty() {
             return 1;
         }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use rand::RngExt;
+use trireme_backoff::exponential;
 use trireme_model::status::Status;
 
 use crate::admission::{AdmissionContext, Decisions, Halt, Write};
@@ -13,9 +14,9 @@ use crate::storage::store::{Freshness, Store, staging};
 /// attempts are separated by a randomized backoff, 16 attempts are enough for a few hundred concurrent writers on one
 /// object. Having to call an external admission plugin again also counts as a conflict.
 const MAX_CONFLICTS: u32 = 16;
-/// Backoff after the first conflict. Doubles up to `MAX_BACKOFF_MS`, with jitter.
-const INITIAL_BACKOFF_MS: u64 = 1;
-const MAX_BACKOFF_MS: u64 = 50;
+/// Backoff after the first conflict. Doubles up to `MAX_BACKOFF`, with jitter.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
+const MAX_BACKOFF: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
 pub(crate) struct Attempts {
@@ -82,9 +83,7 @@ impl Attempts {
 }
 
 pub(crate) async fn backoff(conflicts: u32) {
-    let limit = INITIAL_BACKOFF_MS
-        .saturating_mul(1 << conflicts.min(16))
-        .min(MAX_BACKOFF_MS);
-    let delay_ms = rand::rng().random_range(0..=limit);
+    let limit_ms = exponential(INITIAL_BACKOFF, MAX_BACKOFF, conflicts).as_millis() as u64;
+    let delay_ms = rand::rng().random_range(0..=limit_ms);
     tokio::time::sleep(Duration::from_millis(delay_ms)).await;
 }

@@ -3,10 +3,11 @@
 //! These writes arrive one by one, so most would get a Raft batch of their own: an fsync on every server, and a wakeup of
 //! every cache and controller. Nobody waits for any single one of them. Users' writes are never delayed.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
+use trireme_sync::lock;
 
 const TICK: Duration = Duration::from_millis(10);
 /// Writes are aligned while the current or the previous window has `BUSY_WRITES`, which is two for each tick.
@@ -39,7 +40,7 @@ impl CommitTicks {
 
     /// Counts a write. Returns `None` if it need not wait.
     fn next_tick(&self, now: Instant) -> Option<Instant> {
-        let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = lock(&self.0);
         let age = now.saturating_duration_since(window.start);
         if age >= WINDOW {
             *window = Window {

@@ -2,14 +2,16 @@
 //! doubles with each failure.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
+use trireme_backoff::exponential;
 
 use crate::pod::{Pod, finished_at, phase_of};
 use crate::stored_time::remaining_wait;
 
-const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
-const MAX_BACKOFF: SignedDuration = SignedDuration::from_secs(600);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
 
 /// Pod annotation that records how many earlier failures of the pod's completion index count against
 /// `backoffLimitPerIndex`. Failures that the pod failure policy ignored are recorded separately, in
@@ -45,9 +47,9 @@ pub(super) fn remaining(
     now: Timestamp,
 ) -> Option<SignedDuration> {
     let last = last.filter(|_| count > 0)?;
-    let doublings = 2i32.saturating_pow(u32::try_from(count - 1).unwrap_or(0).min(16));
-    let backoff = (INITIAL_BACKOFF * doublings).min(MAX_BACKOFF);
-    remaining_wait(last, backoff, now)
+    let doublings = u32::try_from(count - 1).unwrap_or(0);
+    let backoff = exponential(INITIAL_BACKOFF, MAX_BACKOFF, doublings);
+    remaining_wait(last, SignedDuration::try_from(backoff).ok()?, now)
 }
 
 /// Returns the remaining backoff for a Job as a whole. Only failures since the last success count.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Status, Streaming};
 use trireme_proto::raft::{Payload, SnapshotChunk, SnapshotFile, SnapshotOffer, SnapshotProgress};
+use trireme_sync::lock;
 
 use super::WarningLimiter;
 use crate::consensus::node::RaftNode;
@@ -345,8 +346,7 @@ impl SnapshotReceiver {
     async fn take_over(&self) -> (OwnedMutexGuard<State>, CancellationToken) {
         let token = CancellationToken::new();
         {
-            let current = self.superseded.lock();
-            let mut current = current.unwrap_or_else(PoisonError::into_inner);
+            let mut current = lock(&self.superseded);
             std::mem::replace(&mut *current, token.clone()).cancel();
         }
         let state = self.state.clone().lock_owned().await;

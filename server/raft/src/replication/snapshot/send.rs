@@ -9,6 +9,7 @@ use openraft::raft::SnapshotResponse;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
+use trireme_backoff::exponential;
 use trireme_proto::raft::{SnapshotChunk, SnapshotFile, SnapshotOffer, SnapshotProgress};
 
 use super::WarningLimiter;
@@ -125,8 +126,8 @@ impl SnapshotSender {
         if self.damaged_checkpoints > 0 {
             // Checkpoints share their SST files with the store, so repeated damage suggests that the store is damaged.
             retention.request_scrub();
-            let pause = RETRY_PAUSE.saturating_mul(2u32.saturating_pow(self.damaged_checkpoints));
-            tokio::time::sleep(pause.min(MAX_DAMAGE_PAUSE)).await;
+            let pause = exponential(RETRY_PAUSE, MAX_DAMAGE_PAUSE, self.damaged_checkpoints);
+            tokio::time::sleep(pause).await;
         }
         self.damaged_checkpoints += 1;
         if let Err(error) = retention.rebuild(snapshot, &**engine).await {

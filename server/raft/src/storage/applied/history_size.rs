@@ -3,9 +3,10 @@
 //! RocksDB cannot report either size, because a tombstone does not record the size of the value that it deletes.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use trireme_state::{Meta, Revision};
+use trireme_sync::lock;
 
 use crate::storage::applied::RevisionEvents;
 
@@ -35,24 +36,20 @@ struct Segments {
 }
 
 impl HistorySize {
-    fn lock(&self) -> MutexGuard<'_, Segments> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn totals(&self) -> HistoryTotals {
-        self.lock().totals
+        lock(&self.0).totals
     }
 
     /// Accounts for the history up to `revision`, which was written before the replica started.
     pub fn add_initial(&self, revision: Revision, bytes: u64) {
-        let mut segments = self.lock();
+        let mut segments = lock(&self.0);
         segments.complete.push_front((revision, bytes));
         segments.totals.retained_bytes += bytes;
     }
 
     /// Accounts for applied revisions. `meta` is the store's metadata after those revisions.
     pub fn record(&self, meta: Meta, revisions: &[RevisionEvents]) {
-        let mut segments = self.lock();
+        let mut segments = lock(&self.0);
         for revision in revisions {
             let replaced = revision.events.iter().flat_map(|event| &event.previous);
             let bytes: usize = replaced.map(|kv| kv.key.len() + kv.value.len()).sum();

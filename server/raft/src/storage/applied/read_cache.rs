@@ -9,8 +9,7 @@ use std::sync::Mutex;
 
 use bytes::Bytes;
 use trireme_state::{RangeError, RangeReply, RangeRequest, Revision};
-
-use crate::locking::locked;
+use trireme_sync::lock;
 
 /// Maximum size of a range read result that is cached. Processing a larger result costs more than reading it from the
 /// store, so caching it would gain little.
@@ -54,7 +53,7 @@ impl ReadCache {
         applied: Revision,
         store: impl FnOnce(&RangeRequest) -> Result<RangeReply, RangeError>,
     ) -> Result<RangeReply, RangeError> {
-        if let Some(cached) = locked(&self.0).replies.get(key) {
+        if let Some(cached) = lock(&self.0).replies.get(key) {
             return Ok(RangeReply {
                 revision: cached.revision.max(applied),
                 ..cached.clone()
@@ -72,7 +71,7 @@ impl ReadCache {
         };
         let reply = store(&request)?;
         let bytes = bytes_of(key, &reply);
-        let mut entries = locked(&self.0);
+        let mut entries = lock(&self.0);
         if bytes <= MAX_REPLY_BYTES && reply.revision >= entries.announced {
             entries.evict(key);
             if entries.bytes + bytes > MAX_TOTAL_BYTES {
@@ -88,7 +87,7 @@ impl ReadCache {
     /// Invalidates the cache entries for `keys`. Call this method before the write that changes the keys and advances
     /// the store to `revision`.
     pub fn invalidate<'a>(&self, revision: Revision, keys: impl Iterator<Item = &'a [u8]>) {
-        let mut entries = locked(&self.0);
+        let mut entries = lock(&self.0);
         entries.announced = revision;
         for key in keys {
             entries.evict(key);
@@ -101,7 +100,7 @@ impl ReadCache {
     /// Clears the cache and disables it until the next write. Call this method before installing a snapshot, which
     /// replaces the store's contents.
     pub fn suspend(&self) {
-        *locked(&self.0) = Entries {
+        *lock(&self.0) = Entries {
             announced: Revision::MAX,
             ..Entries::default()
         };
@@ -167,7 +166,7 @@ mod tests {
         let cache = ReadCache::default();
         for number in 0..MAX_TOTAL_BYTES / OVERHEAD_BYTES {
             misses(&cache, &format!("/{number}"), 1);
-            assert!(locked(&cache.0).bytes <= MAX_TOTAL_BYTES);
+            assert!(lock(&cache.0).bytes <= MAX_TOTAL_BYTES);
         }
         assert!(misses(&cache, "/0", 1));
     }

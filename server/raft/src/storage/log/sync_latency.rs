@@ -1,10 +1,11 @@
 //! Measures the fsync latency of the Raft log, and the age of the oldest write that is not durable yet.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trireme_sync::lock;
 
 use crate::types::measurements::{Measurements, SYNC_BUCKETS_MS};
 
@@ -37,7 +38,7 @@ pub struct PendingWrite {
 
 impl Drop for PendingWrite {
     fn drop(&mut self) {
-        self.latency.state().complete(self.sequence);
+        lock(&self.latency.0).complete(self.sequence);
     }
 }
 
@@ -83,13 +84,9 @@ impl State {
 }
 
 impl SyncLatency {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that a write is being submitted to the storage engine.
     pub fn begin(self: &Arc<Self>) -> PendingWrite {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         let sequence = state.next_sequence;
         state.next_sequence += 1;
         state.pending.insert(sequence, Instant::now());
@@ -101,25 +98,25 @@ impl SyncLatency {
 
     /// Returns the age of the oldest write that is not durable yet, if there is one.
     pub fn oldest_pending(&self) -> Option<Duration> {
-        self.state().oldest_pending()
+        lock(&self.0).oldest_pending()
     }
 
     /// Returns the median latency of the recent syncs.
     pub fn median(&self) -> Duration {
-        self.state().median
+        lock(&self.0).median
     }
 
     /// Returns a pessimistic estimate for the next sync: the largest of the median latency, the last latency and the
     /// age of the oldest pending write.
     pub fn expected(&self) -> Duration {
-        let state = self.state();
+        let state = lock(&self.0);
         let worst = state.recent.back().copied().max(state.oldest_pending());
         state.median.max(worst.unwrap_or_default())
     }
 
     /// Copies the latency histogram to `measurements`.
     pub fn export(&self, measurements: &mut Measurements) {
-        let state = self.state();
+        let state = lock(&self.0);
         measurements.sync_counts = state.counts;
         measurements.sync_total = state.total;
     }

@@ -13,8 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use rustix::fs::{FlockOperation, fcntl_lock};
-
-use crate::locking::locked;
+use trireme_sync::lock;
 
 static OPEN: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
@@ -28,7 +27,7 @@ impl Lock {
     /// Acquires the lock. Fails if this or another process holds it.
     pub fn acquire(database: &Path) -> io::Result<Lock> {
         let database = database.canonicalize()?;
-        let mut open = locked(&OPEN);
+        let mut open = lock(&OPEN);
         if open.contains(&database) {
             return Err(io::Error::other(
                 "the store is already open in this process",
@@ -51,7 +50,7 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        let mut open = locked(&OPEN);
+        let mut open = lock(&OPEN);
         self.file.take();
         open.remove(&self.database);
     }

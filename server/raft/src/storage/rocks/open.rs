@@ -16,7 +16,6 @@ use super::{
     Database, Inner, LOG, META, Owner, RocksEngine, STATE_FAMILY_KEY, STATE_PREFIX, descriptors,
     free_bytes, missing, open_error, to_io_error, verify,
 };
-use crate::locking::locked;
 use crate::storage::engine::{Column, Engine};
 use crate::storage::snapshot::{APPLIED, snapshot};
 use crate::storage::store_check::{StoreBounds, check_integrity};
@@ -106,7 +105,7 @@ impl RocksEngine {
         let inner = &engine.inner;
         let marker = SyncMarker::start(directory, &path, inner.stored_sync_counter()?)?;
         inner.sync_marker.get_or_init(|| marker);
-        *locked(&inner.current) = newest_checkpoint(inner, bounds.purged)?;
+        *trireme_sync::lock(&inner.current) = newest_checkpoint(inner, bounds.purged)?;
         inner.require_cluster_version(bounds.cluster_version)?;
         if let Some(purged) = bounds.purged {
             // Delete SST files that contain only purged Raft log entries. An earlier release or a crash may have left

@@ -24,7 +24,7 @@ impl Inner {
         };
         // The deletion writes to the manifest, whose size a clean shutdown records. The next open deletes the files
         // instead.
-        let closed = self.closed.read().unwrap_or_else(|p| p.into_inner());
+        let closed = trireme_sync::read(&self.closed);
         if closed.is_some() {
             return Ok(());
         }

@@ -10,12 +10,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rocksdb::{BlockBasedOptions, ColumnFamilyDescriptor, ReadOptions};
+use trireme_sync::lock;
 
 use super::options::{options, version_marker_options};
 use super::snapshot_install::unused_path;
 use super::store_metadata::{StoreMetadata, current_manifest};
 use super::{Database, Inner, VERSION_FAMILY_PREFIX, open_error, to_io_error, wal};
-use crate::locking::locked;
 use crate::types::damage::{damage_of, damaged, is_io_error};
 
 /// Maximum read rate of a scrub, which leaves most of the disk's bandwidth to the Raft log.
@@ -56,7 +56,7 @@ impl Inner {
         }
         let path = unused_path(&self.directory, "making-");
         let created = {
-            let _creating = locked(&self.scrub_checkpoint);
+            let _creating = lock(&self.scrub_checkpoint);
             self.check_open()?;
             rocksdb::checkpoint::Checkpoint::new(&self.database)
                 .and_then(|checkpoint| checkpoint.create_checkpoint(&path))

@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use bytes::{Bytes, BytesMut};
 use rocksdb::{AsColumnFamilyRef, IngestExternalFileOptions, Options, ReadOptions, SstFileWriter};
+use trireme_sync::lock;
 
 use super::options::options;
 use super::scrub::verify_database;
@@ -23,7 +24,6 @@ use super::{
     Database, META, STATE_FAMILY_KEY, STATE_PREFIX, VERSION_FAMILY_PREFIX, missing, to_io_error,
     wal,
 };
-use crate::locking::locked;
 use crate::storage::engine::{Checkpoint, CheckpointFile, DiskOperation};
 use crate::types::damage::damage_of;
 
@@ -114,7 +114,7 @@ impl RocksCheckpoint {
             .map_err(to_io_error)?;
         let sst_version = Some(thread.sst_version);
         let created = RocksCheckpoint::with_path(path, Arc::downgrade(thread), sst_version, false);
-        wal::verify_checkpoint_manifest(&locked(&created.path))?;
+        wal::verify_checkpoint_manifest(&lock(&created.path))?;
         created.summary()?;
         Ok(created)
     }
@@ -124,7 +124,7 @@ impl RocksCheckpoint {
         if self.persistent.load(Ordering::Acquire) {
             return Ok(());
         }
-        let mut path = locked(&self.path);
+        let mut path = lock(&self.path);
         let next = 1 + snapshot_numbers(directory)?.into_iter().max().unwrap_or(0);
         let retained = directory.join(format!("{SNAPSHOT_PREFIX}{next}"));
         std::fs::rename(&*path, &retained)?;
@@ -147,7 +147,7 @@ impl RocksCheckpoint {
 
     /// Opens the checkpoint as a read-only RocksDB database.
     fn open(&self) -> io::Result<Database> {
-        let path = locked(&self.path).clone();
+        let path = lock(&self.path).clone();
         if let Some(corruption) = wal::find_corruption(&path)? {
             let message = format!("snapshot {}: {corruption}", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
@@ -199,7 +199,7 @@ impl RocksCheckpoint {
     fn list_files(&self) -> io::Result<Vec<CheckpointFile>> {
         let unique_version = rand::random();
         let mut files = Vec::new();
-        for entry in std::fs::read_dir(&*locked(&self.path))? {
+        for entry in std::fs::read_dir(&*lock(&self.path))? {
             let entry = entry?;
             // RocksDB's `LOG` and `LOCK` files are not part of the snapshot.
             if let Ok(name) = entry.file_name().into_string()
@@ -220,7 +220,7 @@ impl RocksCheckpoint {
     /// Reads every block of the checkpoint. Any failure is reported as `InvalidData`.
     pub(super) fn verify_files(&self, check_cancelled: CheckCancelled<'_>) -> io::Result<()> {
         let verify = || {
-            let path = locked(&self.path).clone();
+            let path = lock(&self.path).clone();
             verify_database(&path, &mut |_| check_cancelled())?;
             // A truncated WAL or manifest has valid checksums, but makes the checkpoint open at an earlier state.
             let found = self.read_summary()?;
@@ -316,7 +316,7 @@ impl Checkpoint for RocksCheckpoint {
     fn read(&self, file: &str, offset: u64, limit: usize) -> DiskOperation<Bytes> {
         let file = file.to_owned();
         self.submit(move |checkpoint, _| {
-            let path = locked(&checkpoint.path).join(validate_file_name(&file)?);
+            let path = lock(&checkpoint.path).join(validate_file_name(&file)?);
             let mut buffer = BytesMut::zeroed(limit);
             let length = File::open(path)?.read_at(&mut buffer, offset)?;
             buffer.truncate(length);
@@ -336,7 +336,7 @@ impl Checkpoint for RocksCheckpoint {
 impl Drop for RocksCheckpoint {
     fn drop(&mut self) {
         if !self.persistent.load(Ordering::Acquire) {
-            let path = locked(&self.path).clone();
+            let path = lock(&self.path).clone();
             clean_up(&self.thread, move || {
                 std::fs::remove_dir_all(path).ok();
             });

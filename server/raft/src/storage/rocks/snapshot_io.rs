@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
+use trireme_sync::lock;
 
 use super::snapshot_install::{RocksCheckpoint, unused_path, validate_file_name};
 use super::threads::Worker;
-use crate::locking::locked;
 use crate::storage::engine::{Checkpoint, DiskOperation, IncomingCheckpoint};
 
 pub(super) struct SnapshotIo {
@@ -148,21 +148,21 @@ impl IncomingCheckpoint for CheckpointReceiver {
         let files = self.files.clone();
         let name = file.to_owned();
         submit(&self.thread, move |_| {
-            locked(&files).write(name, offset, &data)
+            lock(&files).write(name, offset, &data)
         })
     }
 
     fn remove(&mut self, file: &str) -> DiskOperation<()> {
         let files = self.files.clone();
         let name = file.to_owned();
-        submit(&self.thread, move |_| locked(&files).remove(&name))
+        submit(&self.thread, move |_| lock(&files).remove(&name))
     }
 
     fn finish(self: Box<Self>) -> DiskOperation<Arc<dyn Checkpoint>> {
         let files = self.files.clone();
         let thread = self.thread.clone();
         submit(&self.thread, move |check_cancelled| {
-            let mut files = locked(&files);
+            let mut files = lock(&files);
             files.sync_open_file()?;
             let path = files.directory()?;
             File::open(&path)?.sync_all()?;
@@ -179,7 +179,7 @@ impl Drop for CheckpointReceiver {
     fn drop(&mut self) {
         let files = self.files.clone();
         clean_up(&self.thread, move || {
-            let mut files = locked(&files);
+            let mut files = lock(&files);
             files.open = None;
             if let Some(path) = files.path.take() {
                 std::fs::remove_dir_all(path).ok();

@@ -5,9 +5,9 @@ use std::sync::{Arc, Condvar, Mutex, mpsc};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
+use trireme_sync::lock;
 
 use super::{COUNTER_KEY, Inner};
-use crate::locking::locked;
 use crate::storage::engine::{Column, Done, Write};
 
 /// The group commit writer. It writes everything that is queued as one batch with one fsync, and then runs the
@@ -84,7 +84,7 @@ impl Writer {
             _ => None,
         });
         {
-            let mut pending = locked(&self.queue.pending);
+            let mut pending = lock(&self.queue.pending);
             pending.writes.extend(batch);
             pending.purged = purged.or(pending.purged.take());
             pending.done.push(done);
@@ -94,15 +94,15 @@ impl Writer {
 
     /// Writes everything queued and then this batch, without syncing.
     pub(super) fn write(&self, batch: Vec<Write>) -> io::Result<()> {
-        let _order_guard = locked(&self.queue.write_order);
-        let mut writes = std::mem::take(&mut locked(&self.queue.pending).writes);
+        let _order_guard = lock(&self.queue.write_order);
+        let mut writes = std::mem::take(&mut lock(&self.queue.pending).writes);
         let queued = !writes.is_empty();
         writes.extend(batch);
         let written = self.inner.write(writes);
         if let Err(error) = &written
             && queued
         {
-            locked(&self.queue.pending).failed = Some(clone_error(error));
+            lock(&self.queue.pending).failed = Some(clone_error(error));
         }
         written
     }
@@ -119,7 +119,7 @@ fn clone_error(error: &io::Error) -> io::Error {
 fn write_until_closed(queue: &Queue, inner: &Inner, mut counter: u64) {
     loop {
         {
-            let mut pending = locked(&queue.pending);
+            let mut pending = lock(&queue.pending);
             while pending.done.is_empty() {
                 if pending.closed {
                     return;
@@ -131,14 +131,14 @@ fn write_until_closed(queue: &Queue, inner: &Inner, mut counter: u64) {
             }
         }
 
-        let order_guard = locked(&queue.write_order);
+        let order_guard = lock(&queue.write_order);
         let Pending {
             mut writes,
             failed,
             purged,
             done,
             ..
-        } = locked(&queue.pending).take();
+        } = lock(&queue.pending).take();
         counter += 1;
         writes.push(Write::Put {
             column: Column::Meta,
@@ -171,7 +171,7 @@ fn write_until_closed(queue: &Queue, inner: &Inner, mut counter: u64) {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        locked(&self.queue.pending).closed = true;
+        lock(&self.queue.pending).closed = true;
         self.queue.arrived.notify_one();
         join(self.thread.take());
     }

@@ -6,7 +6,7 @@
 //! expensive for the async runtime, so a query on the runtime fails closed and the request repeats it on the executor.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, TryLockError};
+use std::sync::{Arc, Mutex, TryLockError};
 use std::task::Poll;
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use trireme_model::{Value, kinds, meta};
 use trireme_raft::Watch;
 use trireme_state::EventKind;
 use trireme_state::RangeError;
+use trireme_sync::lock;
 
 use crate::request::offload;
 use crate::storage::store::{Store, event_bytes, prefix_range};
@@ -91,7 +92,7 @@ impl Graph {
             };
             return index.apply_pending(watch, offload::MIN_READ_BYTES) && predicate(index);
         }
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         if let Some((watch, index)) = state.as_mut()
             && index.apply_pending(watch, usize::MAX)
         {

@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http1::SendRequest;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use trireme_sync::lock;
 
 use super::kubeconfig::{self, Endpoint, KubeconfigError};
 use crate::egress::error::{ConnectError, ExchangeError};
@@ -100,7 +101,7 @@ impl Client {
     }
 
     fn pool(&self) -> Arc<Pool> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = lock(&self.current);
         let (pool, loaded) = &mut *current;
         if loaded.elapsed() >= RELOAD_INTERVAL {
             *loaded = Instant::now();
@@ -125,12 +126,8 @@ impl Pool {
         }))
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn post(&self, body: Bytes, timeout: Duration) -> Result<Bytes, CallError> {
-        let idle = self.idle().pop();
+        let idle = lock(&self.idle).pop();
         if let Some(connection) = idle {
             match self.exchange(connection, body.clone(), timeout).await {
                 // The webhook may have closed the connection while it was idle.
@@ -161,7 +158,7 @@ impl Pool {
         let (head, body) = response.map_err(ExchangeError::Send)?.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(ExchangeError::Body)?.to_bytes();
-        self.idle().push(connection);
+        lock(&self.idle).push(connection);
 
         if !head.status.is_success() {
             return Err(CallError::Status {

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 use trireme_model::kinds::Kind;
 use trireme_raft::{Watch, WatchError};
 use trireme_state::{RangeError, Revision};
+use trireme_sync::lock;
 
 use super::frame::Batch;
 use crate::registry::Registry;
@@ -68,12 +69,8 @@ struct Entry {
 }
 
 impl SharedLogs {
-    fn ranges(&self) -> MutexGuard<'_, BTreeMap<WatchedRange, Entry>> {
-        self.ranges.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn join(&self, registry: &Arc<Registry>, range: &WatchedRange) -> Arc<Log> {
-        let mut ranges = self.ranges();
+        let mut ranges = lock(&self.ranges);
         let entry = ranges.entry(range.clone()).or_default();
         let watches = entry.log.watches.fetch_add(1, Ordering::Relaxed) + 1;
         if watches >= MIN_WATCHES && entry.task.is_none() {
@@ -84,7 +81,7 @@ impl SharedLogs {
     }
 
     fn leave(&self, range: &WatchedRange, log: &Log) {
-        let mut ranges = self.ranges();
+        let mut ranges = lock(&self.ranges);
         if log.watches.fetch_sub(1, Ordering::Relaxed) == 1 {
             ranges.remove(range);
         }
@@ -102,10 +99,6 @@ struct Log {
 }
 
 impl Log {
-    fn recent(&self) -> MutexGuard<'_, Option<RecentEvents>> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn run(self: Arc<Self>, registry: Arc<Registry>, range: WatchedRange) {
         loop {
             tokio::select! {
@@ -114,7 +107,7 @@ impl Log {
                 () = self.run_rounds() => {}
             }
             // Each watch now reads the store itself, and ends if the cause concerns it too.
-            *self.recent() = None;
+            *lock(&self.recent) = None;
             self.waiting.wake_all();
             sleep(RESTART_DELAY).await;
         }
@@ -126,14 +119,14 @@ impl Log {
         let Ok(mut watch) = range.watch(registry, revision) else {
             return;
         };
-        *self.recent() = Some(RecentEvents::after(revision));
+        *lock(&self.recent) = Some(RecentEvents::after(revision));
 
         while registry.current_kind(&range.kind).is_some()
             && let Some(Ok(stored)) = watch.next().await
         {
             let batch = Batch::share(registry, &range.kind, &stored);
             let has_events = !batch.events.is_empty();
-            if let Some(recent) = self.recent().as_mut() {
+            if let Some(recent) = lock(&self.recent).as_mut() {
                 recent.append(batch, Instant::now());
             }
             if has_events {
@@ -154,11 +147,11 @@ impl Log {
 
     /// Returns the events that follow revision `after`, or `None` if the log does not reach back that far.
     fn read(&self, after: Revision) -> Option<Batch> {
-        self.recent().as_ref()?.read(after)
+        lock(&self.recent).as_ref()?.read(after)
     }
 
     fn covers(&self, after: Revision) -> bool {
-        let recent = self.recent();
+        let recent = lock(&self.recent);
         recent.as_ref().is_some_and(|recent| recent.since <= after)
     }
 
