@@ -7,7 +7,7 @@ use anyhow::{Result, anyhow};
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use trireme_client::Client;
-use trireme_daemon::token::TokenRestrictions;
+use trireme_daemon::security::token::TokenRestrictions;
 use trireme_model::meta;
 use trireme_proto::v1::CredentialEntry;
 

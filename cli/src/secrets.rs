@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use trireme_client::{Client, Error};
 use trireme_daemon::Directory;
-use trireme_daemon::secrets::root;
+use trireme_daemon::security::secrets::root;
 use trireme_proto::v1::SecretsReply;
 
 use crate::connect::ClusterFlags;

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use tempfile::NamedTempFile;
-use trireme_daemon::{ReadableStore, set_aside};
+use trireme_daemon::ReadableStore;
+use trireme_daemon::replication::set_aside;
 
 use crate::output::{Format, format_megabytes};
 

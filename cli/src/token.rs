@@ -9,7 +9,9 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use trireme_client::{Client, JoinToken, ListOptions, certificate_sha256};
 use trireme_daemon::Directory;
-use trireme_daemon::token::{self, NAMESPACE, SECRET_TYPE, TokenRestrictions, TokenScope};
+use trireme_daemon::security::token::{
+    self, NAMESPACE, SECRET_TYPE, TokenRestrictions, TokenScope,
+};
 use trireme_model::{kinds, meta};
 
 use crate::config_file::server_directory;

@@ -8,7 +8,7 @@ use http::{Method, Request, StatusCode};
 use http_body_util::Empty;
 use serde_json::Value;
 use trireme_client::{Client, ClientConfig};
-use trireme_daemon::token::TokenRestrictions;
+use trireme_daemon::security::token::TokenRestrictions;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
 use trireme_proto::v1::rotation_status::Phase;

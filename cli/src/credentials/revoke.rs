@@ -11,7 +11,7 @@ use clap::Args;
 use jiff::Timestamp;
 use trireme_client::{Client, DeleteOptions, ListOptions};
 use trireme_daemon::ETCD_USER_PREFIX;
-use trireme_daemon::token::TokenRestrictions;
+use trireme_daemon::security::token::TokenRestrictions;
 use trireme_identity::{CertificateId, MAX_ACCESS_DELAY, certificates};
 use trireme_model::{kinds, meta};
 use trireme_proto::v1::revoke_request::Target;
@@ -223,7 +223,7 @@ async fn revoke_token(client: &Client, machine: Option<&CredentialEntry>) -> Res
         .filter(|name| !name.is_empty())
     {
         Some(name) => {
-            trireme_daemon::token::revoke(client, name).await?;
+            trireme_daemon::security::token::revoke(client, name).await?;
             println!("revoked join token {name}");
         }
         None => eprintln!(

@@ -24,7 +24,7 @@ pub(super) fn address(node_address: IpAddr) -> Option<String> {
 pub(super) fn cluster_keys() -> Option<[Vec<u8>; 2]> {
     let file = Path::new(SERVER_DIRECTORY).join("tls/service-account-key.pem");
     let text = std::fs::read_to_string(file).ok()?;
-    let id = trireme_daemon::service_account_keys::cluster_id(&text);
+    let id = trireme_daemon::security::service_account_keys::cluster_id(&text);
     Some([id.into_bytes(), text.into_bytes()])
 }
 
@@ -42,7 +42,7 @@ pub(super) async fn create_token() -> Result<String> {
     };
     crate::token::create(
         &server.connect()?,
-        trireme_daemon::token::TokenScope::Nodes,
+        trireme_daemon::security::token::TokenScope::Nodes,
         1,
     )
     .await

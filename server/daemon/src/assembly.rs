@@ -14,13 +14,15 @@ use trireme_api::{Api, ApiConfig, ConfigError, ExternalPlugins};
 use trireme_proto::v1::network_feed_server::NetworkFeedServer;
 use trireme_server_xds::{Ads, MeshSource, Registry};
 
-pub use crate::heartbeats::{HeartbeatEndpoint, HeartbeatService};
+pub use crate::cluster::heartbeats::{HeartbeatEndpoint, HeartbeatService};
+pub use crate::cluster::peers::Peers;
 pub use crate::leader_tasks::{API_SERVICE_CONTROLLER, LeaderInputs, supervise_leader_tasks};
-use crate::network_feed::NetworkFeedService;
-pub use crate::peers::Peers;
-use crate::policy_admission::PolicyTargets;
-pub use crate::threads::use_single_thread;
-use crate::{compaction, mesh, workload_certs};
+use crate::mesh;
+use crate::mesh::policy_admission::PolicyTargets;
+use crate::mesh::workload_certs;
+use crate::network::network_feed::NetworkFeedService;
+pub use crate::runtime::threads::use_single_thread;
+use crate::storage::compaction;
 
 /// The inputs of [`assemble`].
 pub struct AssemblyInputs {

@@ -10,6 +10,7 @@
 //! A backup contains no cluster credentials: restoring it creates a new cluster with its own CA and join token. The
 //! backup does contain the encryption key for Secrets, unless the user chose to omit the key.
 
+pub(crate) mod export;
 mod file;
 mod restore;
 mod s3;
@@ -29,9 +30,9 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use trireme_raft::Replica;
 
-use crate::directory::Identity;
-use crate::secrets::root::Root;
-use crate::secrets::{ENCRYPTION_CLUSTER_VERSION, Keyring};
+use crate::security::secrets::root::Root;
+use crate::security::secrets::{ENCRYPTION_CLUSTER_VERSION, Keyring};
+use crate::storage::directory::Identity;
 
 /// Provides the root key for the header of a backup. A rotation can change it at any time.
 #[derive(Clone)]

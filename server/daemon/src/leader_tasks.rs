@@ -13,15 +13,16 @@ use trireme_model::components::Component;
 use trireme_raft::Replica;
 use trireme_server_xds::MeshSource;
 
-use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
-use crate::control_loop::{ControlLoop, Standby};
-use crate::directory::{Directory, Identity, port_of};
-use crate::event::LocalSink;
-use crate::execute::{Executor, Pacer, PodTurns};
-use crate::heartbeats::HeartbeatService;
-use crate::node_options::NodeOptions;
-use crate::threads::resume_panic;
-use crate::{conditions, initial_token};
+use crate::cluster::heartbeats::HeartbeatService;
+use crate::controllers::control_loop::{ControlLoop, Standby};
+use crate::controllers::event::LocalSink;
+use crate::controllers::execute::{Executor, Pacer, PodTurns};
+use crate::mesh::conditions;
+use crate::options::node_options::NodeOptions;
+use crate::runtime::retry::{LIFECYCLE_BACKOFF, sleep_with_backoff};
+use crate::runtime::threads::resume_panic;
+use crate::security::initial_token;
+use crate::storage::directory::{Directory, Identity, port_of};
 
 /// The name by which [`LeaderInputs::omitted_controllers`] refers to the task that maintains APIServices.
 pub const API_SERVICE_CONTROLLER: &str = "apiservice-controller";
@@ -159,7 +160,7 @@ async fn run_leader_tasks(
         }
     };
 
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = LIFECYCLE_BACKOFF;
     loop {
         match api.ensure_bootstrap().await {
             Ok(()) => break,
@@ -207,7 +208,7 @@ async fn run_leader_tasks(
     );
 
     let writing = stop.clone();
-    let chaos = crate::chaos::run(replica.clone(), executor.clone());
+    let chaos = crate::controllers::chaos::run(replica.clone(), executor.clone());
     let chaos = async {
         if !inputs.disabled.contains(&Component::Chaos) {
             chaos.await
@@ -222,7 +223,7 @@ async fn run_leader_tasks(
         writing.run_until_cancelled(writer.run()),
         writing.run_until_cancelled(chaos),
         api_services,
-        crate::jwks::run(
+        crate::mesh::jwks::run(
             api.clone(),
             client.clone(),
             inputs.mesh_source.clone(),
@@ -241,8 +242,8 @@ async fn run_leader_tasks(
             inputs.shared_view.serve(),
             stop.clone()
         ),
-        crate::mesh_ca::run(client.clone(), replica.clone(), stop.clone()),
-        crate::api_endpoints::publish(replica.clone(), api.clone(), stop.clone()),
+        crate::mesh::mesh_ca::run(client.clone(), replica.clone(), stop.clone()),
+        crate::controllers::api_endpoints::publish(replica.clone(), api.clone(), stop.clone()),
         initial_token::run(client, &replica, inputs.directory, &identity, stop),
     );
 }

@@ -12,102 +12,59 @@
 
 #![forbid(unsafe_code)]
 
-mod access;
-mod access_tasks;
-mod api_endpoints;
-pub mod assembly;
-mod audit;
-mod authentication;
-mod authorization;
-mod autoscaler_metrics;
-mod backoff;
-pub mod backup;
-mod bootstrap;
-mod chaos;
-mod clone_check;
-mod cluster;
-pub mod compaction;
-mod conditions;
-mod contents;
-mod control_loop;
-mod credentials;
-mod credentials_service;
-mod csr_signer;
-pub mod decision;
-mod directory;
-mod disaster_recovery;
-mod disk_full;
-mod dual_stack_cidr;
-mod endpoint;
-mod etcd;
-mod event;
-mod execute;
-mod existing_cluster;
-mod explain;
-mod export;
-mod heartbeats;
-mod informer;
-mod initial_token;
-mod join;
-mod jwks;
-mod keys_service;
-mod kubeconfig;
-mod leader_tasks;
-mod listener;
-pub mod maintenance;
-mod member_record;
-mod membership;
-mod mesh;
-mod mesh_ca;
-mod mesh_service;
-mod metrics;
-mod network_feed;
-mod node_options;
+// The processes: a server or a witness, and their settings.
 mod options;
-pub mod peer_query;
-mod peers;
-mod policy_admission;
-mod recovery_guard;
-mod remount;
-mod renewal;
-mod repair;
-mod replica;
-mod rotation;
-pub mod secrets;
 mod server;
-mod server_certificates;
-pub mod service_account_keys;
-pub mod set_aside;
-mod startup;
-pub mod status;
-mod store_replacement;
-mod store_space;
-mod stored;
-mod threads;
-pub mod token;
 mod witness;
-mod workload_certs;
 
-pub use access::revocation_list;
-pub use audit::{AuditOptions, Rotation};
-pub use contents::contains_server;
-pub use directory::{Directory, DirectoryError, Identity};
-pub use disaster_recovery::{Recovered, check_quorum_is_lost, recover, survivor};
-pub use disk_full::is_disk_full;
-pub use endpoint::StableEndpoint;
-pub use etcd::EtcdOptions;
-pub use export::{ReadableStore, StoreReport};
-pub use join::JoinError;
-pub use kubeconfig::{KUBECONFIG_CONTEXT, kubeconfig, user_kubeconfig};
-pub use member_record::from_proto as member_from_proto;
-pub use membership::membership_view;
-pub use node_options::NodeOptions;
-pub use options::{AuthorizationSource, ServerOptions, Start};
-pub use remount::Remounted;
-pub use repair::RestartToRepair;
+// The components that a server assembles, and the tasks that it runs as the leader.
+pub mod assembly;
+mod leader_tasks;
+
+// What a server serves and reconciles.
+mod api;
+mod controllers;
+mod grpc;
+mod mesh;
+
+// Operations on the cluster.
+pub mod backup;
+pub mod cluster;
+pub mod maintenance;
+mod recovery;
+mod rotation;
+
+// The state and the identity of one server.
+mod network;
+pub mod replication;
+pub mod security;
+pub mod storage;
+
+// The foundations, which depend on no other module.
+pub mod decision;
+mod runtime;
+
+pub use api::audit::{AuditOptions, Rotation};
+pub use api::authorization::AuthorizationSource;
+pub use api::etcd::EtcdOptions;
+pub use backup::export::{ReadableStore, StoreReport};
+pub use cluster::join::JoinError;
+pub use cluster::membership::membership_view;
+pub use network::endpoint::StableEndpoint;
+pub use options::node_options::NodeOptions;
+pub use options::{ServerOptions, Start};
+pub use recovery::disaster_recovery::{Recovered, check_quorum_is_lost, recover, survivor};
+pub use replication::member_record::from_proto as member_from_proto;
+pub use replication::repair::RestartToRepair;
 pub use rotation::Key as RotatedKey;
+pub use runtime::threads::STACK_BYTES;
+pub use security::access::revocation_list;
+pub use security::kubeconfig::{KUBECONFIG_CONTEXT, kubeconfig, user_kubeconfig};
 pub use server::run;
-pub use threads::STACK_BYTES;
+pub use storage::contents::contains_server;
+pub use storage::directory::{Directory, DirectoryError, Identity};
+pub use storage::disk_full::is_disk_full;
+pub use storage::remount::Remounted;
 pub use trireme_api::{ETCD_USER_PREFIX, validate_authorization_config};
 pub use trireme_proto::raft::MembershipView;
 pub use trireme_raft::force_new_cluster::Survivor;

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use trireme_raft::Replica;
 use trireme_state::{Command, Reply};
 
-use crate::access::records::{Record, RecordError};
 use crate::decision::maintenance::window::Window;
 use crate::decision::maintenance::{Plan, Settings};
+use crate::security::access::records::{Record, RecordError};
 
 const RECORD: &str = "/maintenance/state";
 

@@ -1,5 +1,12 @@
 //! Mesh support on every server: feeds the mesh with objects from the local replica, and authorizes xDS clients.
 
+pub(crate) mod conditions;
+pub(crate) mod explain;
+pub(crate) mod jwks;
+pub(crate) mod mesh_ca;
+pub(crate) mod policy_admission;
+pub(crate) mod workload_certs;
+
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
@@ -21,9 +28,9 @@ use trireme_server_xds::mesh::{IdentifyFn, Principal};
 use trireme_server_xds::{Admit, MeshSource};
 use trireme_state::{Event, EventKind, KeyValue, RangeError, Revision};
 
-use crate::execute::TimeSlice;
-use crate::stored::{self, InformerError, object};
-use crate::threads;
+use crate::controllers::execute::TimeSlice;
+use crate::runtime::threads;
+use crate::storage::stored::{self, InformerError, object};
 
 /// Delay before relisting after the watch has ended, or while no leader confirms that this replica is up to date.
 const RELIST_DELAY: Duration = Duration::from_millis(100);

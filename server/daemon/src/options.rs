@@ -1,5 +1,7 @@
 //! The settings of a server.
 
+pub(crate) mod node_options;
+
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,11 +10,12 @@ use trireme_client::JoinToken;
 use trireme_model::components::Component;
 use trireme_raft::Timing;
 
-use crate::audit::AuditOptions;
+use self::node_options::NodeOptions;
+use crate::api::audit::AuditOptions;
+use crate::api::authorization::AuthorizationSource;
+use crate::api::etcd::EtcdOptions;
 use crate::backup::Schedule;
-use crate::endpoint::StableEndpoint;
-use crate::etcd::EtcdOptions;
-use crate::node_options::NodeOptions;
+use crate::network::endpoint::StableEndpoint;
 
 /// Default API port, as in Kubernetes. The default Raft port is this port plus one.
 pub const API_PORT: u16 = 6443;
@@ -28,15 +31,6 @@ pub struct Start {
     pub token: Option<JoinToken>,
     /// How long the server looks for an existing cluster before it creates one.
     pub search_timeout: Duration,
-}
-
-/// The origin of a server's AuthorizationConfiguration.
-#[derive(Clone, Debug)]
-pub enum AuthorizationSource {
-    /// The path of a file, which is reloaded when it changes.
-    File(PathBuf),
-    /// The configuration that is equivalent to `--authorization-mode` and the related flags.
-    Flags(String),
 }
 
 /// The settings of [`run`](crate::run).

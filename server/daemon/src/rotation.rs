@@ -18,7 +18,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use trireme_raft::Replica;
 
-use crate::access::records::{self, Record, RecordError};
+use crate::security::access::records::{self, Record, RecordError};
 pub use coordinator::record_cluster_ca;
 pub use server::Rotator;
 

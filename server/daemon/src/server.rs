@@ -3,9 +3,11 @@
 //! [`run`] lists the steps. They receive two tokens: `shutdown` is the request to stop, and `stop` ends the services
 //! afterwards, once leadership has been transferred.
 
+mod access_tasks;
 mod api;
 mod background;
 mod member;
+mod metrics;
 mod network;
 mod services;
 mod tasks;
@@ -24,19 +26,18 @@ use self::background::{leader_inputs, report_readiness, start_backups, start_mai
 use self::member::Member;
 use self::network::{Ports, apply_network_options, open_credentials, start_etcd, start_transport};
 use self::tasks::Tasks;
-use crate::access_tasks;
-use crate::audit::{AuditBackend, AuditOptions};
-use crate::directory::Directory;
-use crate::dual_stack_cidr::ClusterCidrs;
-use crate::existing_cluster::wait_until_duplicate;
-use crate::keys_service::Published;
+use crate::api::audit::{AuditBackend, AuditOptions};
+use crate::cluster::startup::{fence, load_or_create_identity};
+use crate::grpc::keys_service::Published;
 use crate::leader_tasks::supervise_leader_tasks;
+use crate::network::dual_stack_cidr::ClusterCidrs;
 use crate::options::ServerOptions;
-use crate::remount::PinnedDirectory;
-use crate::repair::store_error;
-use crate::replica::{PeerServer, PeerTransport, stop_after_remount};
-use crate::startup::{fence, load_or_create_identity};
-use crate::store_space::StoreSpace;
+use crate::replication::existing_cluster::wait_until_duplicate;
+use crate::replication::repair::store_error;
+use crate::replication::replica::{PeerServer, PeerTransport, stop_after_remount};
+use crate::storage::directory::Directory;
+use crate::storage::remount::PinnedDirectory;
+use crate::storage::store_space::StoreSpace;
 
 /// How long a stopping server waits for the leader transfer.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -78,7 +79,8 @@ pub async fn run(
     // Start Raft. `tasks` is declared after `transport`, so the tasks are aborted before the Raft thread stops.
     let ports = Ports::reserve(&identity, options.etcd.as_ref())?;
     let transport = start_transport(ports.peer, &credentials, &tls, &options.timing)?;
-    let raft = crate::replica::open(&directory, &mut identity, &transport, &shutdown).await?;
+    let raft =
+        crate::replication::replica::open(&directory, &mut identity, &transport, &shutdown).await?;
     let replica = &raft.replica;
     let mut tasks = Tasks::default();
     let mut member = Member {
@@ -194,7 +196,7 @@ async fn shut_down(
     peer_server.stop().await;
     replica.shutdown().await;
     for thread in etcd_threads {
-        crate::threads::blocking(|| thread.join()).await;
+        crate::runtime::threads::blocking(|| thread.join()).await;
     }
     if let Some(audit) = audit {
         audit.flush().await;

@@ -16,18 +16,18 @@ use tokio_util::task::AbortOnDropHandle;
 use trireme_identity::{ReloadableCertificate, Subject, TrustStore};
 use trireme_raft::{Dial, Member, RemoteMembership, Replica};
 
-use crate::access::revocation_list::{self, Follower};
-use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
-use crate::directory::{Directory, Identity, port_of};
-use crate::endpoint::StableEndpoint;
-use crate::listener::listen;
+use crate::cluster::peer_query;
+use crate::cluster::status::LocalStatus;
+use crate::network::endpoint::StableEndpoint;
+use crate::network::listener::listen;
 use crate::options::ServerOptions;
-use crate::peer_query;
-use crate::repair::{self, Damage, RepairRecord, known_members};
-use crate::replica::{OpenReplica, PeerTransport, stop_after_remount};
+use crate::replication::repair::{self, Damage, RepairRecord, known_members};
+use crate::replication::replica::{OpenReplica, PeerTransport, stop_after_remount};
+use crate::replication::set_aside::{self, rejoin_advice};
 use crate::rotation::witness::WitnessRotator;
-use crate::set_aside::{self, rejoin_advice};
-use crate::status::LocalStatus;
+use crate::runtime::retry::{LIFECYCLE_BACKOFF, sleep_with_backoff};
+use crate::security::access::revocation_list::{self, Follower};
+use crate::storage::directory::{Directory, Identity, port_of};
 
 /// Interval at which a witness without a quorum checks whether it is still a member.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -75,7 +75,7 @@ pub async fn run(
         replica,
         server: peer_server,
         store,
-    } = crate::replica::open(directory, &mut identity, &transport, shutdown).await?;
+    } = crate::replication::replica::open(directory, &mut identity, &transport, shutdown).await?;
     tokio::spawn(repair::save_membership_changes(
         directory.clone(),
         replica.clone(),
@@ -230,7 +230,7 @@ impl Witness<'_> {
         }
 
         let was_member = RepairRecord::read(self.directory)?.is_refilling(self.identity);
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = LIFECYCLE_BACKOFF;
         loop {
             let members = self.confirmed_members().await;
             if was_member && members.as_ref().is_some_and(|all| !self.is_listed(all)) {

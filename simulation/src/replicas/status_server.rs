@@ -10,8 +10,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinHandle;
 use tonic::Status;
 use trireme_client::v1::ServerStatus;
-use trireme_daemon::status::{self, ApiPorts, StatusCollector};
-use trireme_daemon::{StableEndpoint, peer_query};
+use trireme_daemon::StableEndpoint;
+use trireme_daemon::cluster::peer_query;
+use trireme_daemon::cluster::status::{self, ApiPorts, StatusCollector};
 use trireme_raft::Replica;
 
 use super::cluster::Cluster;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::secrets::root::Root;
+use crate::security::secrets::root::Root;
 
 const MAGIC: &str = "trireme backup ";
 const FORMAT: u32 = 1;

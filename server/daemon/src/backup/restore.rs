@@ -12,9 +12,9 @@ use trireme_raft::rocks::Owner;
 use trireme_state::MAX_CLUSTER_VERSION;
 
 use super::file::{Backup, Header};
-use crate::bootstrap::bootstrap;
-use crate::directory::{Directory, Identity};
-use crate::secrets::root;
+use crate::security::bootstrap::bootstrap;
+use crate::security::secrets::root;
+use crate::storage::directory::{Directory, Identity};
 use staging::Staging;
 
 #[derive(Clone, Debug)]

@@ -19,8 +19,8 @@ use trireme_raft::Replica;
 
 use super::KeySource;
 use super::{Backup, Bucket, Header};
-use crate::directory::Identity;
-use crate::store_space::StoreSpace;
+use crate::storage::directory::Identity;
+use crate::storage::store_space::StoreSpace;
 
 const EXTENSION: &str = ".backup";
 /// Format of the time in a file name.

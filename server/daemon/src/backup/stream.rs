@@ -12,7 +12,7 @@ use trireme_proto::v1::BackupPart;
 use trireme_raft::Replica;
 
 use super::KeySource;
-use crate::directory::Identity;
+use crate::storage::directory::Identity;
 
 const CHUNK_BYTES: usize = 64 << 10;
 /// Number of backup chunks that are buffered until the downloading client reads them.

@@ -2,7 +2,7 @@
 //!
 //! It is a pure function of the data directory, the flags and the other servers' responses. The server writes nothing
 //! before it has decided. The store and its encryption key are checked later, when the store is opened.
-//! `startup/tests.rs` tests the decision for every combination of its inputs, which it reads from real files.
+//! `cluster/startup/tests.rs` tests the decision for every combination of its inputs, which it reads from real files.
 
 /// The state of a file at start-up. A stale file, or one from another cluster, is valid, but has other contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

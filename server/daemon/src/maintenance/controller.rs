@@ -14,12 +14,12 @@ use trireme_raft::ReplicaStatus;
 pub use super::observer::Observer;
 use super::observer::{CONCURRENCY, CORDON_ANNOTATION, node_state, server_statuses};
 use super::{MaintenanceState, Stored};
-use crate::access::records;
+use crate::cluster::peer_query::{self, Query};
 use crate::decision::maintenance::engine::{Action, Engine};
 use crate::decision::maintenance::{
     Machine, Operation, Plan, Process, Settings, State, check_quorum,
 };
-use crate::peer_query::{self, Query};
+use crate::security::access::records;
 
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which all machines are asked whether they need a reboot, while the window is open.

@@ -18,13 +18,14 @@ use trireme_model::selector::format_label_map;
 use trireme_model::{meta, pod_network};
 use trireme_raft::{Member, Replica, Role};
 
+use crate::cluster::peer_query::{self, Query};
 use crate::decision::maintenance::drain::{Budget, Namespace, Pod, Service, Workloads};
 use crate::decision::maintenance::engine::{NodeState, Observation};
 use crate::decision::maintenance::{
     Machine, Operation, Phase, Plan, Process, ServerState, Statuses, has_condition, is_ready,
 };
-use crate::peer_query::{self, Query};
-use crate::{stored, threads};
+use crate::runtime::threads;
+use crate::storage::stored;
 
 /// The annotation of a Node that maintenance has cordoned.
 pub const CORDON_ANNOTATION: &str = "trireme.dev/cordoned-for-maintenance";

@@ -11,8 +11,8 @@ use trireme_raft::Replica;
 
 use super::observer::server_statuses;
 use super::{Change, MaintenanceState, Stored};
-use crate::access::records;
 use crate::decision::maintenance::{Operation, State};
+use crate::security::access::records;
 
 pub struct MaintenanceService {
     pub replica: Arc<Replica>,

@@ -14,11 +14,11 @@ use trireme_raft::{Member, Replica};
 
 use super::next_keys::{NextCa, NextKeys, key_fingerprint};
 use super::{Key, MEMBER_PROGRESS, Phase, Progress, RECORD, Rotation, Rotator};
-use crate::access::records::{self, Record, RecordError};
-use crate::access::{members, node_names};
-use crate::bootstrap::GENERATED_CA_NAME;
-use crate::secrets::root;
-use crate::token::{self, TokenScope};
+use crate::security::access::records::{self, Record, RecordError};
+use crate::security::access::{members, node_names};
+use crate::security::bootstrap::GENERATED_CA_NAME;
+use crate::security::secrets::root;
+use crate::security::token::{self, TokenScope};
 use crate::witness;
 
 const CLUSTER_CAS: &str = "/credentials/cluster-cas/";

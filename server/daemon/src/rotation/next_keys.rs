@@ -12,12 +12,12 @@ use trireme_identity::{
 };
 
 use super::{Key, Phase};
-use crate::bootstrap::GENERATED_CA_NAME;
-use crate::credentials::Credentials;
-use crate::directory::{Directory, DirectoryError};
-use crate::replica::successor_name;
-use crate::secrets::root;
-use crate::service_account_keys::ServiceAccountKeys;
+use crate::replication::replica::successor_name;
+use crate::security::bootstrap::GENERATED_CA_NAME;
+use crate::security::credentials::Credentials;
+use crate::security::secrets::root;
+use crate::security::service_account_keys::ServiceAccountKeys;
+use crate::storage::directory::{Directory, DirectoryError};
 
 /// The files in `tls/` that hold next keys begin with this. Each attempt to start a rotation has its own.
 const FILE_PREFIX: &str = "next-keys-";

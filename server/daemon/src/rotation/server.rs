@@ -10,13 +10,13 @@ use trireme_raft::Replica;
 
 use super::next_keys::{NextKeys, key_fingerprint};
 use super::{Key, POLL_INTERVAL, Phase, Progress, Rotation};
-use crate::access::records;
-use crate::credentials::{Credentials, SERVICE_ACCOUNT_KEY};
-use crate::directory::port_of;
-use crate::peers::Peers;
-use crate::secrets::{Keyring, root};
-use crate::service_account_keys;
-use crate::startup::fence;
+use crate::cluster::peers::Peers;
+use crate::cluster::startup::fence;
+use crate::security::access::records;
+use crate::security::credentials::{Credentials, SERVICE_ACCOUNT_KEY};
+use crate::security::secrets::{Keyring, root};
+use crate::security::service_account_keys;
+use crate::storage::directory::port_of;
 
 /// Starts, advances and applies rotations on one server.
 pub struct Rotator {

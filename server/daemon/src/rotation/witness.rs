@@ -10,8 +10,8 @@ use trireme_identity::{
 use trireme_raft::Replica;
 
 use super::{Key, POLL_INTERVAL, Phase, Progress, Rotation};
-use crate::access::records;
-use crate::directory::Directory;
+use crate::security::access::records;
+use crate::storage::directory::Directory;
 
 const REQUEST_FILE: &str = "tls/next-peer-request.json";
 const BUNDLE_FILE: &str = "tls/peer-ca.pem";

@@ -11,18 +11,19 @@ use trireme_api::{Api, ApiConfig, GrpcServices, Limits};
 use trireme_identity::{NodeVerifier, OptionalClientAuth, server_config};
 
 use super::member::{Keys, Member};
+use super::metrics::DaemonMetrics;
 use super::services::Services;
 use super::tasks::Tasks;
+use crate::api::audit::AuditBackend;
+use crate::api::{authentication, authorization};
 use crate::assembly::{Assembly, AssemblyInputs};
-use crate::audit::AuditBackend;
 use crate::backup::{BackupTime, Schedule};
-use crate::credentials::Credentials;
-use crate::keys_service::Published;
-use crate::listener::LISTEN_BACKLOG;
-use crate::metrics::DaemonMetrics;
+use crate::grpc::keys_service::Published;
+use crate::network::dual_stack_cidr;
+use crate::network::listener::LISTEN_BACKLOG;
 use crate::options::ServerOptions;
-use crate::repair::RepairRecord;
-use crate::{authentication, authorization, dual_stack_cidr};
+use crate::replication::repair::RepairRecord;
+use crate::security::credentials::Credentials;
 
 /// NodePort range, the same as Kubernetes' default.
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
@@ -168,7 +169,9 @@ fn control_access(
         tasks.spawn(reloading);
     }
     if let Some(source) = options.authorization.clone() {
-        authorization::start(api, source, stop.clone())?;
+        if let Some(reloading) = authorization::load(api, source)? {
+            tasks.spawn(stop.clone().run_until_cancelled_owned(reloading));
+        }
         let changes = api.subscribe_authorization();
         let reauthorizing =
             crate::mesh::reauthorize_on_change(changes, services.mesh_source.clone());

@@ -12,13 +12,13 @@ use trireme_state::RangeRequest;
 use super::api::ApiServer;
 use super::member::Member;
 use super::tasks::Tasks;
-use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::backup::{KeySource, Series};
 use crate::leader_tasks::LeaderInputs;
 use crate::maintenance::controller::{Controller, Observer};
 use crate::options::ServerOptions;
-use crate::store_space::StoreSpace;
-use crate::{service_account_keys, token};
+use crate::runtime::retry::{LIFECYCLE_BACKOFF, sleep_with_backoff};
+use crate::security::{service_account_keys, token};
+use crate::storage::store_space::StoreSpace;
 
 /// Reports this server's health to the stable endpoint. Once the cluster is bootstrapped, also notifies `ready` and
 /// keeps the API server's identity Lease.
@@ -54,7 +54,7 @@ async fn wait_for_bootstrap(replica: &Replica, stopped: &CancellationToken) -> R
         limit: 1,
         ..RangeRequest::default()
     };
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = LIFECYCLE_BACKOFF;
     while !replica
         .range(&request)
         .is_ok_and(|found| !found.kvs.is_empty())

@@ -8,16 +8,18 @@ use trireme_raft::Replica;
 use trireme_raft::fault_point::FaultPoint;
 
 use super::tasks::Tasks;
-use crate::access::revocation_list::Follower;
-use crate::credentials::Credentials;
-use crate::directory::{Directory, Identity};
-use crate::membership::become_member;
+use crate::cluster::membership::become_member;
+use crate::cluster::peers::Peers;
+use crate::cluster::{clone_check, peer_query};
 use crate::options::ServerOptions;
-use crate::peers::Peers;
-use crate::repair::{self, RepairRecord, store_error};
+use crate::recovery::recovery_guard;
+use crate::replication::repair::{self, RepairRecord, store_error};
 use crate::rotation::Rotator;
-use crate::secrets::{Keyring, root};
-use crate::{clone_check, peer_query, recovery_guard, service_account_keys};
+use crate::security::access::revocation_list::Follower;
+use crate::security::credentials::Credentials;
+use crate::security::secrets::{Keyring, root};
+use crate::security::service_account_keys;
+use crate::storage::directory::{Directory, Identity};
 
 /// This server's identity and its access to the cluster. Only the startup steps use it; they pass each component the
 /// values that it needs.

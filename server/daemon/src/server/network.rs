@@ -8,14 +8,16 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::sync::CancellationToken;
 use trireme_raft::{Replica, Timing};
 
-use crate::credentials::Credentials;
-use crate::directory::{Directory, Identity, port_of};
-use crate::dual_stack_cidr::{ClusterCidrs, enable_ipv6};
-use crate::etcd::EtcdOptions;
-use crate::listener::{LISTEN_BACKLOG, bind, listen};
+use crate::api::etcd::EtcdOptions;
+use crate::cluster::clone_check;
+use crate::network::dual_stack_cidr;
+use crate::network::dual_stack_cidr::{ClusterCidrs, enable_ipv6};
+use crate::network::listener::{LISTEN_BACKLOG, bind, listen};
 use crate::options::ServerOptions;
-use crate::replica::PeerTransport;
-use crate::{clone_check, dual_stack_cidr, repair};
+use crate::replication::repair;
+use crate::replication::replica::PeerTransport;
+use crate::security::credentials::Credentials;
+use crate::storage::directory::{Directory, Identity, port_of};
 
 /// Checks the network options against the cluster's CIDRs, and stores the IPv6 CIDRs if the options add them.
 pub(super) fn apply_network_options(
@@ -158,7 +160,7 @@ pub(super) fn start_etcd(
         .listen(LISTEN_BACKLOG)
         .with_context(|| format!("failed to listen on port {port} (is it in use?)"))?;
     let listener = listener.into_std()?;
-    crate::etcd::start(
+    crate::api::etcd::start(
         options,
         listener,
         credentials,

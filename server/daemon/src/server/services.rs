@@ -17,16 +17,16 @@ use trireme_server_xds::{MeshSource, Registry};
 
 use super::member::{Keys, Member};
 use super::tasks::Tasks;
-use crate::cluster::ClusterService;
-use crate::credentials_service::CredentialsService;
-use crate::heartbeats::{HeartbeatEndpoint, HeartbeatService};
-use crate::keys_service::{KeysService, Published};
+use crate::cluster::heartbeats::{HeartbeatEndpoint, HeartbeatService};
+use crate::cluster::membership::{MembershipChanges, MembershipMonitor, MembershipService};
+use crate::cluster::status::LocalStatus;
+use crate::grpc::cluster::ClusterService;
+use crate::grpc::credentials_service::CredentialsService;
+use crate::grpc::keys_service::{KeysService, Published};
+use crate::grpc::mesh_service::MeshService;
 use crate::maintenance::service::MaintenanceService;
-use crate::membership::{MembershipChanges, MembershipMonitor, MembershipService};
-use crate::mesh_service::MeshService;
 use crate::options::ServerOptions;
-use crate::status::LocalStatus;
-use crate::token::TokenIndex;
+use crate::security::token::TokenIndex;
 
 /// The components that the gRPC services share with the API server and the leader's tasks.
 pub(super) struct Services {

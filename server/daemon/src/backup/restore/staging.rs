@@ -20,8 +20,8 @@ use anyhow::{Context, Result, bail, ensure};
 use digest_io::IoWrapper;
 use sha2::{Digest, Sha256};
 
-use crate::contents::NOT_IN_STORE;
-use crate::directory::{IDENTITY, RESTORE_STAGING as STAGING};
+use crate::storage::contents::NOT_IN_STORE;
+use crate::storage::directory::{IDENTITY, RESTORE_STAGING as STAGING};
 
 const MANIFEST: &str = "manifest.json";
 const STORE: &str = "store";

@@ -9,6 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use reqwest::header::HeaderMap;
 use reqwest::{Method, Response, StatusCode, Url};
 use sha2::{Digest, Sha256};
+use trireme_backoff::Backoff;
 use trireme_external_client::{Client, Upload};
 
 use super::address::Address;
@@ -149,13 +150,13 @@ impl Reply {
     }
 }
 
-/// Exponential backoff with jitter between the attempts of one request.
-struct Backoff {
-    max_delay: Duration,
+/// The attempts of one request, with exponential backoff and jitter between them.
+struct Retries {
+    backoff: Backoff,
     attempts: u32,
 }
 
-impl Backoff {
+impl Retries {
     /// Waits until the next attempt is due. Returns `error` if it is permanent, or if no attempt is left.
     async fn wait_after(&mut self, error: S3Error) -> Result<(), S3Error> {
         self.attempts += 1;
@@ -164,8 +165,8 @@ impl Backoff {
         }
 
         tracing::debug!(%error, "an S3 request failed; retrying");
-        let delay = self.max_delay.mul_f64(rand::random_range(0.5..=1.0));
-        self.max_delay *= 2;
+        let max_delay = self.backoff.next_delay();
+        let delay = max_delay.mul_f64(rand::random_range(0.5..=1.0));
         tokio::time::sleep(delay).await;
         Ok(())
     }
@@ -198,11 +199,11 @@ impl Transport {
 
     /// Sends a request whose response is empty or an XML document.
     pub async fn call(&self, request: &Request<'_>) -> Result<Reply, S3Error> {
-        let mut backoff = self.backoff();
+        let mut retries = self.retries();
         loop {
             match self.call_once(request).await {
                 Ok(reply) => return Ok(reply),
-                Err(error) => backoff.wait_after(error).await?,
+                Err(error) => retries.wait_after(error).await?,
             }
         }
     }
@@ -222,12 +223,12 @@ impl Transport {
         limit_bytes: u64,
         create: impl Fn() -> io::Result<W>,
     ) -> Result<W, S3Error> {
-        let mut backoff = self.backoff();
+        let mut retries = self.retries();
         loop {
             let mut out = create().map_err(S3Error::LocalFile)?;
             match self.download_once(key, limit_bytes, &mut out).await {
                 Ok(()) => return Ok(out),
-                Err(error) => backoff.wait_after(error).await?,
+                Err(error) => retries.wait_after(error).await?,
             }
         }
     }
@@ -245,9 +246,10 @@ impl Transport {
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff {
-            max_delay: self.initial_backoff,
+    fn retries(&self) -> Retries {
+        Retries {
+            // `MAX_ATTEMPTS` limits the delay.
+            backoff: Backoff::new(self.initial_backoff, Duration::MAX),
             attempts: 0,
         }
     }
