@@ -47,9 +47,6 @@ mod log_filter;
 mod machines;
 mod maintenance;
 mod member;
-// Without optimization, the replacement would be much slower than the original.
-#[cfg(any(test, not(debug_assertions)))]
-mod memcmp;
 mod memory;
 mod mesh;
 mod node;
