@@ -2,7 +2,7 @@
 //! periodically returns unused memory to the kernel.
 
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::ffi::{c_char, c_int};
+use std::ffi::{c_char, c_int, c_long};
 use std::io::BufReader;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
 const SERVER_CODE_RELEASE_INTERVAL: Duration = Duration::from_secs(600);
 /// Time for which a server keeps free pages. With mimalloc's default of one second, faulting them back in is a tenth of
 /// the cost of a large list.
-const SERVER_PURGE_DELAY: Duration = Duration::from_secs(10);
+const SERVER_PURGE_DELAY_MS: c_long = 10_000;
 const PREFETCH_CHUNK_BYTES: usize = 256 << 10;
 
 /// Reads the binary into the page cache. Otherwise the first use of each feature, such as the first rollout after a
@@ -45,17 +45,16 @@ pub async fn manage() {
             }
         }
         if IS_SERVER.load(Ordering::Relaxed) {
-            trireme_proxy::Allocator::purge();
+            // Otherwise only freeing another page returns those whose purge delay has passed.
+            mimalloc::collect(false);
         }
         // SAFETY: `malloc_trim` has no preconditions.
         unsafe { libc::malloc_trim(0) };
     }
 }
 
-/// The global allocator, which delegates to either the mesh proxy's allocator or the system allocator. Servers
-/// constantly allocate small objects, so they use the mesh proxy's allocator. That reduces a server's CPU time for
-/// binding a pod to a node by a third. All other commands use the system allocator, which keeps a node agent's heap
-/// smaller.
+/// The global allocator. Servers constantly allocate small objects, so they use mimalloc. All other commands use the
+/// system allocator, which keeps a node agent's heap smaller.
 ///
 /// Its methods are never inlined, because LTO would copy both allocators into every allocation site.
 struct Allocator;
@@ -76,8 +75,7 @@ extern "C" fn select_allocator(count: c_int, arguments: *const *const c_char) {
     if command == c"server" {
         IS_SERVER.store(true, Ordering::Relaxed);
         trireme_proxy::without_huge_pages();
-        // SAFETY: no other thread exists yet.
-        unsafe { trireme_proxy::Allocator::set_purge_delay(SERVER_PURGE_DELAY) };
+        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, SERVER_PURGE_DELAY_MS);
     }
 }
 
@@ -88,19 +86,17 @@ static INIT: extern "C" fn(c_int, *const *const c_char) = select_allocator;
 
 macro_rules! chosen {
     ($call:ident($($argument:expr),*)) => {
-        if IS_SERVER.load(Ordering::Relaxed) {
-            // SAFETY: the caller upholds the `GlobalAlloc` contract, and memory is freed by the allocator that
-            // allocated it.
-            unsafe { trireme_proxy::Allocator.$call($($argument),*) }
-        } else {
-            // SAFETY: the caller upholds the `GlobalAlloc` contract, and the choice of allocator never changes.
-            unsafe { System.$call($($argument),*) }
+        // SAFETY: the caller upholds the `GlobalAlloc` contract, and the choice of allocator never changes.
+        unsafe {
+            match IS_SERVER.load(Ordering::Relaxed) {
+                true => mimalloc::MiMalloc.$call($($argument),*),
+                false => System.$call($($argument),*),
+            }
         }
     };
 }
 
-// SAFETY: the mesh proxy's allocator and the system allocator both implement `GlobalAlloc`, and a process uses only one
-// of them.
+// SAFETY: mimalloc and the system allocator both implement `GlobalAlloc`, and a process uses only one of them.
 unsafe impl GlobalAlloc for Allocator {
     #[inline(never)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {

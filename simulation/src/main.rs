@@ -85,7 +85,7 @@ use runner::Kind;
 use seeds::{Seeds, one_bug, one_bug_or_all};
 
 #[global_allocator]
-static ALLOCATOR: trireme_proxy::Allocator = trireme_proxy::Allocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Parser)]
 #[command(about = "Runs deterministic simulations of Trireme's servers, controllers and proxies")]

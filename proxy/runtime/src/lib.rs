@@ -14,7 +14,6 @@
 
 mod admin;
 mod admin_client;
-mod allocator;
 mod app_metrics;
 mod attempt;
 mod callout;
@@ -56,7 +55,6 @@ mod worker_loop;
 pub mod xds;
 
 pub use admin::{Control, Scope, handle_request};
-pub use allocator::Allocator;
 pub use cli::{USAGE, main, main_by_name, without_huge_pages};
 pub use shared::Shared;
 pub use tls::Secret;

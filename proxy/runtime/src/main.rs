@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 #[global_allocator]
-static ALLOCATOR: trireme_proxy::Allocator = trireme_proxy::Allocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Disables transparent huge pages before the first allocation. With huge pages, the heap starts at 6 MiB, although the
 /// proxy needs only 1 MiB.
