@@ -268,12 +268,9 @@ impl Servers {
                     let pause = match pause {
                         Some(pause) => pause,
                         None if failover && !round_done => continue,
-                        None => {
-                            let pause = backoff
-                                .next_delay()
-                                .mul_f64(rand::rng().random_range(0.5..1.0));
-                            pause
-                        }
+                        None => backoff
+                            .next_delay()
+                            .mul_f64(rand::rng().random_range(0.5..1.0)),
                     };
                     if Instant::now() + pause >= deadline {
                         break;
