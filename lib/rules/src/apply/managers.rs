@@ -204,7 +204,7 @@ impl Managers {
                     "fieldsType": "FieldsV1",
                 });
                 // Set `fieldsV1` by assignment, because passing it to the `json!` macro would make a deep copy of it.
-                entry["fieldsV1"] = ownership.set.to_json();
+                entry["fieldsV1"] = ownership.set.into_json();
                 if !ownership.time.is_empty() {
                     entry["time"] = ownership.time.into();
                 }

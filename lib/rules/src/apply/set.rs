@@ -3,9 +3,10 @@
 //! Path elements use the FieldsV1 syntax: `f:name` for a field, `k:{"name":"a"}` for a list item identified by keys,
 //! `v:"a"` for an item of a set.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
+use serde::Serializer as _;
 use serde_json::{Map, Value};
 use trireme_model::status::abbreviated;
 
@@ -20,6 +21,7 @@ pub(super) struct FieldSet {
 /// Maximum nesting depth that is parsed from `managedFields`. It is greater than the depth of any kind, and low enough
 /// that recursion cannot overflow the stack.
 const MAX_DEPTH: usize = 64;
+const TYPICAL_KEY_ELEMENT_BYTES: usize = 48;
 
 pub(super) fn field_element(name: &str) -> String {
     ["f:", name].concat()
@@ -29,12 +31,14 @@ pub(super) fn value_element(value: &Value) -> String {
     format!("v:{value}")
 }
 
-pub(super) fn key_element(keys: &Map<String, Value>) -> String {
-    let mut text = String::from("k:");
-    let object = Value::Object(keys.clone());
-    // Writing to a String cannot fail.
-    let _ = write!(text, "{object}");
-    text
+/// Returns the path element of a list item with these key fields, which must be sorted by name.
+pub(super) fn key_element(keys: &[(&str, Cow<'_, Value>)]) -> String {
+    let mut element = Vec::with_capacity(TYPICAL_KEY_ELEMENT_BYTES);
+    element.extend_from_slice(b"k:");
+    let fields = keys.iter().map(|(name, value)| (name, value));
+    // Writing strings and JSON values to a `Vec` cannot fail, and results in UTF-8.
+    let _ = serde_json::Serializer::new(&mut element).collect_map(fields);
+    String::from_utf8(element).unwrap_or_default()
 }
 
 impl FieldSet {
@@ -152,13 +156,13 @@ impl FieldSet {
     }
 
     /// Serializes the set as FieldsV1.
-    pub fn to_json(&self) -> Value {
+    pub fn into_json(self) -> Value {
         let mut map = Map::new();
         if self.member && !self.children.is_empty() {
             map.insert(".".to_string(), Value::Object(Map::new()));
         }
-        for (element, child) in &self.children {
-            map.insert(element.clone(), child.to_json());
+        for (element, child) in self.children {
+            map.insert(element, child.into_json());
         }
         Value::Object(map)
     }

@@ -547,7 +547,7 @@ fn null_in_a_configuration_removes_the_field() {
 fn field_set_round_trips_through_json() {
     let object = applied(kinds::DEPLOYMENT, None, &deployment(Some(3), "web:1"), "me");
     let json = fields(&object, "me");
-    assert_eq!(FieldSet::from_json(&json).to_json(), json);
+    assert_eq!(FieldSet::from_json(&json).into_json(), json);
     assert!(FieldSet::from_json(&json!({})).is_empty());
     assert!(FieldSet::from_json(&json!("odd")).is_empty());
 }

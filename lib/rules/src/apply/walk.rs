@@ -1,6 +1,7 @@
 //! Schema-guided traversals for server-side apply: computing a value's field set, comparing two values, merging an
 //! applied value into a live one, and pruning.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
@@ -49,17 +50,15 @@ fn view<'a, 's>(value: &'a Value, shape: Option<Shape<'s>>) -> Result<View<'a, '
 }
 
 fn item_element(item: &Value, list: List<'_>) -> Result<String, ListKeyError> {
-    let mut keys = Map::new();
-    // Collect the item's key fields. `Map` keeps them sorted by name, as the `k:{…}` path elements in `managedFields`
-    // require.
+    let mut keys = Vec::new();
     for key in list.keys() {
-        let value = match (item.get(key), list.default_key(key)) {
-            (Some(value), _) if !value.is_null() => value.clone(),
-            (_, Some(default)) => default,
-            _ => continue,
-        };
-        keys.insert(key.to_owned(), value);
+        let given = item.get(key).filter(|value| !value.is_null());
+        let default = || list.default_key(key).map(Cow::Owned);
+        let value = given.map(Cow::Borrowed).or_else(default);
+        keys.extend(value.map(|value| (key, value)));
     }
+    keys.sort_by_key(|(key, _)| *key);
+    keys.dedup_by_key(|(key, _)| *key);
     if keys.is_empty() {
         return Err(format!(
             "associative list with keys has an element that omits all key fields {:?} (and doesn't have default values for any key fields)",
@@ -198,10 +197,14 @@ impl Comparison {
 }
 
 pub(super) fn compare(old: &Value, new: &Value, shape: Option<Shape<'_>>) -> Comparison {
-    let mut comparison = Comparison::default();
-    if old == new {
-        return comparison;
+    match old == new {
+        true => Comparison::default(),
+        false => compare_different(old, new, shape),
     }
+}
+
+fn compare_different(old: &Value, new: &Value, shape: Option<Shape<'_>>) -> Comparison {
+    let mut comparison = Comparison::default();
 
     // If the items of an associative list lack their key fields, they cannot be paired up, so compare the whole list as
     // one value.
@@ -249,15 +252,16 @@ pub(super) fn compare_fields(
 ) -> Comparison {
     let mut comparison = Comparison::default();
     for (name, before) in old.iter().filter(|(name, _)| include(name)) {
-        let shape = shape::field(fields, name);
+        let shape = || shape::field(fields, name);
         match new.get(name) {
+            Some(after) if after == before => {}
             Some(after) => {
-                let child = compare(before, after, shape);
+                let child = compare_different(before, after, shape());
                 comparison.insert(&field_element(name), child);
             }
             None => comparison
                 .removed
-                .insert(field_element(name), all_paths(before, shape)),
+                .insert(field_element(name), all_paths(before, shape())),
         }
     }
     for (name, after) in new.iter().filter(|(name, _)| include(name)) {
