@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, TryLockError};
 use std::task::Poll;
 
 use bytes::Bytes;
+use trireme_model::meta::Skip;
 use trireme_model::status::Status;
 use trireme_model::volumes::ephemeral_claim;
 use trireme_model::{Value, kinds, meta};
@@ -24,6 +25,26 @@ use crate::storage::store::{Store, event_bytes, prefix_range};
 /// Minimum cost of a watch batch, in bytes. A batch may have needed a read from the store, however small its events
 /// are. This limits a query on the async runtime to 32 batches.
 const MIN_BATCH_COST_BYTES: usize = offload::MIN_READ_BYTES / 32;
+
+/// The large parts of a pod that reference no object.
+const UNUSED_FIELDS: Skip<'static> = Skip(&[
+    (
+        "metadata",
+        Skip(&[
+            ("annotations", Skip::FIELD),
+            ("labels", Skip::FIELD),
+            ("managedFields", Skip::FIELD),
+        ]),
+    ),
+    (
+        "status",
+        Skip(&[
+            ("conditions", Skip::FIELD),
+            ("containerStatuses", Skip::FIELD),
+            ("initContainerStatuses", Skip::FIELD),
+        ]),
+    ),
+]);
 
 /// The kinds that a node may read only if one of its pods references the object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -163,7 +184,7 @@ impl Index {
         self.remove(key);
 
         // An unparsable object has no references.
-        let object = meta::read_unmanaged(value).unwrap_or_default();
+        let object = meta::read_without(value, UNUSED_FIELDS).unwrap_or_default();
         if !is_pod {
             self.volumes
                 .extend(volume(&object).map(|references| (key.clone(), references)));
