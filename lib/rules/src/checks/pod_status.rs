@@ -1,4 +1,7 @@
 //! Pod status validation.
+//!
+//! For most status updates, the API server decodes only the fields of the spec that these checks read. Its
+//! `partial_pod.rs` lists them.
 
 use serde_json::Value;
 use trireme_model::json::{items, text};

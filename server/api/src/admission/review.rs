@@ -59,8 +59,9 @@ pub(crate) struct Write<'a> {
     pub operation: Operation,
     /// True if the request that causes an update is a patch or a server-side apply.
     pub is_patch: bool,
-    /// True if an update does not change the object's metadata, so that most of it need not be decoded or re-encoded.
-    pub keeps_metadata: bool,
+    /// True if the request can change only a pod's status and `spec.nodeName`, so that most of the pod need not be
+    /// decoded. See [`PartialPod`](crate::storage::store::PartialPod).
+    pub allows_partial_pod: bool,
     pub options: Options<'a>,
     /// The UID of the object being created.
     pub uid: &'a str,
@@ -83,7 +84,7 @@ impl<'a> Write<'a> {
             kind: target.kind.working_version(),
             operation,
             is_patch: false,
-            keeps_metadata: false,
+            allows_partial_pod: false,
             options,
             uid: "",
             generated_name: None,

@@ -2,6 +2,8 @@
 
 mod commit_ticks;
 mod partial_decode;
+mod partial_pod;
+mod scanner;
 pub(crate) mod staging;
 mod watch_cache;
 
@@ -25,6 +27,8 @@ use crate::request::identity::Identity;
 use crate::request::offload::Offloader;
 use commit_ticks::CommitTicks;
 pub(crate) use partial_decode::{node_name, only_match};
+pub(crate) use partial_pod::PartialPod;
+use scanner::Scanner;
 pub(crate) use watch_cache::{WatchCache, spawn_watch_cache};
 
 /// How long a read waits for this server to reach the revision that the client requested, as in kube-apiserver.
@@ -121,11 +125,12 @@ impl Stored {
 
     /// Appends the object's metadata as JSON, including the resourceVersion, without parsing the stored bytes.
     pub fn write_metadata(&self, out: &mut Vec<u8>) {
-        let rest = self.raw.strip_prefix(METADATA_PREFIX);
-        match rest.and_then(|rest| Some((rest, partial_decode::end_of_map(rest)?))) {
-            Some((rest, end)) => {
+        let metadata = self.raw.strip_prefix(b"{\"metadata\":");
+        let metadata = metadata.and_then(|rest| Scanner::new(rest).value());
+        match metadata.and_then(|metadata| metadata.strip_prefix(b"{")) {
+            Some(rest) => {
                 out.push(b'{');
-                self.write_versioned(&rest[..end], out);
+                self.write_versioned(rest, out);
             }
             // The stored JSON does not start with a well-formed `metadata` field, which can happen after a restore from
             // backup. Fall back to decoding the object.
@@ -245,29 +250,8 @@ impl Store {
         self.within_limit(bytes)
     }
 
-    /// Encodes an updated object for storage when its metadata has not changed. The metadata is copied byte for byte
-    /// from `stored`, the previous version, and the metadata in `object` is ignored.
-    pub fn encode_content(&self, stored: &Stored, mut object: Value) -> Result<Bytes, Status> {
-        let Some(end) = stored
-            .raw
-            .strip_prefix(METADATA_PREFIX)
-            .and_then(partial_decode::end_of_map)
-        else {
-            object["metadata"] = stored.value()?["metadata"].take();
-            return self.encode(&object);
-        };
-        object["metadata"] = Value::Object(serde_json::Map::new());
-        let content = self.encode(&object)?;
-        self.within_limit(
-            [
-                &stored.raw[..METADATA_PREFIX.len() + end],
-                &content[METADATA_PREFIX.len() + 1..],
-            ]
-            .concat(),
-        )
-    }
-
-    fn within_limit(&self, bytes: Vec<u8>) -> Result<Bytes, Status> {
+    /// Fails if an encoded object exceeds the size limit.
+    pub fn within_limit(&self, bytes: Vec<u8>) -> Result<Bytes, Status> {
         if bytes.len() > self.max_object_bytes {
             return Err(errors::too_large(self.max_object_bytes));
         }

@@ -36,6 +36,7 @@ mod node_watches;
 mod objects;
 mod offload;
 mod pod_resize;
+mod pod_status;
 mod priority_classes;
 mod quotas;
 mod runtime_and_ingress_classes;

@@ -103,7 +103,7 @@ async fn apply_binding(
     }
 
     let mut write = caller.write(target, Operation::Create, Options::Write(options));
-    write.keeps_metadata =
+    write.allows_partial_pod =
         meta::labels(&binding).is_empty() && meta::annotations(&binding).is_empty();
     guaranteed_update(caller.registry, &write, |_, pod| {
         check_preconditions(

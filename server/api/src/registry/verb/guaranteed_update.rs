@@ -15,7 +15,7 @@ use crate::conversion;
 use crate::registry::Registry;
 use crate::request::offload;
 use crate::storage::revocation;
-use crate::storage::store::{Stored, range_error, staging};
+use crate::storage::store::{PartialPod, Store, Stored, range_error, staging};
 
 /// The change to commit, computed from the object's current state.
 pub(crate) enum Proposal {
@@ -49,9 +49,15 @@ pub(crate) async fn guaranteed_update(
     let kind = &write.kind;
     let store = &registry.store;
     let converts = conversion::is_needed(kind);
-    let content_only = write.keeps_metadata;
     let key = write.target.key();
     let mut attempts = Attempts::begin(write.context).await?;
+
+    if write.allows_partial_pod
+        && !write.dry_run()
+        && let Some((stored, feedback)) = update_partial_pod(store, write, &mut decide).await?
+    {
+        return Ok((UpdateResult::Stored(stored), feedback));
+    }
 
     // Cache the last converted object, so that retries call the conversion webhook only once per revision of the
     // object.
@@ -67,14 +73,6 @@ pub(crate) async fn guaranteed_update(
                         let converted =
                             conversion::document(&registry.egress, kind, stored.clone()).await?;
                         converted.into_value()?
-                    }
-                    _ if content_only => {
-                        let mut partial_object = stored.decode_partial()?;
-                        meta::set_resource_version(
-                            &mut partial_object,
-                            &stored.mod_revision.to_string(),
-                        );
-                        partial_object
                     }
                     _ => stored.value()?,
                 };
@@ -134,14 +132,6 @@ pub(crate) async fn guaranteed_update(
             Proposal::Put {
                 object,
                 txn: extra_txn,
-            } if content_only => (
-                Some(store.encode_content(&stored, object)?),
-                None,
-                extra_txn,
-            ),
-            Proposal::Put {
-                object,
-                txn: extra_txn,
             } => {
                 let to_store =
                     conversion::to_storage_version(&registry.egress, kind, object).await?;
@@ -188,6 +178,41 @@ pub(crate) async fn guaranteed_update(
             return Err(Status::modified(&write.target.kind, &write.target.name));
         }
     }
+}
+
+/// Makes one attempt that decodes only a part of a pod. Returns `None` unless it has stored a new version, so that
+/// rejections, conflicts, no-ops, deletions, and calls to admission policies and webhooks all involve the whole pod.
+async fn update_partial_pod(
+    store: &Store,
+    write: &Write<'_>,
+    decide: impl FnOnce(&Decisions, &Value) -> Result<(Proposal, Feedback), Halt>,
+) -> Result<Option<(Stored, Feedback)>, Status> {
+    let key = write.target.key();
+    let Some(stored) = store.read(&key)? else {
+        return Ok(None);
+    };
+    offload::if_large(stored.raw.len()).await;
+
+    let proposed = PartialPod::decode(&stored).and_then(|(pod, current)| {
+        match decide(&Decisions::default(), &current) {
+            Ok((Proposal::Put { object, txn }, feedback)) => {
+                Some((pod.encode(&object)?, txn, feedback))
+            }
+            Ok((Proposal::Unchanged | Proposal::Delete { .. }, _)) | Err(_) => None,
+        }
+    });
+    let Some((json, extra_txn, feedback)) = proposed else {
+        return Ok(None);
+    };
+
+    let raw = store.within_limit(json)?;
+    let txn = transaction(&key, stored.mod_revision, Some(raw.clone()), extra_txn);
+    let reply = store.commit(write.identity, txn).await?;
+    let stored = Stored {
+        raw,
+        mod_revision: reply.revision,
+    };
+    Ok(reply.succeeded.then_some((stored, feedback)))
 }
 
 /// Builds a transaction that puts or deletes an object if the object is still at `revision`. A `revision` of 0 requires

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use trireme_model::kinds::POD;
 use trireme_model::status::Status;
 use trireme_model::{Value, complexity, meta, scale};
 use trireme_rules::kinds::KindRules;
@@ -64,8 +65,10 @@ pub(crate) async fn patch(caller: &Caller<'_>, request: PatchRequest) -> Result<
         offload::leave_runtime().await;
     }
 
-    let edit = Edit::for_patch(caller, &target, &options, true);
+    let mut edit = Edit::for_patch(caller, &target, &options, true);
     let kind = &target.kind;
+    edit.write.allows_partial_pod =
+        kind == POD && target.subresource_name() == "status" && patches_only_status(&patch);
     if target.subresource_name() == "scale" {
         let (changed, feedback) =
             guaranteed_update(caller.registry, &edit.write, |decisions, current| {
@@ -109,6 +112,18 @@ pub(crate) async fn patch(caller: &Caller<'_>, request: PatchRequest) -> Result<
         })
         .await?;
     outcome(&target, changed, feedback)
+}
+
+/// Returns true for a merge patch or a strategic merge patch that has only a status, preconditions and the object's name.
+fn patches_only_status(patch: &Value) -> bool {
+    let has_only = |object: &Value, allowed: &[&str]| {
+        let fields = object.as_object();
+        fields.is_some_and(|fields| fields.keys().all(|name| allowed.contains(&name.as_str())))
+    };
+    let identity = ["name", "namespace", "resourceVersion", "uid"];
+    let metadata = patch.get("metadata");
+    has_only(patch, &["apiVersion", "kind", "metadata", "status"])
+        && metadata.is_none_or(|metadata| has_only(metadata, &identity))
 }
 
 fn patched(

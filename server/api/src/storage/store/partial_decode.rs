@@ -84,30 +84,6 @@ pub(crate) fn only_match(finder: &Finder<'_>, json: &[u8]) -> Option<Range<usize
     finder.find(&json[end..]).is_none().then_some(start..end)
 }
 
-/// Returns the offset just past the closing brace of a JSON object whose opening brace has already been consumed.
-pub(super) fn end_of_map(json: &[u8]) -> Option<usize> {
-    let mut depth = 1;
-    let mut quoted = false;
-    let mut escaped = false;
-    for (index, byte) in json.iter().enumerate() {
-        match byte {
-            _ if escaped => escaped = false,
-            b'\\' if quoted => escaped = true,
-            b'"' => quoted = !quoted,
-            _ if quoted => {}
-            b'{' => depth += 1,
-            b'}' => {
-                depth -= 1;
-                if depth == 0 {
-                    return Some(index + 1);
-                }
-            }
-            _ => {}
-        }
-    }
-    None
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
@@ -134,20 +110,6 @@ mod tests {
                 }
             }
         }
-    }
-
-    #[test]
-    fn end_of_map_finds_matching_brace() {
-        for map in [
-            json!({}),
-            json!({"a": {"b": [{}, "}"]}, "c": "{"}),
-            json!({"a": "\"}", "b\\": "\\", "é}": {"f:x": {}}}),
-        ] {
-            let text = format!("{map},\"next\":{{}}}}");
-            let end = end_of_map(&text.as_bytes()[1..]).unwrap();
-            assert_eq!(text[..=end], map.to_string());
-        }
-        assert_eq!(end_of_map(b"\"a\":{}"), None);
     }
 
     #[test]
