@@ -53,7 +53,11 @@ pub fn read(database: File, wal: Option<File>) -> Result<BTreeMap<String, Vec<u8
 
     let timeout = BASE_TIMEOUT + Duration::from_secs(total_bytes / MIN_BYTES_PER_SECOND);
     let connection = open(&path, timeout).map_err(explain)?;
-    read_revisions(&connection)
+    let statement = prepare_scan(&connection)?;
+
+    // SQLite has opened all its files. Without their names, they also disappear if the import is killed.
+    drop(directory);
+    read_revisions(statement)
 }
 
 /// Copies no more than the current length of `source`, which a running server may be extending. Returns that length.
@@ -83,8 +87,7 @@ fn open(path: &Path, timeout: Duration) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
-fn read_revisions(connection: &Connection) -> Result<BTreeMap<String, Vec<u8>>> {
-    let mut statement = prepare_scan(connection)?;
+fn read_revisions(mut statement: Statement<'_>) -> Result<BTreeMap<String, Vec<u8>>> {
     let mut rows = statement.query([]).map_err(explain)?;
 
     let mut state = State::default();
