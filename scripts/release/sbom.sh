@@ -23,6 +23,8 @@ list_linked_crates() {
   cargo metadata --locked --quiet --format-version 1 --filter-platform "$target" | jq --rawfile linked "$work/linked" '
     ($linked | split("\n")) as $names
     | [.packages[] | select("\(.name) v\(.version)" | IN($names[]))]
+    # deny.toml has the same clarification.
+    | map(if .name == "libyaml-safer" then .license //= "MIT" else . end)
     | map(.license |= (. // error("a linked crate declares no licence") | gsub(" */ *"; " OR ")))
     | sort_by(.name, .version)'
 }

@@ -3,6 +3,7 @@
 //! `deny.toml` is in cargo-deny's format. cargo-deny itself checks more (licence texts, advisories), but takes four
 //! minutes of CPU time to install. This simpler check trusts each crate's declared licence.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
@@ -13,6 +14,8 @@ struct Rules {
     allowed: Vec<String>,
     /// Pairs of a crate and a licence that is only allowed for that crate.
     exceptions: Vec<(String, String)>,
+    /// The licences of crates that declare none, by crate.
+    clarified: BTreeMap<String, String>,
     banned: Vec<String>,
 }
 
@@ -21,6 +24,7 @@ pub fn check(root: &Path, findings: &mut Vec<String>) -> Result<()> {
     let packages = packages()?;
     for (package, licence) in &packages {
         let name = package.split(' ').next().unwrap_or_default();
+        let licence = rules.clarified.get(name).unwrap_or(licence);
         let mut allowed = rules.allowed.clone();
         let crate_exceptions = rules.exceptions.iter().filter(|(of, _)| of == name);
         allowed.extend(crate_exceptions.map(|(_, licence)| licence.clone()));
@@ -144,9 +148,20 @@ impl Rules {
             exceptions.extend(licences.map(|licence| (name.to_owned(), licence)));
         }
 
+        let mut clarified = BTreeMap::new();
+        for clarification in text.split("[[licenses.clarify]]").skip(1) {
+            let mut quoted = clarification.split('"').skip(1).step_by(2);
+            let (name, licence) = quoted
+                .next()
+                .zip(quoted.next())
+                .context("deny.toml: a clarification needs a name and an expression")?;
+            clarified.insert(name.to_owned(), licence.to_owned());
+        }
+
         Ok(Rules {
             allowed: list(&text, "allow = [")?,
             exceptions,
+            clarified,
             banned: list(&text, "deny = [")?,
         })
     }
