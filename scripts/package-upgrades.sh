@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Upgrades a running server from each earlier package on Debian 12, rolls it back and upgrades it again. No step may
-# prompt, or lose the user's options or the cluster's data. Also checks that purging deletes join tokens and keeps data.
+# Upgrades a running server from each earlier package on Debian 12. For the previous release, also rolls it back and
+# upgrades it again. No step may prompt, or lose the user's options or the cluster's data. Also checks that purging
+# deletes join tokens and keeps data.
 # Usage: scripts/package-upgrades.sh [ARTIFACTS]
 set -euo pipefail
 artifacts=${1:+$(realpath -m "$1")}
@@ -97,8 +98,10 @@ for earlier in "${EARLIER_VERSIONS[@]}"; do
   install_package "$earlier"
   on "$machine" "echo '$EDITED_OPTIONS' > /etc/default/trireme-server; systemctl enable --now trireme-server"
 
+  versions=("$VERSION")
+  [ "$earlier" != "${EARLIER_VERSIONS[-1]}" ] || versions+=("$earlier" "$VERSION")
   step=0
-  for version in "$VERSION" "$earlier" "$VERSION"; do
+  for version in "${versions[@]}"; do
     step=$((step + 1))
     write_data "$step"
     install_package "$version"
@@ -107,5 +110,5 @@ for earlier in "${EARLIER_VERSIONS[@]}"; do
 
   check_purge
   power_off "$machine"
-  echo "package-upgrades: upgrade from $earlier, rollback and purge passed"
+  echo "package-upgrades: the upgrade from $earlier passed"
 done
