@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::cluster_version::ClusterVersion;
 use crate::command::{
-    Command, Compare, Event, KeyValue, Operation, OperationResult, Reply, Revision, Txn, TxnReply,
+    Command, Compare, Event, Operation, OperationResult, Reply, Revision, Txn, TxnReply,
 };
 use crate::compaction::{COMPACT_REVISIONS, SWEEP_REVISIONS, sweep};
 use crate::layout::{Change, META_KEY, Meta, Record, changes_key, encode_changes, live_key};
@@ -165,10 +165,15 @@ impl<'v> Transition<'v> {
         if let Err(error) = validate(txn) {
             return Ok(rejected(error.to_string()));
         }
+        // The first comparison is usually about a key that the transaction writes, so its record is kept for that.
+        let mut first_compared = None;
         let mut succeeded = true;
         for compare in &txn.compare {
-            if !self.compare_holds(compare)? {
-                succeeded = false;
+            let (Compare::ModRevision { key, .. } | Compare::Exists { key }) = compare;
+            let record = self.record(key)?;
+            succeeded = compare_holds(compare, record.as_ref());
+            first_compared.get_or_insert((key, record));
+            if !succeeded {
                 break;
             }
         }
@@ -184,7 +189,11 @@ impl<'v> Transition<'v> {
         for operation in operations {
             let (Operation::Get { key } | Operation::Put { key, .. } | Operation::Delete { key }) =
                 operation;
-            let previous = self.live(key)?;
+            let record = match first_compared.take_if(|(compared, _)| *compared == key) {
+                Some((_, record)) => record,
+                None => self.record(key)?,
+            };
+            let previous = record.map(|record| record.into_key_value(key.clone()));
             let mut write = |value| {
                 let (change, event) = mvcc::write(
                     &mut self.store,
@@ -231,16 +240,6 @@ impl<'v> Transition<'v> {
         }
     }
 
-    fn compare_holds(&self, compare: &Compare) -> Result<bool, StateError> {
-        Ok(match compare {
-            Compare::ModRevision { key, equals } => {
-                let record = self.record(key)?;
-                record.map_or(0, |record| record.mod_revision) == *equals
-            }
-            Compare::Exists { key } => self.record(key)?.is_some(),
-        })
-    }
-
     fn record(&self, key: &Bytes) -> Result<Option<Record>, StateError> {
         let store_key = live_key(key);
         match self.store.get(&store_key)? {
@@ -248,11 +247,14 @@ impl<'v> Transition<'v> {
             Some(value) => Record::decode(&store_key, value).map(Some),
         }
     }
+}
 
-    fn live(&self, key: &Bytes) -> Result<Option<KeyValue>, StateError> {
-        Ok(self
-            .record(key)?
-            .map(|record| record.into_key_value(key.clone())))
+fn compare_holds(compare: &Compare, record: Option<&Record>) -> bool {
+    match compare {
+        Compare::ModRevision { equals, .. } => {
+            record.map_or(0, |record| record.mod_revision) == *equals
+        }
+        Compare::Exists { .. } => record.is_some(),
     }
 }
 
