@@ -229,7 +229,8 @@ mod tests {
         let file = create(&format!("BEGIN; {TABLE} {rows} COMMIT;"));
 
         let connection = open(file.path(), Duration::ZERO).unwrap();
-        let error = read_revisions(&connection).unwrap_err();
+        let scanned = prepare_scan(&connection).and_then(read_revisions);
+        let error = scanned.unwrap_err();
         assert!(error.to_string().contains("timed out"), "{error}");
     }
 }
