@@ -4,7 +4,7 @@
 //! if the affected objects can be recognized one at a time.
 
 use serde_json::Value;
-use trireme_model::json::{items, value_at};
+use trireme_model::json::{items, text, value_at};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::{cluster_dns, local_path_provisioner, meta, volumes};
 
@@ -32,12 +32,12 @@ const CHANGES: &[BehaviorChange] = &[
         cluster_version: RELEASE_0_4,
         affects: is_released_local_path_volume,
         message: "spec.persistentVolumeReclaimPolicy: unless local-path-provisioner is installed, this released \
-                  volume and its data will be deleted; set the policy to Retain to keep them",
+                  volume and its data can be deleted; set the policy to Retain to keep them",
     },
     BehaviorChange {
         cluster_version: RELEASE_0_4,
         affects: has_iscsi_volume,
-        message: "iscsi: nodes will attach this volume, and format the LUN if it is blank",
+        message: "iscsi: if a container uses this volume, its node will attach it, and format the LUN if it is blank",
     },
     BehaviorChange {
         cluster_version: RELEASE_0_4,
@@ -80,7 +80,7 @@ fn is_released_local_path_volume(kind: &Kind, object: &Value) -> bool {
     kind == kinds::PERSISTENT_VOLUME
         && meta::annotation(object, volumes::PROVISIONED_BY) == Some(local_path_provisioner::NAME)
         && object["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
-        && object["status"]["phase"] == "Released"
+        && matches!(text(&object["status"], "phase"), "Released" | "Failed")
 }
 
 fn has_iscsi_volume(kind: &Kind, object: &Value) -> bool {
@@ -152,6 +152,11 @@ mod tests {
             (
                 kinds::PERSISTENT_VOLUME,
                 local_path_volume("Delete", "Released"),
+                RELEASE_0_4,
+            ),
+            (
+                kinds::PERSISTENT_VOLUME,
+                local_path_volume("Delete", "Failed"),
                 RELEASE_0_4,
             ),
             (

@@ -1,4 +1,4 @@
-//! The report of the pre-upgrade check of stored objects. Its size does not depend on the size of the cluster.
+//! The report of the pre-upgrade check of stored objects.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,8 +8,9 @@ use trireme_model::kinds::Kind;
 use trireme_model::meta;
 use trireme_model::status::FieldError;
 
-/// Lines for each kind in a section. The limit is per kind so that the pods of one workload cannot hide other objects.
-const MAX_LINES_PER_KIND: usize = 20;
+/// Rejections for each kind. The limit is per kind so that the pods of one workload cannot hide other objects. Behavior
+/// changes have no limit, because the operator must act on each object, and one that is not listed can lose its data.
+const MAX_REJECTIONS_PER_KIND: usize = 20;
 /// Leaves room for the longest names and a reason. Field paths and reasons can quote long parts of an object.
 const MAX_LINE_CHARS: usize = 600;
 
@@ -36,7 +37,7 @@ impl Report {
     /// Records an object that behaves differently after the upgrade.
     pub fn add_change(&mut self, kind: &Kind, object: &Value, message: &str) {
         let line = format!("{}: {message}", object_name(kind, object));
-        self.changed.add(kind, &line);
+        self.changed.lines_of(kind).push(&line);
     }
 
     /// Records the result of an object's validation. The invalid values are left out, because they can be confidential.
@@ -44,15 +45,18 @@ impl Report {
         self.validated_objects += 1;
         for mut error in errors {
             error.value_omitted = true;
-            let line = format!("{}: {error}", object_name(kind, object));
-            self.rejected.add(kind, &line);
+            let lines = self.rejected.lines_of(kind);
+            match lines.shown.len() < MAX_REJECTIONS_PER_KIND {
+                true => lines.push(&format!("{}: {error}", object_name(kind, object))),
+                false => lines.omitted += 1,
+            }
         }
     }
 
     /// Records a kind whose objects were not all checked.
     pub fn add_unchecked(&mut self, kind: &Kind, reason: &str) {
         let line = format!("{}: {reason}", kind.group_resource());
-        self.unchecked.add(kind, &line);
+        self.unchecked.lines_of(kind).push(&line);
     }
 
     /// Records a kind that the cluster does not serve in the API version that this release stores.
@@ -100,13 +104,8 @@ impl Section {
         self.0.is_empty()
     }
 
-    fn add(&mut self, kind: &Kind, line: &str) {
-        let lines = self.0.entry(kind.group_resource()).or_default();
-        if lines.shown.len() < MAX_LINES_PER_KIND {
-            lines.shown.push(printable(line));
-        } else {
-            lines.omitted += 1;
-        }
+    fn lines_of(&mut self, kind: &Kind) -> &mut Lines {
+        self.0.entry(kind.group_resource()).or_default()
     }
 
     fn write(&self, out: &mut fmt::Formatter<'_>, heading: &str) -> fmt::Result {
@@ -123,6 +122,12 @@ impl Section {
             }
         }
         Ok(())
+    }
+}
+
+impl Lines {
+    fn push(&mut self, line: &str) {
+        self.shown.push(printable(line));
     }
 }
 
@@ -185,17 +190,28 @@ mod tests {
     }
 
     #[test]
-    fn many_findings_of_one_kind_do_not_hide_another_kind() {
+    fn many_rejections_of_one_kind_do_not_hide_another_kind() {
         let mut report = Report::default();
-        for _ in 0..MAX_LINES_PER_KIND + 3 {
-            report.add_change(kinds::POD, &object(), "changes");
-        }
-        report.add_change(kinds::STATEFUL_SET, &object(), "changes");
+        let errors = |count| vec![FieldError::required("spec", ""); count];
+        report.add_validated(kinds::POD, &object(), errors(MAX_REJECTIONS_PER_KIND + 3));
+        report.add_validated(kinds::STATEFUL_SET, &object(), errors(1));
 
         let text = report.to_string();
-        assert_eq!(text.matches("Pod shop/web").count(), MAX_LINES_PER_KIND);
+        assert_eq!(
+            text.matches("Pod shop/web").count(),
+            MAX_REJECTIONS_PER_KIND
+        );
         assert!(text.contains("... and 3 more for pods\n"), "{text}");
         assert!(text.contains("StatefulSet.apps shop/web"), "{text}");
+    }
+
+    #[test]
+    fn every_object_that_behaves_differently_is_listed() {
+        let mut report = Report::default();
+        for _ in 0..100 {
+            report.add_change(kinds::PERSISTENT_VOLUME, &object(), "can be deleted");
+        }
+        assert_eq!(report.to_string().matches("can be deleted").count(), 100);
     }
 
     #[test]
