@@ -37,6 +37,13 @@ const TIMEOUT_CHECK_INSTRUCTIONS: i32 = 100;
 /// `wal` is the database's write-ahead log, which has the most recent transactions.
 pub fn read(database: File, wal: Option<File>) -> Result<BTreeMap<String, Vec<u8>>> {
     sqlite_header::verify(&database, wal.as_ref())?;
+    if let Some(wal) = &wal
+        && sqlite_header::is_wal_cut_short(&database, wal)?
+    {
+        eprintln!(
+            "warning: the -wal file is truncated; if it is a copy, copy it again, or recent changes are lost"
+        );
+    }
 
     // The copy contains the source's Secrets.
     let directory = tempfile::Builder::new()
@@ -220,6 +227,25 @@ mod tests {
                 "{schema}: {error}"
             );
         }
+    }
+
+    #[test]
+    fn a_wal_that_ends_within_a_page_is_recognized() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("state.db");
+        let connection = Connection::open(&path).unwrap();
+        let statements = format!("PRAGMA journal_mode = WAL; {TABLE}");
+        connection.execute_batch(&statements).unwrap();
+
+        let database = File::open(&path).unwrap();
+        let wal = File::options()
+            .write(true)
+            .open(path.with_extension("db-wal"))
+            .unwrap();
+        assert!(!sqlite_header::is_wal_cut_short(&database, &wal).unwrap());
+
+        wal.set_len(wal.metadata().unwrap().len() - 1).unwrap();
+        assert!(sqlite_header::is_wal_cut_short(&database, &wal).unwrap());
     }
 
     #[test]

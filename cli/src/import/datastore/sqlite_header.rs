@@ -16,6 +16,8 @@ const MIN_PAGE_BYTES: u32 = 512;
 /// The first word of a WAL. Its lowest bit is set if checksums read their input as big-endian words.
 const WAL_MAGIC: u32 = 0x377f_0682;
 const WAL_HEADER_BYTES: usize = 32;
+/// Each page in a WAL follows a header of this size.
+const FRAME_HEADER_BYTES: u64 = 24;
 
 /// Verifies that `database` consists of whole pages, and that `wal` is empty or has a valid header for those pages.
 pub fn verify(database: &File, wal: Option<&File>) -> Result<(), Error> {
@@ -32,6 +34,14 @@ pub fn verify(database: &File, wal: Option<&File>) -> Result<(), Error> {
         Some(wal) => verify_wal(wal, page_bytes),
         None => Ok(()),
     }
+}
+
+/// Returns true if `wal` ends within a page, as after an interrupted copy or a power loss.
+pub fn is_wal_cut_short(database: &File, wal: &File) -> Result<bool, Error> {
+    let frame_bytes = FRAME_HEADER_BYTES + u64::from(read_page_size(database)?);
+    let wal_bytes = wal.metadata()?.len();
+    let body_bytes = wal_bytes.saturating_sub(WAL_HEADER_BYTES as u64);
+    Ok(!body_bytes.is_multiple_of(frame_bytes))
 }
 
 fn read_page_size(database: &File) -> Result<u32, Error> {
