@@ -69,8 +69,8 @@ pub struct Options {
     #[arg(long)]
     delete_volumes: bool,
     /// Only stop the containers and remove the network, so that the node can start again with its credentials and its
-    /// pods' files. The package uses this flag when it is removed
-    #[arg(long, hide = true, conflicts_with = "delete_volumes")]
+    /// pods' files
+    #[arg(long, conflicts_with = "delete_volumes")]
     keep_state: bool,
 }
 
