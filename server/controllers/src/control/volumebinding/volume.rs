@@ -122,6 +122,16 @@ fn reclaim(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
         reclaim_policy(volume),
         annotation(&volume.metadata, PROVISIONED_BY),
     ) {
+        ("Delete", Some(provisioner))
+            if local_path::is_built_in(view, provisioner)
+                && let Some(other) = other_user_of_directory(view, volume) =>
+        {
+            let message = format!(
+                "volume {other} uses the same directory; set the reclaim policy of this volume to Retain"
+            );
+            let failure = Some(("VolumeFailedDelete", message));
+            set_phase(view, volume, "Failed", failure, plan);
+        }
         ("Delete", Some(LOCAL_PATH)) => plan.push(Intent::new(
             NAME,
             "the PV is released and its reclaim policy is Delete",
@@ -158,6 +168,27 @@ fn reclaim(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     }
 }
 
+fn directory_of(volume: &PersistentVolume) -> Option<&str> {
+    let spec = volume.spec.as_ref()?;
+    let local = spec.local.as_ref().map(|local| &local.path);
+    let host_path = spec.host_path.as_ref().map(|host_path| &host_path.path);
+    local.or(host_path).map(String::as_str)
+}
+
+/// Returns the name of another PV whose path is in this volume's directory. Users create one to recover a released volume.
+fn other_user_of_directory<'a>(view: &'a View, volume: &PersistentVolume) -> Option<&'a str> {
+    let directory = directory_of(volume)?.trim_end_matches('/');
+    let is_inside = |path: &str| {
+        let rest = path.strip_prefix(directory);
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
+    let volumes = view.objects.persistent_volumes.values();
+    volumes
+        .filter(|other| other.metadata.name != volume.metadata.name)
+        .find(|other| directory_of(other).is_some_and(is_inside))
+        .and_then(|other| other.metadata.name.as_deref())
+}
+
 /// Makes a volume of local-path-provisioner one of the built-in provisioner, so that its node deletes the directory.
 fn take_over(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     let node = match node_with_directory(view, volume) {
@@ -190,10 +221,8 @@ fn node_with_directory<'a>(
     volume: &PersistentVolume,
 ) -> Result<&'a str, &'static str> {
     let spec = volume.spec.as_ref();
-    let local = spec.and_then(|spec| Some(&spec.local.as_ref()?.path));
-    let path = local.or_else(|| Some(&spec?.host_path.as_ref()?.path));
     let name = volume.metadata.name.as_deref().unwrap_or_default();
-    if !path.is_some_and(|path| is_directory_of(name, path)) {
+    if !directory_of(volume).is_some_and(|path| is_directory_of(name, path)) {
         return Err("the directory is not named after the volume");
     }
 
