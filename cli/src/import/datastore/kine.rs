@@ -10,7 +10,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, ErrorCode, OpenFlags, PrepFlags, Row, Statement};
@@ -52,8 +52,14 @@ pub fn read(database: File, wal: Option<File>) -> Result<BTreeMap<String, Vec<u8
         .tempdir()
         .context("failed to create a temporary directory; set TMPDIR")?;
     let path = directory.path().join("state.db");
+    let path_without_wal = directory.path().join("without-wal.db");
     let copy_error = "failed to copy the database to a temporary directory; set TMPDIR";
-    let mut total_bytes = copy(database, &path).context(copy_error)?;
+    let mut total_bytes = copy(database, &path_without_wal).context(copy_error)?;
+    // During a checkpoint, the database alone may be unreadable.
+    let revision_without_wal = open(&path_without_wal, BASE_TIMEOUT)
+        .ok()
+        .and_then(|connection| latest_revision(&connection));
+    std::fs::rename(&path_without_wal, &path).context(copy_error)?;
     if let Some(wal) = wal {
         total_bytes += copy(wal, &path.with_extension("db-wal")).context(copy_error)?;
     }
@@ -64,7 +70,20 @@ pub fn read(database: File, wal: Option<File>) -> Result<BTreeMap<String, Vec<u8
 
     // SQLite has opened all its files. Without their names, they also disappear if the import is killed.
     drop(directory);
-    read_revisions(statement)
+    let objects = read_revisions(statement)?;
+
+    // SQLite applies a WAL even if the database has newer pages. Kine never deletes the latest revision.
+    ensure!(
+        latest_revision(&connection) >= revision_without_wal,
+        "the -wal file is older than the database; stop the source's server, and copy both files again"
+    );
+    Ok(objects)
+}
+
+fn latest_revision(connection: &Connection) -> Option<i64> {
+    let query = "SELECT rowid FROM kine NOT INDEXED ORDER BY rowid DESC LIMIT 1";
+    let prepared = connection.prepare_with_flags(query, PrepFlags::SQLITE_PREPARE_NO_VTAB);
+    prepared.ok()?.query_row([], |row| row.get(0)).ok()
 }
 
 /// Copies no more than the current length of `source`, which a running server may be extending. Returns that length.
@@ -246,6 +265,27 @@ mod tests {
 
         wal.set_len(wal.metadata().unwrap().len() - 1).unwrap();
         assert!(sqlite_header::is_wal_cut_short(&database, &wal).unwrap());
+    }
+
+    #[test]
+    fn a_wal_that_is_older_than_the_database_is_rejected() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("state.db");
+        let wal = path.with_extension("db-wal");
+        let old_wal = path.with_extension("old");
+        let row = "INSERT INTO kine VALUES (NULL, '/registry/a', 0, 'value');";
+
+        let connection = Connection::open(&path).unwrap();
+        let statements = format!("PRAGMA journal_mode = WAL; {TABLE} {row}");
+        connection.execute_batch(&statements).unwrap();
+        std::fs::copy(&wal, &old_wal).unwrap();
+        let statements = format!("{row} PRAGMA wal_checkpoint(FULL);");
+        connection.execute_batch(&statements).unwrap();
+
+        let read_with = |wal| read(File::open(&path).unwrap(), Some(File::open(wal).unwrap()));
+        assert_eq!(read_with(&wal).unwrap().len(), 1);
+        let error = read_with(&old_wal).unwrap_err();
+        assert!(error.to_string().contains("is older"), "{error}");
     }
 
     #[test]
