@@ -93,7 +93,7 @@ impl AgentNode {
         tasks.push(run_pods(client, node, enforcer, progress).boxed());
         tasks.push(trust::poll(client, &self.config, &self.credential).boxed());
         for (kind, options) in small_watches(&node.name) {
-            tasks.push(list_watch::run(client, kind, options, drop).boxed());
+            tasks.push(run_small_watch(client, kind, options).boxed());
         }
         tasks.try_collect().await
     }
@@ -121,6 +121,16 @@ fn small_watches(node: &str) -> [(&'static Kind, ListOptions); 6] {
             labelled(volumes::NODE_LABEL, node),
         ),
     ]
+}
+
+async fn run_small_watch(client: &Client, kind: &Kind, options: ListOptions) -> anyhow::Result<()> {
+    let is_forbidden =
+        |error: &anyhow::Error| error.downcast_ref().is_some_and(Error::is_forbidden);
+    match list_watch::run(client, kind, options, drop).await {
+        // Release 0.3.0 has no custom DNS rules, so its nodes may not watch their ConfigMap.
+        Err(error) if kind == kinds::CONFIG_MAP && is_forbidden(&error) => Ok(()),
+        other => other,
+    }
 }
 
 async fn watch_own_node(
