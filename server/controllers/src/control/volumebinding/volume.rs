@@ -175,12 +175,16 @@ fn directory_of(volume: &PersistentVolume) -> Option<&str> {
     local.or(host_path).map(String::as_str)
 }
 
+fn components(path: &str) -> impl Iterator<Item = &str> {
+    path.split('/').filter(|name| !matches!(*name, "" | "."))
+}
+
 /// Returns the name of another PV whose path is in this volume's directory. Users create one to recover a released volume.
 fn other_user_of_directory<'a>(view: &'a View, volume: &PersistentVolume) -> Option<&'a str> {
-    let directory = directory_of(volume)?.trim_end_matches('/');
+    let directory = directory_of(volume)?;
     let is_inside = |path: &str| {
-        let rest = path.strip_prefix(directory);
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        let mut path = components(path);
+        components(directory).all(|component| path.next() == Some(component))
     };
     let volumes = view.objects.persistent_volumes.values();
     volumes
