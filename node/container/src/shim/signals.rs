@@ -15,7 +15,7 @@ pub(crate) struct ChildExit {
     pub signal: Option<i32>,
 }
 
-/// What the kernel does with a signal that has no handler.
+/// The disposition of a signal that has no handler.
 #[derive(Clone, Copy)]
 enum Disposition {
     Default,
