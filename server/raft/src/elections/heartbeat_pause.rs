@@ -10,21 +10,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::consensus::node::RaftNode;
 use crate::elections::timeouts::ElectionTimeouts;
 use crate::fault_point::FaultPoint;
-use crate::transport::link::Links;
 
 /// Interval at which a leader that has paused its heartbeats checks whether the pause can end early.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Pauses and resumes heartbeats while this server is the leader. Runs until the replica stops.
+///
+/// Dropping `paused` fails the heartbeats that wait for a pause to end. openraft never cancels a heartbeat, and its
+/// task keeps the store open.
 pub async fn pause_heartbeats_without_quorum(
     node: Arc<RaftNode>,
-    links: Arc<Links>,
     timeouts: Arc<ElectionTimeouts>,
+    paused: watch::Sender<bool>,
 ) {
     let mut leadership = node.leadership.clone();
     let pausing = async {
@@ -44,11 +47,11 @@ pub async fn pause_heartbeats_without_quorum(
 
             // Double the time that a follower needs, because its clock and its measurements differ from these.
             let end = Instant::now() + 2 * timeouts.longest_election();
-            links.heartbeats_paused.send_replace(true);
+            paused.send_replace(true);
             while lacks_quorum() && Instant::now() < end {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            links.heartbeats_paused.send_replace(false);
+            paused.send_replace(false);
         }
     };
     node.stop.run_until_cancelled(pausing).await;

@@ -41,6 +41,7 @@ async fn start(config: ReplicaConfig) -> Result<Replica, OpenError> {
     let links = Arc::new(Links::new(config.dial, config.timing.clone()));
     let (leadership_sender, leadership) = watch::channel(Leadership::default());
     let (finalization_sender, finalization) = watch::channel(None);
+    let (pause_sender, heartbeats_paused) = watch::channel(false);
     let node = start_raft(
         config.id,
         config.timing,
@@ -48,6 +49,7 @@ async fn start(config: ReplicaConfig) -> Result<Replica, OpenError> {
         machine,
         &links,
         leadership,
+        heartbeats_paused,
     )
     .await?;
     let disk = Disk::new(&store.engine, config.free_space);
@@ -92,6 +94,7 @@ async fn start(config: ReplicaConfig) -> Result<Replica, OpenError> {
     };
     let workers = Workers {
         leadership_sender,
+        pause_sender,
         election_timer,
         disk_health,
         consistency,

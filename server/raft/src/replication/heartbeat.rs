@@ -56,8 +56,9 @@ impl Heartbeats {
 
     /// Sends a heartbeat and returns the peer's response. Cancel-safe.
     pub async fn send(&mut self, mut request: Payload) -> Result<AppendResult<Types>, Status> {
-        // An error means that the replica has stopped.
-        let _ = self.paused.wait_for(|is_paused| !is_paused).await;
+        if self.paused.wait_for(|is_paused| !is_paused).await.is_err() {
+            return Err(Status::unavailable("the replica has stopped"));
+        }
         request.round_trip_us = self.link.round_trip().map_or(0, to_micros);
         let slot = self
             .stream

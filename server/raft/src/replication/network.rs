@@ -14,6 +14,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, EntryPayload, OptionalSend};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 use trireme_state::Command;
@@ -36,14 +37,22 @@ pub struct Network {
     links: Arc<Links>,
     snapshots: SnapshotSource,
     timing: Timing,
+    /// True while this leader [sends no heartbeats](crate::elections::heartbeat_pause).
+    heartbeats_paused: watch::Receiver<bool>,
 }
 
 impl Network {
-    pub fn new(links: Arc<Links>, snapshots: SnapshotSource, timing: Timing) -> Network {
+    pub fn new(
+        links: Arc<Links>,
+        snapshots: SnapshotSource,
+        timing: Timing,
+        heartbeats_paused: watch::Receiver<bool>,
+    ) -> Network {
         Network {
             links,
             snapshots,
             timing,
+            heartbeats_paused,
         }
     }
 
@@ -69,7 +78,7 @@ impl RaftNetworkFactory<Types> for Network {
     async fn new_heartbeat_client(&mut self, target: u64, member: &Member) -> PeerNetwork {
         let mut network = self.to(target, member, Purpose::Log);
         let interval = Duration::from_millis(self.timing.heartbeat_ms);
-        let paused = self.links.heartbeats_paused.subscribe();
+        let paused = self.heartbeats_paused.clone();
         network.heartbeats = Some(Heartbeats::new(network.link.clone(), interval, paused));
         network
     }

@@ -113,8 +113,6 @@ pub struct Links {
     timing: Timing,
     links: Mutex<BTreeMap<(u64, Purpose), Arc<Link>>>,
     pub round_trips: Arc<RoundTrips>,
-    /// True while this leader [sends no heartbeats](crate::elections::heartbeat_pause).
-    pub heartbeats_paused: watch::Sender<bool>,
     /// The highest commit index that this server has sent to a peer.
     pub announced_commit: AtomicU64,
     /// Notified when a follower reports that it cannot connect to this leader.
@@ -149,7 +147,6 @@ impl Links {
             timing,
             links: Mutex::default(),
             round_trips: Arc::default(),
-            heartbeats_paused: watch::Sender::default(),
             announced_commit: AtomicU64::new(0),
             reported_unreachable: Arc::default(),
         }

@@ -395,6 +395,19 @@ async fn etcd_reads_on_the_leader_need_any_one_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_closes_its_store_while_its_heartbeats_are_paused() {
+    let mut fleet = Fleet::of_three(Timing::default()).await;
+    let leader = fleet.leader().await;
+    for follower in (1..=3).filter(|id| *id != leader) {
+        fleet.kill(follower).await;
+    }
+    // The pause starts within 0.9 s after the quorum is lost, and lasts about 1.5 s.
+    tokio::time::sleep(Duration::from_millis(1_300)).await;
+    // This fails unless the store is closed.
+    fleet.kill(leader).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_reports_unresponsive_peers() {
     let timing = Timing {
         propose_ms: 2_000,

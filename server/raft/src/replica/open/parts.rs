@@ -77,6 +77,7 @@ pub(super) async fn start_raft(
     machine: StateMachine,
     links: &Arc<Links>,
     leadership: watch::Receiver<Leadership>,
+    heartbeats_paused: watch::Receiver<bool>,
 ) -> Result<Arc<RaftNode>, OpenError> {
     let snapshot_source = SnapshotSource {
         engine: store.engine.clone(),
@@ -84,7 +85,12 @@ pub(super) async fn start_raft(
         retention: store.retention.clone(),
         release: timing.release,
     };
-    let network = Network::new(links.clone(), snapshot_source, timing.clone());
+    let network = Network::new(
+        links.clone(),
+        snapshot_source,
+        timing.clone(),
+        heartbeats_paused,
+    );
     let config = Arc::new(raft_config(&timing)?);
     let raft = Raft::new(id, config, network, store.log.clone(), machine)
         .await

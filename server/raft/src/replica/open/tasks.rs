@@ -22,6 +22,7 @@ use crate::writes::proposal_queue::ProposalWorker;
 /// The values that belong to a single background task.
 pub(super) struct Workers {
     pub leadership_sender: watch::Sender<Leadership>,
+    pub pause_sender: watch::Sender<bool>,
     pub election_timer: ElectionTimer,
     pub disk_health: DiskHealth,
     pub consistency: ConsistencyCheck,
@@ -83,8 +84,8 @@ pub(super) fn spawn_tasks(tasks: &TaskTracker, parts: &Parts, workers: Workers) 
     let timeouts = parts.elections.timeouts.clone();
     tasks.spawn(pause_heartbeats_without_quorum(
         node.clone(),
-        links.clone(),
         timeouts,
+        workers.pause_sender,
     ));
     tasks.spawn(workers.disk_health.run());
     tasks.spawn(transfer_when_witness(node.clone(), transfer.clone()));
