@@ -47,9 +47,11 @@ const BASE_LEVEL_BYTES: u64 = 64 << 20;
 /// Size of the block cache. It only needs to hold frequently read blocks, because the operating system's page cache
 /// holds the other blocks.
 const BLOCK_CACHE_BYTES: usize = 12 << 20;
-/// Block size of SST files. A block is large enough to hold several objects. Neighboring objects are similar, so they
-/// compress well together.
-const BLOCK_BYTES: usize = 16 << 10;
+/// Block size of the state. Neighboring objects are similar, and Snappy handles all but the first one in a block several
+/// times faster. A point read decompresses a whole block, which limits the size.
+const STATE_BLOCK_BYTES: usize = 32 << 10;
+/// The log is read sequentially, so its blocks are as large as Snappy's window.
+const LOG_BLOCK_BYTES: usize = 64 << 10;
 /// When the WAL exceeds this size, RocksDB flushes the column families that still have data in the oldest WAL files.
 /// Those files can then be deleted, which keeps restarts fast.
 const WAL_LIMIT_BYTES: u64 = 64 << 20;
@@ -134,7 +136,10 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     let mut table = table_options();
     // The index and filter blocks of each open file (about 1% of its size) stay in memory, because each lookup consults
     // several files.
-    table.set_block_size(BLOCK_BYTES);
+    table.set_block_size(match column {
+        Column::Log => LOG_BLOCK_BYTES,
+        Column::State | Column::Meta => STATE_BLOCK_BYTES,
+    });
     // Only the state column family gets the following tuning. The Raft log column family keeps the same compression
     // setting, which pays off because RocksDB rewrites each log SST file twice: when the file reaches the last level,
     // and again after a purge.
