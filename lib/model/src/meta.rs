@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-pub use unmanaged::{Skip, read_unmanaged, read_whole, read_without};
+pub use unmanaged::{Skip, cut_managed_fields, read_unmanaged, read_whole, read_without};
 
 fn text<'a>(object: &'a Value, field: &str) -> &'a str {
     object

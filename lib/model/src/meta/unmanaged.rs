@@ -1,10 +1,9 @@
 //! Decodes objects without `metadata.managedFields`. That field makes up half of a small object and is only needed for
 //! writes.
 
-use std::fmt;
-
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::Error as _;
 use serde_json::{Error, Map, Value};
+use trireme_json_scanner::Scanner;
 
 /// The fields of a JSON object to skip while decoding. Each entry names a field and the nested fields to skip in it, or
 /// in each of its items if it is a list.
@@ -18,43 +17,43 @@ impl Skip<'static> {
         ("metadata", Skip(&[("managedFields", Skip::FIELD)]));
 }
 
-impl<'de> DeserializeSeed<'de> for Skip<'_> {
-    type Value = Value;
+impl Skip<'_> {
+    fn read_value(self, scanner: &mut Scanner<'_>) -> Option<Value> {
+        match scanner.peek()? {
+            b'{' => self.read_object(scanner),
+            b'[' => self.read_list(scanner),
+            _ => read_whole(scanner.value()?).ok(),
+        }
+    }
 
-    fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<Value, D::Error> {
-        input.deserialize_any(self)
+    fn read_list(self, scanner: &mut Scanner<'_>) -> Option<Value> {
+        let mut items = Vec::new();
+        scanner.list(|scanner| {
+            items.push(self.read_value(scanner)?);
+            Some(())
+        })?;
+        Some(Value::Array(items))
+    }
+
+    fn read_object(self, scanner: &mut Scanner<'_>) -> Option<Value> {
+        let mut members = Map::new();
+        scanner.object(|name, scanner| {
+            let value = match self.0.iter().find(|(field, _)| field.as_bytes() == name) {
+                Some((_, Skip([]))) => return scanner.value().map(drop),
+                Some((_, nested)) => nested.read_value(scanner)?,
+                None => read_whole(scanner.value()?).ok()?,
+            };
+            members.insert(unescape(name)?, value);
+            Some(())
+        })?;
+        Some(Value::Object(members))
     }
 }
 
-impl<'de> Visitor<'de> for Skip<'_> {
-    type Value = Value;
-
-    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("a map")
-    }
-
-    fn visit_unit<E>(self) -> Result<Value, E> {
-        Ok(Value::Null)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        std::iter::from_fn(|| items.next_element_seed(self).transpose()).collect()
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
-        let mut map = Map::new();
-        while let Some(name) = fields.next_key::<String>()? {
-            let value = match self.0.iter().find(|(field, _)| *field == name) {
-                Some((_, Skip([]))) => {
-                    fields.next_value::<IgnoredAny>()?;
-                    continue;
-                }
-                Some((_, nested)) => fields.next_value_seed(*nested)?,
-                None => fields.next_value()?,
-            };
-            map.insert(name, value);
-        }
-        Ok(Value::Object(map))
+fn unescape(name: &[u8]) -> Option<String> {
+    match name.contains(&b'\\') {
+        true => serde_json::from_slice(&[b"\"", name, b"\""].concat()).ok(),
+        false => as_text(name).ok().map(str::to_owned),
     }
 }
 
@@ -63,9 +62,23 @@ pub fn read_unmanaged(json: &[u8]) -> Result<Value, Error> {
     read_without(json, Skip(&[Skip::MANAGED_FIELDS]))
 }
 
-/// Decodes an object from JSON, skipping some of its fields.
+/// Decodes an object that an API server has encoded, skipping some of its fields without validating them.
 pub fn read_without(json: &[u8], skip: Skip<'_>) -> Result<Value, Error> {
-    serde_json::Deserializer::from_str(as_text(json)?).deserialize_map(skip)
+    let object = skip.read_object(&mut Scanner::new(json));
+    object.ok_or_else(|| Error::custom("expected a valid JSON object"))
+}
+
+/// Returns the JSON of an object without `metadata.managedFields`, or `None` if it does not have that field.
+pub fn cut_managed_fields(json: &[u8]) -> Option<Vec<u8>> {
+    const NAME: &[u8] = b"\"managedFields\":";
+
+    let metadata = Scanner::new(json).member("metadata")?;
+    let mut scanner = metadata.member("managedFields")?;
+    let before = json[..json.len() - scanner.rest().len()].strip_suffix(NAME)?;
+    scanner.value()?;
+    // `name` always follows.
+    let after = scanner.rest().strip_prefix(b",")?;
+    Some([before, after].concat())
 }
 
 /// Decodes a whole object from JSON.
@@ -75,7 +88,7 @@ pub fn read_whole(json: &[u8]) -> Result<Value, Error> {
 
 /// Validates the UTF-8 of a document at once, which is faster than the parser's validation of each string.
 fn as_text(json: &[u8]) -> Result<&str, Error> {
-    std::str::from_utf8(json).map_err(serde::de::Error::custom)
+    std::str::from_utf8(json).map_err(Error::custom)
 }
 
 #[cfg(test)]
@@ -87,7 +100,7 @@ mod tests {
     #[test]
     fn only_managed_fields_are_skipped() {
         let object = json!({"metadata": {"name": "a", "managedFields": [{"manager": "x"}]},
-            "data": {"managedFields": "kept", "metadata": "kept"}, "managedFields": 1});
+            "data": {"managedFields": "kept", "metadata": "kept"}, "managedFields": 1, "a\"b": 2});
         let mut expected = object.clone();
         expected["metadata"] = json!({"name": "a"});
         assert_eq!(
@@ -95,6 +108,19 @@ mod tests {
             expected
         );
         assert!(read_unmanaged(b"[]").is_err());
+    }
+
+    #[test]
+    fn only_the_managed_fields_of_the_object_itself_are_cut() {
+        let inner = json!({"managedFields": [{}], "name": "b"});
+        let mut object =
+            json!({"data": inner, "metadata": {"labels": inner, "name": "a"}, "spec": inner});
+        let expected = object.to_string().into_bytes();
+        assert_eq!(cut_managed_fields(&expected), None);
+
+        object["metadata"]["managedFields"] = json!([{"manager": "],"}]);
+        let cut = cut_managed_fields(object.to_string().as_bytes());
+        assert_eq!(cut, Some(expected));
     }
 
     #[test]

@@ -3,7 +3,6 @@
 mod commit_ticks;
 mod partial_decode;
 mod partial_pod;
-mod scanner;
 pub(crate) mod staging;
 mod watch_cache;
 
@@ -14,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::ser::{Serialize, SerializeMap, Serializer};
+use trireme_json_scanner::Scanner;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 use trireme_raft::{Health, ProposeError, Replica};
@@ -26,9 +26,8 @@ use crate::request::errors;
 use crate::request::identity::Identity;
 use crate::request::offload::Offloader;
 use commit_ticks::CommitTicks;
-pub(crate) use partial_decode::{node_name, only_match};
+pub(crate) use partial_decode::node_name;
 pub(crate) use partial_pod::PartialPod;
-use scanner::Scanner;
 pub(crate) use watch_cache::{WatchCache, spawn_watch_cache};
 
 /// How long a read waits for this server to reach the revision that the client requested, as in kube-apiserver.

@@ -1,13 +1,11 @@
 //! Reads parts of a stored object without decoding all of it.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
-use std::sync::LazyLock;
 
-use memchr::memmem::Finder;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::{Deserializer, Error};
+use serde_json::Error;
+use trireme_json_scanner::Scanner;
 
 /// The only field needed to tell whether an object is terminating.
 #[derive(Deserialize)]
@@ -46,42 +44,11 @@ pub(super) fn labels(json: &[u8]) -> Result<BTreeMap<String, String>, Error> {
     Ok(object.metadata.labels.unwrap_or_default())
 }
 
-#[derive(Deserialize)]
-struct PlacementProbe {
-    spec: Placement,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Placement {
-    node_name: Option<String>,
-}
-
 /// Returns a stored pod's `spec.nodeName`, or `None` if the pod is not bound.
 pub(crate) fn node_name(json: &[u8]) -> Option<String> {
-    static NODE_NAME: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("nodeName"));
-
-    NODE_NAME.find(json)?;
-    let placement = match skip_to_spec(json) {
-        Some(spec) => Placement::deserialize(&mut Deserializer::from_slice(spec)).ok()?,
-        None => serde_json::from_slice::<PlacementProbe>(json).ok()?.spec,
-    };
-    placement.node_name.filter(|name| !name.is_empty())
-}
-
-/// Returns a pod's JSON from the value of `spec` on, if that can be found without parsing. Every pod has a `spec`, so a
-/// name that occurs only once is the top-level one.
-fn skip_to_spec(json: &[u8]) -> Option<&[u8]> {
-    static SPEC: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\"spec\""));
-
-    json[only_match(&SPEC, json)?.end..].strip_prefix(b":")
-}
-
-/// Returns the position of a text that occurs exactly once.
-pub(crate) fn only_match(finder: &Finder<'_>, json: &[u8]) -> Option<Range<usize>> {
-    let start = finder.find(json)?;
-    let end = start + finder.needle().len();
-    finder.find(&json[end..]).is_none().then_some(start..end)
+    let spec = Scanner::new(json).member("spec")?;
+    let name: String = serde_json::from_slice(spec.member("nodeName")?.value()?).ok()?;
+    (!name.is_empty()).then_some(name)
 }
 
 #[cfg(test)]

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 
 use memchr::memmem;
 use serde_json::Map;
+use trireme_json_scanner::{Scanner, unquote};
 use trireme_model::{Value, meta};
 use trireme_rules::apply::MAX_UPDATE_MANAGERS;
 
-use super::Stored;
-use super::scanner::{Scanner, unquote};
+use super::{METADATA_PREFIX, Stored};
 
 /// The members of `metadata` that are not decoded.
 const ENCODED_METADATA: [&[u8]; 3] = [b"annotations", b"labels", b"ownerReferences"];
@@ -64,6 +64,13 @@ impl<'a> Members<'a> {
         self.decode(|name| names.iter().any(|wanted| wanted.as_bytes() == name))
     }
 
+    /// Returns the length of the members as a JSON object, plus at most one byte.
+    fn json_bytes(&self) -> usize {
+        let members = self.0.iter();
+        let lengths = members.map(|(name, json)| name.len() + json.len() + "\"\":,".len());
+        lengths.sum::<usize>() + "{}".len()
+    }
+
     /// Appends the members, without the braces around them.
     fn write(&self, out: &mut Vec<u8>) {
         for (index, (name, json)) in self.0.iter().enumerate() {
@@ -77,7 +84,8 @@ impl<'a> Members<'a> {
     }
 
     fn to_json(&self) -> Vec<u8> {
-        let mut json = vec![b'{'];
+        let mut json = Vec::with_capacity(self.json_bytes());
+        json.push(b'{');
         self.write(&mut json);
         json.push(b'}');
         json
@@ -172,7 +180,9 @@ impl<'a> PartialPod<'a> {
         root.set("spec", &spec);
         root.set("status", &status);
 
-        let mut json = super::METADATA_PREFIX.to_vec();
+        let capacity = METADATA_PREFIX.len() + metadata.json_bytes() + root.json_bytes();
+        let mut json = Vec::with_capacity(capacity);
+        json.extend_from_slice(METADATA_PREFIX);
         metadata.write(&mut json);
         json.extend_from_slice(b"},");
         root.write(&mut json);

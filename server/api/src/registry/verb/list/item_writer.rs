@@ -7,7 +7,7 @@ use trireme_model::kinds::Kind;
 
 use crate::request::respond::field_order;
 use crate::storage::document::Document;
-use crate::storage::store::{METADATA_PREFIX, only_match};
+use crate::storage::store::METADATA_PREFIX;
 
 pub(super) struct ItemWriter {
     keeps_type: bool,
@@ -61,6 +61,13 @@ impl ItemWriter {
         };
         (api_version.end <= kind.start).then_some([api_version, kind])
     }
+}
+
+/// Returns the position of a text that occurs exactly once.
+fn only_match(finder: &Finder<'_>, json: &[u8]) -> Option<Range<usize>> {
+    let start = finder.find(json)?;
+    let end = start + finder.needle().len();
+    finder.find(&json[end..]).is_none().then_some(start..end)
 }
 
 #[cfg(test)]
