@@ -76,6 +76,10 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 /// periodic status updates. Older servers ignore it.
 pub const NODE_TOPOLOGY_HEADER: &str = "trireme-node-topology";
 
+/// With this gRPC metadata key, watch events and the response to a patch may omit `metadata.managedFields`. Older
+/// servers ignore it.
+pub const OMIT_MANAGED_FIELDS_HEADER: &str = "trireme-omit-managed-fields";
+
 /// The encoded descriptors of Kubernetes' messages, for gRPC reflection.
 pub const KUBERNETES_DESCRIPTOR_SET: &[u8] =
     include_bytes!(concat!(env!("OUT_DIR"), "/kubernetes.bin"));

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
+use tonic::metadata::MetadataValue;
 use trireme_atomic_file::KnownServers;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
+use trireme_proto::{NODE_TOPOLOGY_HEADER, OMIT_MANAGED_FIELDS_HEADER};
 
 use crate::call::{Repeat, Servers};
 use crate::error::Error;
@@ -28,6 +30,7 @@ pub struct Client {
     pub(crate) servers: Arc<Servers>,
     pub(crate) field_manager: Arc<str>,
     pub(crate) node_topology_only: bool,
+    pub(crate) omits_managed_fields: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -137,6 +140,29 @@ impl Client {
             node_topology_only: true,
             ..self.clone()
         }
+    }
+
+    /// Returns a client whose watch events and patched objects may lack `metadata.managedFields`, which is half of a
+    /// typical pod.
+    pub fn without_managed_fields(&self) -> Client {
+        Client {
+            omits_managed_fields: true,
+            ..self.clone()
+        }
+    }
+
+    /// Adds the metadata that tells the server what it may omit from the response.
+    pub(crate) fn allow_omissions<T>(&self, mut request: tonic::Request<T>) -> tonic::Request<T> {
+        for (key, is_allowed) in [
+            (NODE_TOPOLOGY_HEADER, self.node_topology_only),
+            (OMIT_MANAGED_FIELDS_HEADER, self.omits_managed_fields),
+        ] {
+            if is_allowed {
+                let value = MetadataValue::from_static("true");
+                request.metadata_mut().insert(key, value);
+            }
+        }
+        request
     }
 
     /// Gets an object with a linearizable read.
@@ -418,7 +444,7 @@ impl Client {
             let object = self
                 .servers
                 .call(&operation, Repeat::Unsafe, |channel, timeout| {
-                    let request = with_timeout(message.clone(), timeout);
+                    let request = self.allow_omissions(with_timeout(message.clone(), timeout));
                     async move { resources(channel).patch(request).await }
                 })
                 .await?;
@@ -536,11 +562,6 @@ impl Client {
         kind: &'a Kind,
         options: &'a WatchOptions,
     ) -> BoxFuture<'a, Result<Watch, Error>> {
-        Box::pin(watch::open(
-            &self.servers,
-            kind,
-            options,
-            self.node_topology_only,
-        ))
+        Box::pin(watch::open(self, kind, options))
     }
 }

@@ -329,7 +329,8 @@ impl Reflector {
             resource_version: self.position.borrow().resource_version.clone(),
             bookmarks: true,
         };
-        let opening = self.client.watch(&self.kind, &options);
+        let client = self.client.without_managed_fields();
+        let opening = client.watch(&self.kind, &options);
         let opened = tokio::select! {
             opened = opening => opened,
             () = self.changes.closed() => return StopReason::Closed,

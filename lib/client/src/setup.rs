@@ -40,6 +40,7 @@ impl Client {
             servers: Arc::new(servers),
             field_manager: config.field_manager.into(),
             node_topology_only: false,
+            omits_managed_fields: false,
         })
     }
 
@@ -110,6 +111,7 @@ impl Client {
             servers: Arc::new(Servers::with_pool(pool, Some(tracking), config.deadline)),
             field_manager: config.field_manager.into(),
             node_topology_only: false,
+            omits_managed_fields: false,
         })
     }
 }

@@ -5,15 +5,14 @@ use std::sync::Arc;
 use serde_json::Value;
 use tokio::sync::watch;
 use tonic::Streaming;
-use tonic::metadata::MetadataValue;
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 
-use crate::call::{Repeat, Servers};
+use crate::call::Repeat;
 use crate::error::{Error, status_of};
 use crate::pool::{Connection, Scope};
 use crate::rpc::{ParseFn, decode_with, describe, resource, resources};
-use crate::v1;
+use crate::{Client, v1};
 
 #[derive(Clone, Debug, Default)]
 pub struct WatchOptions {
@@ -45,13 +44,12 @@ pub struct Watch {
     stream: Option<Streaming<v1::WatchEvent>>,
 }
 
-/// Starts a watch. For `node_topology_only`, see [`Client::with_node_topology_only`](crate::Client::with_node_topology_only).
 pub(crate) async fn open(
-    servers: &Servers,
+    client: &Client,
     kind: &Kind,
     options: &WatchOptions,
-    node_topology_only: bool,
 ) -> Result<Watch, Error> {
+    let servers = &client.servers;
     let namespace = options.namespace.clone().unwrap_or_default();
     let operation = describe("watch", kind, &namespace, "");
     let message = v1::WatchRequest {
@@ -66,13 +64,7 @@ pub(crate) async fn open(
     let (stream, connection) = servers
         .call_in(Scope::Cluster, &operation, Repeat::Safe, |channel, _| {
             // Do not set a gRPC deadline on the watch request, because it would also end the long-lived event stream.
-            let mut request = tonic::Request::new(message.clone());
-            if node_topology_only {
-                let value = MetadataValue::from_static("true");
-                request
-                    .metadata_mut()
-                    .insert(trireme_proto::NODE_TOPOLOGY_HEADER, value);
-            }
+            let request = client.allow_omissions(tonic::Request::new(message.clone()));
             async move { resources(channel).watch(request).await }
         })
         .await?;

@@ -221,6 +221,7 @@ impl Task {
         let patch = json!({"metadata": {"uid": self.uid}, "status": changes});
         let patched = self
             .client
+            .without_managed_fields()
             .patch(
                 kinds::POD,
                 &self.namespace,

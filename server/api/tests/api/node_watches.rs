@@ -270,3 +270,43 @@ async fn periodic_node_status_does_not_reach_topology_watches() {
         WATCHES * expected.len()
     );
 }
+
+#[tokio::test]
+async fn a_grpc_client_can_omit_managed_fields() {
+    fn omitting<T>(message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        let key = trireme_proto::OMIT_MANAGED_FIELDS_HEADER;
+        request.metadata_mut().insert(key, "true".parse().unwrap());
+        request
+    }
+    let parse = |object: v1::Object| serde_json::from_slice::<Value>(&object.json).unwrap();
+
+    let server = serve_cluster(Cluster::start().await).await;
+    let admin = server.ca.issue("root", "system:masters");
+    let mut client = ResourcesClient::new(server.channel(Some(&admin)).await);
+    let created = create_on(&server.cluster, "web", "a").await;
+    let watch = v1::WatchRequest {
+        resource: resource("pods"),
+        resource_version: version(&created).to_string(),
+        ..Default::default()
+    };
+    let mut whole = client.watch(watch.clone()).await.unwrap().into_inner();
+    let mut short = client.watch(omitting(watch)).await.unwrap().into_inner();
+
+    let patch = omitting(v1::PatchRequest {
+        resource: resource("pods"),
+        namespace: "default".into(),
+        name: "web".into(),
+        r#type: v1::patch_request::Type::Merge.into(),
+        patch: r#"{"metadata": {"labels": {"a": "b"}}}"#.into(),
+        ..Default::default()
+    });
+    let patched = parse(client.patch(patch).await.unwrap().into_inner());
+
+    let mut expected = parse(whole.message().await.unwrap().unwrap().object.unwrap());
+    let metadata = expected["metadata"].as_object_mut().unwrap();
+    assert!(metadata.remove("managedFields").is_some());
+    assert_eq!(patched, expected);
+    let event = short.message().await.unwrap().unwrap();
+    assert_eq!(parse(event.object.unwrap()), expected);
+}

@@ -255,8 +255,9 @@ impl PodWriter for Client {
     ) -> BoxFuture<'a, anyhow::Result<()>> {
         Box::pin(async move {
             let patch_type = PatchType::StrategicMerge;
+            let client = self.without_managed_fields();
             let patching = retry(|| {
-                self.patch(
+                client.patch(
                     kinds::POD,
                     &pod.namespace,
                     &pod.name,

@@ -13,14 +13,14 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use serde_json::json;
 use tonic::{Request, Response, Status as GrpcStatus};
-use trireme_model::Value;
 use trireme_model::kinds::{BINDING, Kind};
+use trireme_model::{Value, meta};
 
 use trireme_model::status::Status;
-use trireme_proto::v1;
 use trireme_proto::v1::patch_request::Type as PatchKind;
 use trireme_proto::v1::resources_server::Resources;
 use trireme_proto::v1::watch_event::Type as EventKind;
+use trireme_proto::{OMIT_MANAGED_FIELDS_HEADER, v1};
 
 use self::binding::bind;
 use self::call::Call;
@@ -65,6 +65,30 @@ fn message(document: &Document) -> v1::Object {
 fn value_message(value: &Value) -> v1::Object {
     v1::Object {
         json: Bytes::from(value.to_string()),
+    }
+}
+
+/// The parts of an object that a client wants to receive.
+#[derive(Clone, Copy)]
+enum Detail {
+    Whole,
+    WithoutManagedFields,
+}
+
+impl Detail {
+    fn of<T>(request: &Request<T>) -> Detail {
+        match request.metadata().contains_key(OMIT_MANAGED_FIELDS_HEADER) {
+            true => Detail::WithoutManagedFields,
+            false => Detail::Whole,
+        }
+    }
+
+    fn select(self, object: v1::Object) -> v1::Object {
+        let shortened = match self {
+            Detail::Whole => None,
+            Detail::WithoutManagedFields => meta::cut_managed_fields(&object.json),
+        };
+        shortened.map_or(object, |json| v1::Object { json: json.into() })
     }
 }
 
@@ -361,7 +385,7 @@ fn network_view_message(kind: &Kind, document: &Document) -> Result<v1::Object, 
     Ok(value_message(&network_view::of(kind, &object)))
 }
 
-fn event(watch: &OpenWatch, item: &Item) -> Result<v1::WatchEvent, Status> {
+fn event(watch: &OpenWatch, item: &Item, detail: Detail) -> Result<v1::WatchEvent, Status> {
     let kind = &watch.watcher.kind;
     let (event_type, object) = match item {
         Item::Initial(document) if watch.is_network_view => {
@@ -396,7 +420,7 @@ fn event(watch: &OpenWatch, item: &Item) -> Result<v1::WatchEvent, Status> {
     };
     Ok(v1::WatchEvent {
         r#type: event_type.into(),
-        object: Some(object),
+        object: Some(detail.select(object)),
     })
 }
 
@@ -455,6 +479,7 @@ impl Resources for Service {
         let topology_only = request
             .metadata()
             .contains_key(trireme_proto::NODE_TOPOLOGY_HEADER);
+        let detail = Detail::of(&request);
         let (mut call, request) = self.call("watch", request);
         // A watch holds its API Priority and Fairness seats only during initialization.
         let result = self.open_watch(&mut call, request, topology_only).await;
@@ -462,12 +487,12 @@ impl Resources for Service {
         let result = result.map(|watch| -> Self::WatchStream {
             // Boxed, because the future would otherwise have room for several copies.
             let state = Box::new((watch, audit_guard));
-            let batches = futures_util::stream::unfold(state, |mut state| async move {
+            let batches = futures_util::stream::unfold(state, move |mut state| async move {
                 let (watch, _audit_guard) = &mut *state;
                 let items = watch.watcher.next().await?;
                 let events: Vec<Result<v1::WatchEvent, GrpcStatus>> = items
                     .iter()
-                    .map(|item| event(watch, item).map_err(|error| status(&error)))
+                    .map(|item| event(watch, item, detail).map_err(|error| status(&error)))
                     .collect();
                 Some((futures_util::stream::iter(events), state))
             });
@@ -505,12 +530,13 @@ impl Resources for Service {
         &self,
         request: Request<v1::PatchRequest>,
     ) -> Result<Response<v1::Object>, GrpcStatus> {
+        let detail = Detail::of(&request);
         let (mut call, request) = self.call("patch", request);
         let arrival = call.enqueue(&request.resource, &request.namespace);
         let result = self
             .run_with_limits(arrival, patch(&mut call, request))
             .await;
-        call.finish(result)
+        Ok(call.finish(result)?.map(|object| detail.select(object)))
     }
 
     async fn apply(
