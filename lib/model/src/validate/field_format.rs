@@ -1,6 +1,7 @@
 //! Table-driven validation of individual fields: each entry pairs a field path with the format that the value must
 //! have.
 
+use core::fmt::NumBuffer;
 use serde_json::Value;
 
 use super::{metadata, name, one_of};
@@ -131,16 +132,18 @@ pub fn check<'a>(
     path: &str,
     errors: &mut Errors,
 ) {
+    let mut path = path.to_owned();
     for (pattern, field_format) in formats {
-        check_path(pattern, *field_format, value, path, errors);
+        check_path(pattern, *field_format, value, &mut path, errors);
     }
 }
 
+/// Extends `path` while it checks the fields below `value`, and then restores it.
 fn check_path(
     pattern: &str,
     field_format: FieldFormat,
     value: &Value,
-    path: &str,
+    path: &mut String,
     errors: &mut Errors,
 ) {
     if pattern.is_empty() {
@@ -152,17 +155,18 @@ fn check_path(
     if child.is_null() {
         return;
     }
-    let path = [path, if path.is_empty() { "" } else { "." }, field].concat();
+
+    let parent_length = path.len();
+    path.extend([if path.is_empty() { "" } else { "." }, field]);
     if field == step {
-        return check_path(rest, field_format, child, &path, errors);
+        check_path(rest, field_format, child, path, errors);
+    } else {
+        let list_length = path.len();
+        for (index, item) in items(child).iter().enumerate() {
+            path.extend(["[", index.format_into(&mut NumBuffer::new()), "]"]);
+            check_path(rest, field_format, item, path, errors);
+            path.truncate(list_length);
+        }
     }
-    for (index, item) in items(child).iter().enumerate() {
-        check_path(
-            rest,
-            field_format,
-            item,
-            &format!("{path}[{index}]"),
-            errors,
-        );
-    }
+    path.truncate(parent_length);
 }

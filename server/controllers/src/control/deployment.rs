@@ -189,8 +189,12 @@ impl Reconciliation<'_> {
         let new_revision = self.new_revision(&rollout).filter(|_| !terminating);
         if self.deployment.status.as_ref() != Some(&outcome.status) || new_revision.is_some() {
             let wave = self.plan.intents.iter().map(|intent| intent.wave + 1).max();
-            let mut updated = Deployment::clone(self.deployment);
-            updated.status = Some(outcome.status);
+            // A status update ignores the spec, which is most of the object.
+            let mut updated = Deployment {
+                metadata: self.deployment.metadata.clone(),
+                spec: None,
+                status: Some(outcome.status),
+            };
             // As in Kubernetes, the annotation is written with the status, which does not increase the generation.
             if let Some(new_revision) = new_revision {
                 let annotations = updated.metadata.annotations.get_or_insert_default();

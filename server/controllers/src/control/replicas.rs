@@ -155,9 +155,8 @@ fn create_pods(
         parent.kind.kind(),
         parent.name()
     );
-    let unnamed = parent.pod(workload.template.map(TemplateRef::decode).as_deref());
+    let mut pod = parent.pod(workload.template.map(TemplateRef::decode).as_deref());
     for index in 0..count {
-        let mut pod = unnamed.clone();
         names.assign(&mut pod, parent.name());
         plan.push(
             parent

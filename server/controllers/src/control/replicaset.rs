@@ -81,8 +81,12 @@ fn status(view: &View, set: &Arc<ReplicaSet>, counts: Counts<'_>) -> Option<Inte
     if old == Some(&status) {
         return None;
     }
-    let mut updated = ReplicaSet::clone(set);
-    updated.status = Some(status);
+    // A status update ignores the spec, which is most of the object.
+    let updated = ReplicaSet {
+        metadata: set.metadata.clone(),
+        spec: None,
+        status: Some(status),
+    };
     Some(Intent::new(
         NAME,
         "the status of the ReplicaSet's pods changed",
