@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 /// Interval at which a process releases memory that was only needed at startup or during a burst of activity.
 /// Releasing the memory takes about a millisecond.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
+/// An agent uses this interval until `RELEASE_INTERVAL` has passed. It loads the state of the cluster's network in those
+/// seconds, and the code that only its startup needs would add to that peak.
+const AGENT_STARTUP_RELEASE_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a server drops its code pages, after the first time. A server immediately faults most of those
 /// pages back in, which stalls its datastore, so the interval is long.
 const SERVER_CODE_RELEASE_INTERVAL: Duration = Duration::from_secs(600);
@@ -35,9 +38,16 @@ pub async fn manage() {
     {
         tracing::debug!(%error, "failed to read the binary into the page cache");
     }
-    let mut keep_code_until = Instant::now();
+    let start = Instant::now();
+    let mut keep_code_until = start;
     loop {
-        tokio::time::sleep(RELEASE_INTERVAL).await;
+        let is_starting_agent =
+            !IS_SERVER.load(Ordering::Relaxed) && start.elapsed() < RELEASE_INTERVAL;
+        let interval = match is_starting_agent {
+            true => AGENT_STARTUP_RELEASE_INTERVAL,
+            false => RELEASE_INTERVAL,
+        };
+        tokio::time::sleep(interval).await;
         if Instant::now() >= keep_code_until {
             trireme_container::release_code_pages();
             if IS_SERVER.load(Ordering::Relaxed) {
