@@ -3,11 +3,12 @@
 //! SQLite creates files next to a database even to read it, so it only gets a private copy. The database is untrusted,
 //! and is opened as <https://www.sqlite.org/security.html> recommends.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fs::{File, Permissions};
 use std::io::{self, Read, Seek};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -52,32 +53,55 @@ pub fn read(database: File, wal: Option<File>) -> Result<BTreeMap<String, Vec<u8
         .tempdir()
         .context("failed to create a temporary directory; set TMPDIR")?;
     let path = directory.path().join("state.db");
-    let path_without_wal = directory.path().join("without-wal.db");
     let copy_error = "failed to copy the database to a temporary directory; set TMPDIR";
-    let mut total_bytes = copy(database, &path_without_wal).context(copy_error)?;
-    // During a checkpoint, the database alone may be unreadable.
-    let revision_without_wal = open(&path_without_wal, BASE_TIMEOUT)
-        .ok()
-        .and_then(|connection| latest_revision(&connection));
-    std::fs::rename(&path_without_wal, &path).context(copy_error)?;
-    if let Some(wal) = wal {
-        total_bytes += copy(wal, &path.with_extension("db-wal")).context(copy_error)?;
-    }
+    let database_bytes = copy(database, &path).context(copy_error)?;
+    let wal_bytes = match wal {
+        Some(wal) => copy(wal, &path.with_extension("db-wal")).context(copy_error)?,
+        None => 0,
+    };
 
+    // The time limit covers two scans.
+    let total_bytes = 2 * database_bytes + wal_bytes;
     let timeout = BASE_TIMEOUT + Duration::from_secs(total_bytes / MIN_BYTES_PER_SECOND);
     let connection = open(&path, timeout).map_err(explain)?;
     let statement = prepare_scan(&connection)?;
+    let without_wal = open(&uri_without_wal(&path), timeout).ok();
 
     // SQLite has opened all its files. Without their names, they also disappear if the import is killed.
     drop(directory);
     let objects = read_revisions(statement)?;
 
-    // SQLite applies a WAL even if the database has newer pages. Kine never deletes the latest revision.
-    ensure!(
-        latest_revision(&connection) >= revision_without_wal,
-        "the -wal file is older than the database; stop the source's server, and copy both files again"
-    );
+    if let Some(without_wal) = without_wal.filter(|_| wal_bytes > 0) {
+        ensure!(
+            !is_wal_outdated(&connection, &objects, &without_wal),
+            "the -wal file is older than the database; stop the source's server, and copy both files again"
+        );
+    }
     Ok(objects)
+}
+
+/// Returns a URI with which SQLite ignores the database's WAL.
+fn uri_without_wal(path: &Path) -> PathBuf {
+    let bytes = path.as_os_str().as_encoded_bytes().iter();
+    let escaped: String = bytes.map(|byte| format!("%{byte:02x}")).collect();
+    format!("file:{escaped}?immutable=1").into()
+}
+
+/// Returns true if the WAL has replaced newer pages of the database, which SQLite does not notice. `objects` is the state
+/// with the WAL. During a checkpoint, the database alone may be unreadable.
+fn is_wal_outdated(
+    with_wal: &Connection,
+    objects: &BTreeMap<String, Vec<u8>>,
+    without_wal: &Connection,
+) -> bool {
+    // Kine never deletes the latest revision, and does not change an object without adding one.
+    match latest_revision(with_wal).cmp(&latest_revision(without_wal)) {
+        Ordering::Less => true,
+        Ordering::Equal => prepare_scan(without_wal)
+            .and_then(read_revisions)
+            .is_ok_and(|checkpointed| checkpointed != *objects),
+        Ordering::Greater => false,
+    }
 }
 
 fn latest_revision(connection: &Connection) -> Option<i64> {
@@ -96,7 +120,8 @@ fn copy(mut source: File, destination: &Path) -> io::Result<u64> {
 
 /// Opens an untrusted database, with limits on time and memory.
 fn open(path: &Path, timeout: Duration) -> rusqlite::Result<Connection> {
-    let mut connection = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
+    let mut connection = Connection::open_with_flags(path, flags)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_VIEW, false)?;
@@ -268,23 +293,41 @@ mod tests {
     }
 
     #[test]
-    fn a_wal_that_is_older_than_the_database_is_rejected() {
+    fn an_outdated_wal_is_rejected_or_changes_nothing() {
+        const ROWS: usize = 24;
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("state.db");
         let wal = path.with_extension("db-wal");
-        let old_wal = path.with_extension("old");
-        let row = "INSERT INTO kine VALUES (NULL, '/registry/a', 0, 'value');";
+        let old_wal = |row: usize| path.with_extension(row.to_string());
+        let read_with = |wal: &Path| read(File::open(&path).unwrap(), File::open(wal).ok());
 
         let connection = Connection::open(&path).unwrap();
-        let statements = format!("PRAGMA journal_mode = WAL; {TABLE} {row}");
-        connection.execute_batch(&statements).unwrap();
-        std::fs::copy(&wal, &old_wal).unwrap();
-        let statements = format!("{row} PRAGMA wal_checkpoint(FULL);");
-        connection.execute_batch(&statements).unwrap();
+        let execute = |sql: &str| connection.execute_batch(sql).unwrap();
+        execute(&format!(
+            "PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF; {TABLE}"
+        ));
+        // A compacted database reuses its free pages. SQLite itself rejects a WAL from before the file has grown.
+        execute("INSERT INTO kine VALUES (NULL, '', 0, zeroblob(50000)); DELETE FROM kine;");
+        for row in 0..ROWS {
+            if row % 3 == 0 {
+                execute("PRAGMA wal_checkpoint(TRUNCATE);");
+            }
+            // Most rows do not add a page, so that their WAL lacks the root of the table.
+            execute(&format!(
+                "INSERT INTO kine VALUES (NULL, '/registry/{row}', 0, zeroblob(500));"
+            ));
+            assert_eq!(read_with(&wal).unwrap().len(), row + 1);
+            std::fs::copy(&wal, old_wal(row)).unwrap();
+        }
 
-        let read_with = |wal| read(File::open(&path).unwrap(), Some(File::open(wal).unwrap()));
-        assert_eq!(read_with(&wal).unwrap().len(), 1);
-        let error = read_with(&old_wal).unwrap_err();
+        execute("PRAGMA wal_checkpoint(FULL);");
+        assert_eq!(read_with(&wal).unwrap().len(), ROWS);
+        for row in 0..ROWS {
+            if let Ok(objects) = read_with(&old_wal(row)) {
+                assert_eq!(objects.len(), ROWS, "the WAL after row {row}");
+            }
+        }
+        let error = read_with(&old_wal(0)).unwrap_err();
         assert!(error.to_string().contains("is older"), "{error}");
     }
 
