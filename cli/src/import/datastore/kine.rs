@@ -39,10 +39,10 @@ const TIMEOUT_CHECK_INSTRUCTIONS: i32 = 100;
 pub fn read(database: File, wal: Option<File>) -> Result<BTreeMap<String, Vec<u8>>> {
     sqlite_header::verify(&database, wal.as_ref())?;
     if let Some(wal) = &wal
-        && sqlite_header::is_wal_cut_short(&database, wal)?
+        && sqlite_header::may_wal_be_incomplete(&database, wal)?
     {
         eprintln!(
-            "warning: the -wal file is truncated; if it is a copy, copy it again, or recent changes are lost"
+            "warning: the -wal file is empty, truncated or damaged; if it is a copy, copy it again, or recent changes are lost"
         );
     }
 
@@ -74,7 +74,7 @@ pub fn read(database: File, wal: Option<File>) -> Result<BTreeMap<String, Vec<u8
     if let Some(without_wal) = without_wal.filter(|_| wal_bytes > 0) {
         ensure!(
             !is_wal_outdated(&connection, &objects, &without_wal),
-            "the -wal file is older than the database; stop the source's server, and copy both files again"
+            "the -wal file is older than the database, or belongs to another one; stop the source's server, and copy both files again"
         );
     }
     Ok(objects)
@@ -274,22 +274,45 @@ mod tests {
     }
 
     #[test]
-    fn a_wal_that_ends_within_a_page_is_recognized() {
+    fn a_damaged_wal_is_recognized_unless_it_ends_with_a_commit() {
+        const FRAME_BYTES: usize = 24 + 512;
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("state.db");
         let connection = Connection::open(&path).unwrap();
-        let statements = format!("PRAGMA journal_mode = WAL; {TABLE}");
-        connection.execute_batch(&statements).unwrap();
+        let execute = |sql: &str| connection.execute_batch(sql).unwrap();
+        let read_wal = || std::fs::read(path.with_extension("db-wal")).unwrap();
+        let is_reported = |wal: &[u8]| {
+            let copy = NamedTempFile::new().unwrap();
+            std::fs::write(&copy, wal).unwrap();
+            let database = File::open(&path).unwrap();
+            sqlite_header::may_wal_be_incomplete(&database, copy.as_file()).unwrap()
+        };
 
-        let database = File::open(&path).unwrap();
-        let wal = File::options()
-            .write(true)
-            .open(path.with_extension("db-wal"))
-            .unwrap();
-        assert!(!sqlite_header::is_wal_cut_short(&database, &wal).unwrap());
+        execute(&format!(
+            "PRAGMA page_size = 512; PRAGMA journal_mode = WAL; {TABLE}"
+        ));
+        let row = "INSERT INTO kine VALUES (NULL, '/registry/a', 0, randomblob(1000));";
+        let mut commits = vec![read_wal().len()];
+        for _ in 0..5 {
+            execute(row);
+            commits.push(read_wal().len());
+        }
 
-        wal.set_len(wal.metadata().unwrap().len() - 1).unwrap();
-        assert!(sqlite_header::is_wal_cut_short(&database, &wal).unwrap());
+        let wal = read_wal();
+        assert!(is_reported(&[]) && !is_reported(&wal));
+        for end in (32..wal.len()).step_by(FRAME_BYTES / 2) {
+            assert_eq!(is_reported(&wal[..end]), !commits.contains(&end), "{end}");
+
+            let mut damaged = wal.clone();
+            damaged[end + 100] ^= 1;
+            assert!(is_reported(&damaged), "a wrong bit after {end}");
+            damaged[end..].fill(0);
+            assert!(is_reported(&damaged), "zeros after {end}");
+        }
+
+        // SQLite overwrites the start of the WAL, and leaves the other frames.
+        execute(&format!("PRAGMA wal_checkpoint(RESTART); {row}"));
+        assert!(!is_reported(&read_wal()));
     }
 
     #[test]

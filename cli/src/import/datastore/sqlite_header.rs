@@ -17,7 +17,15 @@ const MIN_PAGE_BYTES: u32 = 512;
 const WAL_MAGIC: u32 = 0x377f_0682;
 const WAL_HEADER_BYTES: usize = 32;
 /// Each page in a WAL follows a header of this size.
-const FRAME_HEADER_BYTES: u64 = 24;
+const FRAME_HEADER_BYTES: usize = 24;
+
+/// What the frames of a WAL are checked against.
+struct WalHeader {
+    read_word: fn([u8; 4]) -> u32,
+    /// Frames with another salt are left from before the last checkpoint.
+    salt: [u32; 2],
+    checksum: [u32; 2],
+}
 
 /// Verifies that `database` consists of whole pages, and that `wal` is empty or has a valid header for those pages.
 pub fn verify(database: &File, wal: Option<&File>) -> Result<(), Error> {
@@ -31,17 +39,52 @@ pub fn verify(database: &File, wal: Option<&File>) -> Result<(), Error> {
     }
 
     match wal {
-        Some(wal) => verify_wal(wal, page_bytes),
+        Some(wal) => read_wal_header(wal, page_bytes).map(drop),
         None => Ok(()),
     }
 }
 
-/// Returns true if `wal` ends within a page, as after an interrupted copy or a power loss.
-pub fn is_wal_cut_short(database: &File, wal: &File) -> Result<bool, Error> {
-    let frame_bytes = FRAME_HEADER_BYTES + u64::from(read_page_size(database)?);
+/// Returns true if `wal` has no transaction, or if SQLite would ignore some of its frames. That is the result of an
+/// interrupted copy, but an intact WAL can look the same, for example after a power loss.
+pub fn may_wal_be_incomplete(database: &File, wal: &File) -> Result<bool, Error> {
+    let page_bytes = read_page_size(database)?;
+    let Some(header) = read_wal_header(wal, page_bytes)? else {
+        return Ok(true);
+    };
     let wal_bytes = wal.metadata()?.len();
-    let body_bytes = wal_bytes.saturating_sub(WAL_HEADER_BYTES as u64);
-    Ok(!body_bytes.is_multiple_of(frame_bytes))
+    let mut frame = vec![0; FRAME_HEADER_BYTES + page_bytes as usize];
+    if !(wal_bytes - WAL_HEADER_BYTES as u64).is_multiple_of(frame.len() as u64) {
+        return Ok(true);
+    }
+
+    let mut checksum = header.checksum;
+    let mut ends_with_commit = false;
+    for offset in (WAL_HEADER_BYTES as u64..wal_bytes).step_by(frame.len()) {
+        wal.read_exact_at(&mut frame, offset)?;
+        let (frame_header, page) = frame.split_at(FRAME_HEADER_BYTES);
+        let [
+            page_number,
+            pages_after_commit,
+            salt @ ..,
+            first_sum,
+            second_sum,
+        ] = big_endian_words::<6>(frame_header);
+        if page_number == 0 {
+            return Ok(true);
+        }
+        if salt != header.salt {
+            continue;
+        }
+
+        for covered in [&frame_header[..8], page] {
+            checksum = extend_checksum(checksum, covered, header.read_word);
+        }
+        if checksum != [first_sum, second_sum] {
+            return Ok(true);
+        }
+        ends_with_commit = pages_after_commit != 0;
+    }
+    Ok(!ends_with_commit)
 }
 
 fn read_page_size(database: &File) -> Result<u32, Error> {
@@ -58,40 +101,59 @@ fn read_page_size(database: &File) -> Result<u32, Error> {
     Ok(page_bytes)
 }
 
-fn verify_wal(wal: &File, page_bytes: u32) -> Result<(), Error> {
+/// Returns `None` if the WAL is empty.
+fn read_wal_header(wal: &File, page_bytes: u32) -> Result<Option<WalHeader>, Error> {
     let wal_bytes = wal.metadata()?.len();
     if wal_bytes == 0 {
-        return Ok(());
+        return Ok(None);
     }
     if wal_bytes < WAL_HEADER_BYTES as u64 {
         return Err(Damage::InvalidWal.into());
     }
 
-    let mut header = [[0; 4]; WAL_HEADER_BYTES / 4];
-    wal.read_exact_at(header.as_flattened_mut(), 0)?;
-    let words = header.map(u32::from_be_bytes);
-    let [magic, _version, wal_page_bytes, ..] = words;
-    let [mut covered @ .., first_sum, second_sum] = words;
-    if magic == WAL_MAGIC {
-        covered = covered.map(u32::swap_bytes);
-    }
+    let mut bytes = [0; WAL_HEADER_BYTES];
+    wal.read_exact_at(&mut bytes, 0)?;
+    let [
+        magic,
+        _version,
+        wal_page_bytes,
+        _sequence,
+        salt @ ..,
+        first_sum,
+        second_sum,
+    ] = big_endian_words::<8>(&bytes);
+    let header = WalHeader {
+        read_word: match magic {
+            WAL_MAGIC => u32::from_le_bytes,
+            _ => u32::from_be_bytes,
+        },
+        salt,
+        checksum: [first_sum, second_sum],
+    };
 
+    let covered = &bytes[..WAL_HEADER_BYTES - size_of_val(&header.checksum)];
     let is_valid = magic & !1 == WAL_MAGIC
         && wal_page_bytes == page_bytes
-        && wal_checksum(&covered) == [first_sum, second_sum];
+        && extend_checksum([0, 0], covered, header.read_word) == header.checksum;
     match is_valid {
-        true => Ok(()),
+        true => Ok(Some(header)),
         false => Err(Damage::InvalidWal.into()),
     }
 }
 
-fn wal_checksum(words: &[u32]) -> [u32; 2] {
-    let mut first_sum = 0_u32;
-    let mut second_sum = 0_u32;
-    let (pairs, _) = words.as_chunks::<2>();
-    for [even, odd] in pairs {
-        first_sum = first_sum.wrapping_add(*even).wrapping_add(second_sum);
-        second_sum = second_sum.wrapping_add(*odd).wrapping_add(first_sum);
+fn big_endian_words<const COUNT: usize>(bytes: &[u8]) -> [u32; COUNT] {
+    let (words, _) = bytes.as_chunks();
+    std::array::from_fn(|index| u32::from_be_bytes(words[index]))
+}
+
+fn extend_checksum(checksum: [u32; 2], bytes: &[u8], read_word: fn([u8; 4]) -> u32) -> [u32; 2] {
+    let [mut first_sum, mut second_sum] = checksum;
+    let (words, _) = bytes.as_chunks();
+    let (pairs, _) = words.as_chunks();
+    for pair in pairs {
+        let [even, odd] = pair.map(read_word);
+        first_sum = first_sum.wrapping_add(even).wrapping_add(second_sum);
+        second_sum = second_sum.wrapping_add(odd).wrapping_add(first_sum);
     }
     [first_sum, second_sum]
 }
