@@ -401,8 +401,8 @@ async fn a_leader_closes_its_store_while_its_heartbeats_are_paused() {
     for follower in (1..=3).filter(|id| *id != leader) {
         fleet.kill(follower).await;
     }
-    // The pause starts within 0.9 s after the quorum is lost, and lasts about 1.5 s.
-    tokio::time::sleep(Duration::from_millis(1_300)).await;
+    // The pause starts 0.75 to 1.5 s after the quorum is lost, and lasts about 1.5 s.
+    tokio::time::sleep(Duration::from_secs(2)).await;
     // This fails unless the store is closed.
     fleet.kill(leader).await;
 }
