@@ -7,7 +7,7 @@ use crate::storage::engine::Tuning;
 pub const CONSERVE_BYTES: u64 = 4 * RESERVE_BYTES;
 /// The sizes from which a store counts as large and as very large, until it has shrunk by half.
 const LARGE_STORE_BYTES: u64 = 24 << 20;
-const VERY_LARGE_STORE_BYTES: u64 = 128 << 20;
+const VERY_LARGE_STORE_BYTES: u64 = 64 << 20;
 /// Infrequent compactions exceed the disk's reserve, so they need this much room on the disk and below the quota.
 const HEADROOM_BYTES: u64 = 2 << 30;
 
@@ -56,8 +56,8 @@ mod tests {
         for (store_mib, free_mib, quota_mib, expected) in [
             (20, 9000, 8192, Tuning::Normal),
             (30, 9000, 8192, Tuning::LargeStoreWithHeadroom),
-            (130, 9000, 8192, Tuning::VeryLargeStore),
-            (70, 9000, 0, Tuning::VeryLargeStore),
+            (70, 9000, 8192, Tuning::VeryLargeStore),
+            (40, 9000, 0, Tuning::VeryLargeStore),
             (20, 9000, 8192, Tuning::LargeStoreWithHeadroom),
             (7000, 9000, 8192, Tuning::LargeStore),
             (500, 1000, 8192, Tuning::LargeStore),
