@@ -18,7 +18,7 @@ const REGISTRY: &str = "/registry/";
 /// once per pause instead of once per write.
 pub const UNAFFECTED_PAUSE: Duration = Duration::from_millis(10);
 /// In a busy cluster, an informer lets events accumulate for this long, so that it can skip more superseded ones.
-pub const BUSY_PAUSE: Duration = Duration::from_millis(100);
+pub const BUSY_PAUSE: Duration = Duration::from_millis(50);
 /// Delay before a failed read of the local replica is repeated.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Bounds the memory of a list that is read page by page.
