@@ -8,6 +8,7 @@ const BLOCK_BYTES: usize = 64;
 
 /// Returns the length of the object or list at the start of `json`.
 pub(super) fn length(json: &[u8]) -> Option<usize> {
+    // `find_end` ignores empty containers, so it would miss the end of this one.
     if let [_, b'}' | b']', ..] = json {
         return Some(2);
     }

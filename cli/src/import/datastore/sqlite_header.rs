@@ -19,7 +19,7 @@ const WAL_HEADER_BYTES: usize = 32;
 /// Each page in a WAL follows a header of this size.
 const FRAME_HEADER_BYTES: usize = 24;
 
-/// What the frames of a WAL are checked against.
+/// The fields of a WAL header that are needed to verify its frames.
 struct WalHeader {
     read_word: fn([u8; 4]) -> u32,
     /// Frames with another salt are left from before the last checkpoint.
