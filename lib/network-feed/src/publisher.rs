@@ -44,6 +44,8 @@ pub struct Publisher {
     policy_sets: BTreeMap<ObjectKey, Vec<Key>>,
     /// The shards of the peer sets that the policies of each namespace use, with the number of uses.
     imports: BTreeMap<String, BTreeMap<ShardId, usize>>,
+    /// The namespaces that have gained or lost such a shard since the last batch.
+    changed_imports: BTreeSet<ShardId>,
 }
 
 impl Publisher {
@@ -86,14 +88,16 @@ impl Publisher {
         if !self.needs_pods() {
             self.peers.clear_pods();
         }
-        self.table.publish()
+        self.table
+            .publish(std::mem::take(&mut self.changed_imports))
     }
 
     /// Returns the shards that a node with pods in these namespaces needs, besides those of the cluster.
     pub(crate) fn shards_for(&self, namespaces: &BTreeSet<String>) -> BTreeSet<ShardId> {
         let mut shards = BTreeSet::new();
         for namespace in namespaces {
-            shards.insert(ShardId::Namespace(namespace.as_str().into()));
+            let id = ShardId::Namespace(namespace.as_str().into());
+            shards.insert(self.table.shared_id(id));
             let imports = self.imports.get(namespace).into_iter();
             shards.extend(imports.flat_map(BTreeMap::keys).cloned());
         }
@@ -173,7 +177,12 @@ impl Publisher {
 
     fn add_import(&mut self, namespace: &str, set: &Key) {
         let shards = self.imports.entry(namespace.to_owned()).or_default();
-        *shards.entry(ShardId::of(set)).or_default() += 1;
+        let uses = shards.entry(ShardId::of(set)).or_default();
+        *uses += 1;
+        if *uses == 1 {
+            self.changed_imports
+                .insert(ShardId::Namespace(namespace.into()));
+        }
     }
 
     fn remove_import(&mut self, namespace: &str, set: &Key) {
@@ -183,7 +192,11 @@ impl Publisher {
         let shard = ShardId::of(set);
         match shards.get_mut(&shard) {
             Some(uses) if *uses > 1 => *uses -= 1,
-            _ => _ = shards.remove(&shard),
+            _ => {
+                shards.remove(&shard);
+                self.changed_imports
+                    .insert(ShardId::Namespace(namespace.into()));
+            }
         }
         if shards.is_empty() {
             self.imports.remove(namespace);

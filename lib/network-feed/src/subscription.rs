@@ -26,6 +26,8 @@ pub struct Subscription {
     namespaces: BTreeSet<String>,
     /// The shards that the node holds, besides those of the cluster.
     shards: BTreeSet<ShardId>,
+    /// The sum of the digests of `shards`.
+    shards_digest: Sum,
     /// True if `shards` may differ from those that `namespaces` needs.
     are_shards_outdated: bool,
     sent_batches: u64,
@@ -53,6 +55,7 @@ impl Subscription {
 
         let subscription = Subscription {
             namespaces,
+            shards_digest: table.total_digest(&shards),
             shards,
             are_shards_outdated: false,
             sent_batches: table.published_batches(),
@@ -75,9 +78,11 @@ impl Subscription {
             if !batch.cluster.is_empty() {
                 parts.push(batch.cluster.clone());
             }
-            let differences = self.shards.iter().filter_map(|id| batch.others.get(id));
-            parts.extend(differences.cloned());
-            self.are_shards_outdated |= !self.shards.is_disjoint(&batch.policy_shards);
+            for change in self.shards.iter().filter_map(|id| batch.others.get(id)) {
+                parts.push(change.difference.clone());
+                self.shards_digest += change.digest_change;
+            }
+            self.are_shards_outdated |= !self.shards.is_disjoint(&batch.changed_imports);
         }
         self.sent_batches = table.published_batches();
 
@@ -89,17 +94,16 @@ impl Subscription {
                     .difference(&self.shards)
                     .map(|id| table.complete_shard(id)),
             );
+            self.shards_digest = table.total_digest(&needed);
             self.shards = needed;
         }
         Ok(self.update(publisher, parts))
     }
 
     fn update(&self, publisher: &Publisher, parts: Vec<Bytes>) -> Update {
-        let table = &publisher.table;
-        let others: Sum = self.shards.iter().map(|id| table.digest(id)).sum();
         Update {
             parts,
-            digest: (table.cluster_digest() + others).0,
+            digest: (publisher.table.cluster_digest() + self.shards_digest).0,
         }
     }
 }

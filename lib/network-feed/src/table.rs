@@ -94,14 +94,22 @@ struct Unpublished {
 pub(crate) struct Batch {
     /// The differences of all cluster shards.
     pub cluster: Bytes,
-    pub others: BTreeMap<ShardId, Bytes>,
-    /// The shards in which a policy may have changed, and with it the peer sets that their nodes need.
-    pub policy_shards: BTreeSet<ShardId>,
+    pub others: BTreeMap<ShardId, ShardChange>,
+    /// The namespaces whose nodes may need other peer sets than before.
+    pub changed_imports: BTreeSet<ShardId>,
+}
+
+pub(crate) struct ShardChange {
+    /// The encoded difference.
+    pub difference: Bytes,
+    /// The amount by which the shard's digest has changed.
+    pub digest_change: Sum,
 }
 
 impl Batch {
     fn bytes(&self) -> usize {
-        self.cluster.len() + self.others.values().map(Bytes::len).sum::<usize>()
+        let others = self.others.values().map(|change| change.difference.len());
+        self.cluster.len() + others.sum::<usize>()
     }
 }
 
@@ -178,26 +186,25 @@ impl Table {
     }
 
     /// Appends the changes since the last call to the log. Returns false if they amount to no difference.
-    pub fn publish(&mut self) -> bool {
+    pub fn publish(&mut self, changed_imports: BTreeSet<ShardId>) -> bool {
         let mut by_shard: BTreeMap<ShardId, Vec<(Key, Unpublished)>> = BTreeMap::new();
-        let mut policy_shards = BTreeSet::new();
         for (key, unpublished) in std::mem::take(&mut self.unpublished) {
             let id = ShardId::of(&key);
-            if key.kind() == RecordKind::Policy {
-                policy_shards.insert(id.clone());
-            }
             by_shard.entry(id).or_default().push((key, unpublished));
         }
 
         let mut cluster = Vec::new();
         let mut others = BTreeMap::new();
         for (id, changes) in by_shard {
-            let Some(difference) = self.publish_shard(&id, changes) else {
+            let Some(change) = self.publish_shard(&id, changes) else {
                 continue;
             };
             match id {
-                ShardId::Cluster(_) => cluster.extend(difference),
-                _ => _ = others.insert(id, difference),
+                ShardId::Cluster(_) => {
+                    self.cluster_digest += change.digest_change;
+                    cluster.extend(change.difference);
+                }
+                _ => _ = others.insert(id, change),
             }
         }
         if cluster.is_empty() && others.is_empty() {
@@ -208,12 +215,16 @@ impl Table {
         self.append(Batch {
             cluster,
             others,
-            policy_shards,
+            changed_imports,
         });
         true
     }
 
-    fn publish_shard(&mut self, id: &ShardId, changes: Vec<(Key, Unpublished)>) -> Option<Bytes> {
+    fn publish_shard(
+        &mut self,
+        id: &ShardId,
+        changes: Vec<(Key, Unpublished)>,
+    ) -> Option<ShardChange> {
         let shard = self.shards.get_mut(id)?;
         let old_digest = shard.digest;
         let changes = changes.into_iter();
@@ -221,13 +232,14 @@ impl Table {
             .filter_map(|(key, unpublished)| shard.publish_record(&key, unpublished))
             .collect();
 
-        if let ShardId::Cluster(_) = id {
-            self.cluster_digest += shard.digest - old_digest;
-        }
+        let digest_change = shard.digest - old_digest;
         if shard.records.is_empty() {
             self.shards.remove(id);
         }
-        (!records.is_empty()).then(|| encode_shard(id, false, records))
+        (!records.is_empty()).then(|| ShardChange {
+            difference: encode_shard(id, false, records),
+            digest_change,
+        })
     }
 
     fn append(&mut self, batch: Batch) {
@@ -256,11 +268,21 @@ impl Table {
         self.cluster_digest
     }
 
+    /// Returns the table's own copy of an ID, which all subscriptions can share.
+    pub fn shared_id(&self, id: ShardId) -> ShardId {
+        let known = self.shards.get_key_value(&id);
+        known.map_or(id, |(shared, _)| shared.clone())
+    }
+
     pub fn digest(&self, id: &ShardId) -> Sum {
         self.shards
             .get(id)
             .map(|shard| shard.digest)
             .unwrap_or_default()
+    }
+
+    pub fn total_digest(&self, ids: &BTreeSet<ShardId>) -> Sum {
+        ids.iter().map(|id| self.digest(id)).sum()
     }
 
     /// Returns the difference that replaces a node's copy of a shard.
