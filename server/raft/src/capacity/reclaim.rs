@@ -84,7 +84,9 @@ impl Pressure {
 
 /// Detects periods with few writes, from the growth of the log.
 struct WriteActivity {
+    /// The end of the last burst, or the start of the server.
     busy_at: Instant,
+    has_had_burst: bool,
     window_start: Instant,
     appended_at_window_start: u64,
 }
@@ -93,6 +95,7 @@ impl WriteActivity {
     fn new() -> WriteActivity {
         WriteActivity {
             busy_at: Instant::now(),
+            has_had_burst: false,
             window_start: Instant::now(),
             appended_at_window_start: 0,
         }
@@ -102,6 +105,7 @@ impl WriteActivity {
     fn record(&mut self, appended: u64) {
         if appended.abs_diff(self.appended_at_window_start) >= QUIET_BYTES {
             self.busy_at = Instant::now();
+            self.has_had_burst = true;
         }
         if self.busy_at > self.window_start || self.window_start.elapsed() >= QUIET_PERIOD {
             self.window_start = Instant::now();
@@ -111,6 +115,10 @@ impl WriteActivity {
 
     fn is_quiet(&self) -> bool {
         self.busy_at.elapsed() >= QUIET_PERIOD
+    }
+
+    fn is_bursting(&self) -> bool {
+        self.has_had_burst && !self.is_quiet()
     }
 }
 
@@ -209,7 +217,7 @@ impl Reclaimer {
                 was_short,
             };
             let is_conserving = tuning == Tuning::ConserveSpace;
-            tuning = self.update_tuning(tuning, pressure).await;
+            tuning = self.update_tuning(tuning, pressure, &writes).await;
 
             let mut history = self.applied.history.totals();
             history.swept_bytes += self.etcd.state().freed_bytes;
@@ -236,13 +244,19 @@ impl Reclaimer {
         }
     }
 
-    /// Adapts the storage engine's tuning to the free space, and returns the tuning that then applies.
-    async fn update_tuning(&self, current: Tuning, pressure: Pressure) -> Tuning {
+    /// Adapts the storage engine's tuning to the free space and the load, and returns the tuning that then applies.
+    async fn update_tuning(
+        &self,
+        current: Tuning,
+        pressure: Pressure,
+        writes: &WriteActivity,
+    ) -> Tuning {
         let wanted = current.next(&Space {
             store_bytes: self.store_bytes(),
             free_bytes: pressure.free_bytes,
             quota_bytes: self.node.timing.quota_bytes,
             is_short: pressure.is_short,
+            is_bursting: writes.is_bursting(),
         });
 
         // Repeat the setting when space becomes short, because installing a snapshot resets it.

@@ -1,4 +1,4 @@
-//! Chooses the storage engine's [`Tuning`] from the size of the store and the space that it has left.
+//! Chooses the storage engine's [`Tuning`] from the size of the store, its load and the space that it has left.
 
 use crate::storage::disk_space::RESERVE_BYTES;
 use crate::storage::engine::Tuning;
@@ -18,6 +18,8 @@ pub struct Space {
     pub quota_bytes: u64,
     /// True if the disk is full or the quota is exceeded.
     pub is_short: bool,
+    /// True during a burst of writes, for which a small store would otherwise be compacted every second.
+    pub is_bursting: bool,
 }
 
 impl Tuning {
@@ -33,8 +35,12 @@ impl Tuning {
         };
         if space.free_bytes < CONSERVE_BYTES * hysteresis(self == Tuning::ConserveSpace) {
             Tuning::ConserveSpace
-        } else if space.is_short || !reaches(LARGE_STORE_BYTES, Tuning::LargeStore) {
+        } else if space.is_short {
             // Write buffers count against the quota.
+            Tuning::Normal
+        } else if space.is_bursting && headroom >= HEADROOM_BYTES {
+            Tuning::VeryLargeStore
+        } else if !reaches(LARGE_STORE_BYTES, Tuning::LargeStore) {
             Tuning::Normal
         } else if headroom < HEADROOM_BYTES {
             Tuning::LargeStore
@@ -70,8 +76,30 @@ mod tests {
                 free_bytes: free_mib << 20,
                 quota_bytes: quota_mib << 20,
                 is_short: false,
+                is_bursting: false,
             });
             assert_eq!(tuning, expected, "{store_mib} MiB, {free_mib} MiB free");
+        }
+    }
+
+    #[test]
+    fn a_small_store_has_large_buffers_only_during_a_burst_and_with_room() {
+        let mut tuning = Tuning::Normal;
+        for (is_bursting, free_mib, is_short, expected) in [
+            (true, 9000, false, Tuning::VeryLargeStore),
+            (false, 9000, false, Tuning::Normal),
+            (true, 1000, false, Tuning::Normal),
+            (true, 9000, true, Tuning::Normal),
+            (true, 200, false, Tuning::ConserveSpace),
+        ] {
+            tuning = tuning.next(&Space {
+                store_bytes: 5 << 20,
+                free_bytes: free_mib << 20,
+                quota_bytes: 0,
+                is_short,
+                is_bursting,
+            });
+            assert_eq!(tuning, expected, "{free_mib} MiB free");
         }
     }
 }

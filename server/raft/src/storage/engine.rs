@@ -168,7 +168,7 @@ pub enum Tuning {
     LargeStore,
     /// Also fewer compactions, at the cost of more temporary disk space.
     LargeStoreWithHeadroom,
-    /// Even fewer disk writes, at the cost of even more memory.
+    /// Even fewer disk writes, at the cost of even more memory. It also suits a burst of writes to a small store.
     VeryLargeStore,
 }
 

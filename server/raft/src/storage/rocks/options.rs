@@ -19,11 +19,11 @@ const MAX_WRITE_BUFFER_BYTES: usize = 5 << 20;
 const LARGE_STORE_BUFFER_FACTOR: u64 = 3;
 const VERY_LARGE_BUFFER_FACTOR: u64 = 8;
 /// With headroom on the disk, a large store collects more flushes for each compaction, and has fewer levels.
-const HEADROOM_COMPACTION_TRIGGER: u64 = 16;
+const HEADROOM_COMPACTION_TRIGGER: u64 = 24;
 const HEADROOM_BASE_LEVEL_BYTES: u64 = 256 << 20;
 /// Under sustained writes, each flush of the log holds the newest entries and a purge of the oldest, so each compaction
-/// rewrites the whole log. With this many flushes for each compaction, an entry is rewritten about once.
-const HEADROOM_LOG_COMPACTION_TRIGGER: u64 = 24;
+/// rewrites the whole log. With write buffers this many times as large, most entries are purged before that.
+const HEADROOM_LOG_BUFFER_FACTOR: u64 = 3;
 /// Numbers of uncompacted flushes at which RocksDB slows down and stops writes. They leave time to finish a compaction
 /// that starts at the largest trigger.
 const SLOWDOWN_TRIGGER: i32 = 40;
@@ -168,21 +168,18 @@ pub(super) fn compaction_options(
             LARGE_STORE_BUFFER_FACTOR
         }
         (Tuning::VeryLargeStore, Column::State) => VERY_LARGE_BUFFER_FACTOR,
+        (Tuning::LargeStoreWithHeadroom | Tuning::VeryLargeStore, Column::Log) => {
+            HEADROOM_LOG_BUFFER_FACTOR
+        }
         _ => 1,
     };
     let (file_bytes, base_level_bytes, input_bytes, flushes) = match (tuning, column) {
         (Tuning::ConserveSpace, _) => (4 << 20, 8 << 20, 12 << 20, 2),
-        (Tuning::LargeStoreWithHeadroom | Tuning::VeryLargeStore, Column::State) => (
+        (Tuning::LargeStoreWithHeadroom | Tuning::VeryLargeStore, Column::State | Column::Log) => (
             FILE_BYTES,
             HEADROOM_BASE_LEVEL_BYTES,
             25 * FILE_BYTES,
             HEADROOM_COMPACTION_TRIGGER,
-        ),
-        (Tuning::LargeStoreWithHeadroom | Tuning::VeryLargeStore, Column::Log) => (
-            FILE_BYTES,
-            HEADROOM_BASE_LEVEL_BYTES,
-            25 * FILE_BYTES,
-            HEADROOM_LOG_COMPACTION_TRIGGER,
         ),
         _ => (
             FILE_BYTES,
