@@ -17,7 +17,7 @@ use super::thread::RuntimeThread;
 use super::wire::Encoding;
 use super::{NodesWatch, Options};
 
-/// Number of nodes that start at the same time. A node can wait half a second for its first update of the network feed.
+/// Number of nodes that start at the same time. A node can wait 600 ms for its first update of the network feed.
 const START_CONCURRENCY: usize = 64;
 /// One in this many nodes joins during the rollout.
 const NODES_PER_JOIN: u32 = 100;

@@ -23,7 +23,7 @@ const MAX_PLANS_PER_CONTROLLER: usize = 16;
 /// Bounds of the exponential backoff of an item whose writes failed.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// An endpoint must reach all nodes within 2 s, and the network feed can add 500 ms to this delay.
+/// An endpoint must reach all nodes within 2 s, and the network feed can add 600 ms to this delay.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
 /// Long timers are rounded up to a common tick. The timers of thousands of nodes then wake the loop a few times per
 /// second, and fire in the order of their keys.

@@ -29,8 +29,8 @@ use crate::storage::stored::{self, InformerError};
 /// A write to a socket takes tens of microseconds, so a batch then takes a small part of its interval.
 const INTERVAL_PER_STREAM: Duration = Duration::from_millis(1);
 /// An endpoint must reach all nodes within 2 s, and the controllers can add 500 ms to this interval.
-const TARGET_INTERVAL: Duration = Duration::from_millis(500);
-/// Beyond 2,000 streams, the interval grows again. With 5,000, the writes would otherwise take a third of the server's CPU time.
+const TARGET_INTERVAL: Duration = Duration::from_millis(600);
+/// Beyond 2,400 streams, the interval grows again. With 5,000, the writes would otherwise take a third of the server's CPU time.
 const MIN_INTERVAL_PER_STREAM: Duration = Duration::from_micros(250);
 
 /// The large parts of objects that the feed does not use.
