@@ -23,6 +23,9 @@ use crate::pool::{Connection, Pool, Scope};
 
 /// Timeout of one read attempt, after which the next server is tried.
 const READ_ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
+/// The time for which a server holds a long poll. It is added to the call's deadline. Every node has such a call open, so
+/// a short time costs a large cluster much CPU. A client ends the call earlier if it moves to another server.
+pub const LONG_POLL_DURATION: Duration = Duration::from_secs(60);
 
 /// Initial backoff after a call has tried every server once. It is about as long as one round trip on a local network.
 /// The backoff doubles up to `MAX_BACKOFF`, which is about the duration of a leader election.
@@ -45,6 +48,8 @@ pub(crate) enum Repeat {
     Safe,
     /// A write, which is only retried if it was certainly not executed.
     Unsafe,
+    /// A call that the server holds for up to [`LONG_POLL_DURATION`]. It is retried like a write.
+    LongPoll,
 }
 
 impl Repeat {
@@ -52,7 +57,7 @@ impl Repeat {
     fn http_method(self) -> &'static str {
         match self {
             Repeat::Safe => "GET",
-            Repeat::Unsafe => "POST",
+            Repeat::Unsafe | Repeat::LongPoll => "POST",
         }
     }
 }
@@ -188,7 +193,10 @@ impl Servers {
         if scope == Scope::Cluster {
             self.start_tracking();
         }
-        let deadline = Instant::now() + self.deadline;
+        let mut deadline = Instant::now() + self.deadline;
+        if repeat == Repeat::LongPoll {
+            deadline += LONG_POLL_DURATION;
+        }
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut last: Option<Error> = None;
         let mut connection = self.pool.first(scope)?;
@@ -200,7 +208,7 @@ impl Servers {
             }
             let attempt_timeout = match repeat {
                 Repeat::Safe => remaining.min(READ_ATTEMPT_DEADLINE),
-                Repeat::Unsafe => remaining,
+                Repeat::Unsafe | Repeat::LongPoll => remaining,
             };
             let sent_at = Instant::now();
             let sending = send(headers.attach(connection.channel.clone()), attempt_timeout);
@@ -240,7 +248,7 @@ impl Servers {
                             pause: None,
                             error,
                         },
-                        Repeat::Unsafe => RetryDecision::Return(error),
+                        Repeat::Unsafe | Repeat::LongPoll => RetryDecision::Return(error),
                     }
                 }
             };

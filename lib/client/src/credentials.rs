@@ -120,16 +120,20 @@ impl Client {
     pub fn poll_trust(&self, digest: String) -> BoxFuture<'_, Result<Option<TrustState>, Error>> {
         Box::pin(async move {
             let message = PollTrustRequest { digest };
-            // The call is a read, but the server holds it for longer than the timeout of a read attempt.
             let polling = self
                 .servers
-                .call("poll trust", Repeat::Unsafe, |channel, timeout| {
+                .call("poll trust", Repeat::LongPoll, |channel, timeout| {
                     let request = with_timeout(message.clone(), timeout);
                     let client = KeysClient::new(channel);
                     let mut client = client.max_decoding_message_size(MAX_MESSAGE_BYTES);
                     async move { client.poll_trust(request).await }
                 });
-            Ok(polling.await?.state)
+            // The client no longer notices if a server that it has left loses quorum, so the poll must move with it.
+            tokio::select! {
+                biased;
+                reply = polling => Ok(reply?.state),
+                () = self.servers.pool.next_confirmation() => Ok(None),
+            }
         })
     }
 }

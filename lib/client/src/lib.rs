@@ -47,6 +47,8 @@ mod transaction;
 mod unverified;
 mod watch;
 
+#[doc(hidden)]
+pub use call::LONG_POLL_DURATION;
 pub use client::{
     ApplyOptions, Client, DeleteOptions, Deletion, ListOptions, ObjectList, PatchType,
 };

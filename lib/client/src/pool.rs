@@ -237,6 +237,12 @@ impl Pool {
         self.confirmed.send_replace(Some(connection.clone()));
     }
 
+    /// Waits until the client has found a server with quorum, which may replace the current one.
+    pub async fn next_confirmation(&self) {
+        let mut confirmed = self.confirmed.subscribe();
+        while confirmed.changed().await.is_ok() && confirmed.borrow().is_none() {}
+    }
+
     /// Stops preferring this connection's server. If new calls currently try its address first, they try the next
     /// address in the list first from now on.
     pub fn leave(&self, connection: &Connection) {

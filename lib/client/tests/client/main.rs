@@ -7,5 +7,6 @@ mod calls;
 mod flow_control;
 mod informer;
 mod joining;
+mod long_poll;
 mod members;
 mod support;

@@ -22,7 +22,7 @@ use crate::support::{FakeCluster, Faults};
 
 /// Maximum failover time, in simulated time. Failover must be fast because a node that sends no heartbeat for 10 s is
 /// tainted.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
+pub const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct FakeMembers(pub Arc<Faults>);
 
@@ -52,7 +52,7 @@ fn addresses(servers: &[usize]) -> Vec<String> {
 }
 
 /// Makes the fake servers with the given indexes report that they have quorum, and that they are the cluster's members.
-fn set_members(cluster: &FakeCluster, members: &[usize]) {
+pub fn set_members(cluster: &FakeCluster, members: &[usize]) {
     for index in members {
         let list = v1::MemberList {
             has_quorum: true,
@@ -64,7 +64,7 @@ fn set_members(cluster: &FakeCluster, members: &[usize]) {
 }
 
 /// Simulates a partitioned server: the server still accepts requests, but patch requests hang and watches stall.
-fn isolate(cluster: &FakeCluster, index: usize) {
+pub fn isolate(cluster: &FakeCluster, index: usize) {
     let faults = &cluster.servers[index].faults;
     faults.stale.store(true, Ordering::SeqCst);
     // Report a member list that contains only this server. The client must ignore it, because the server also reports
@@ -88,7 +88,7 @@ async fn until_members(client: &Client, members: &[usize]) {
     timeout(FAILOVER_TIMEOUT, current).await.unwrap().unwrap();
 }
 
-async fn patch(client: &Client, name: &str) -> Result<(), Error> {
+pub async fn patch(client: &Client, name: &str) -> Result<(), Error> {
     let patch = json!({});
     let patched = client.patch(CONFIG_MAP, "default", name, "", PatchType::Merge, &patch);
     patched.await.map(drop)

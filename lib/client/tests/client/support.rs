@@ -30,7 +30,9 @@ use trireme_client::v1::resources_server::{Resources, ResourcesServer};
 use trireme_client::{Client, ClientConfig, Dialer, Stream, client_config, v1};
 use trireme_model::kinds;
 use trireme_model::status::Status;
+use trireme_proto::raft::keys_server::KeysServer;
 
+use crate::long_poll::FakeKeys;
 use crate::members::FakeMembers;
 
 /// A CA, and a server certificate that it issued for the names `s0` to `s3`.
@@ -299,6 +301,9 @@ async fn serve_connection(service: Service, acceptor: TlsAcceptor, stream: Duple
             if request.uri().path().starts_with("/trireme.v1.Members/") {
                 let mut members = MembersServer::new(FakeMembers(service.faults));
                 return members.call(request).await;
+            }
+            if request.uri().path().starts_with("/trireme.raft.Keys/") {
+                return KeysServer::new(FakeKeys).call(request).await;
             }
             match request.uri().path().starts_with("/trireme.v1.Cluster/") {
                 true => ClusterServer::new(service).call(request).await,

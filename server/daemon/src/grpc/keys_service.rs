@@ -1,21 +1,18 @@
 //! The `trireme.raft.Keys` gRPC service: it receives the next keys of a rotation, and tells nodes what to trust.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use trireme_api::revocation::NODE_PROGRESS;
 use trireme_api::{Api, Identity, Permission};
+use trireme_client::LONG_POLL_DURATION;
 use trireme_proto::raft::keys_server::Keys;
 use trireme_proto::raft::{PollTrustReply, PollTrustRequest, StageReply, StageRequest, TrustState};
 
 use crate::rotation::{self, Rotator};
 use crate::security::access::{node_names, records, revocation_list};
-
-/// How long a poll waits for a change. It is below the deadline of a call.
-const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The trust state for nodes, and the step of the key rotation that produced it.
 #[derive(Default)]
@@ -34,7 +31,14 @@ pub struct KeysService {
 pub async fn publish_trust(rotator: &Rotator, api: &Api, published: watch::Sender<Arc<Published>>) {
     let trust = &rotator.credentials.trust;
     let mut inputs = None;
+    let mut could_enroll = false;
     loop {
+        // Nodes must enroll once the cluster version allows it, so wake their polls.
+        let can_enroll = records::is_supported(&rotator.replica);
+        if std::mem::replace(&mut could_enroll, can_enroll) != can_enroll {
+            published.send_modify(|_| {});
+        }
+
         // Read the step first, so that the state is at least as new.
         let step = rotator.applied.borrow().clone();
         let bundle = trust.ca_bundle_pem();
@@ -80,7 +84,7 @@ impl Keys for KeysService {
         let node = request.extensions().get().and_then(Identity::node);
         let node = node.ok_or_else(|| Status::permission_denied("only nodes may call this"))?;
         let waiting = self.wait_for_change(node, &request.get_ref().digest);
-        let waiting = tokio::time::timeout(POLL_TIMEOUT, waiting);
+        let waiting = tokio::time::timeout(LONG_POLL_DURATION, waiting);
         let state = match self.shutdown.run_until_cancelled(waiting).await {
             Some(Ok(state)) => Some(state?),
             Some(Err(_)) => None,
