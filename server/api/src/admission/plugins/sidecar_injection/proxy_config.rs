@@ -15,7 +15,7 @@ use crate::storage::store::{Store, Stored};
 /// namespace's ProxyConfig, the pod's annotation, and a ProxyConfig that selects the pod. Among equals, the oldest applies.
 pub(super) fn resolve(store: &Store, pod: &Value) -> Result<ProxySettings, Status> {
     let config_map = store
-        .read_value(&kinds::CONFIG_MAP.key(NAMESPACE, CONFIG_MAP))?
+        .read_cached_partial(&kinds::CONFIG_MAP.key(NAMESPACE, CONFIG_MAP))?
         .unwrap_or_default();
     let mesh: Value = trireme_yaml::from_str(MeshConfig::text_of(&config_map).unwrap_or_default())
         .unwrap_or_default();
