@@ -1,7 +1,7 @@
 //! Opens an etcd snapshot or an SQLite database, which can be compressed. The content determines the format.
 
 mod kine;
-mod sqlite_header;
+mod sqlite_damage;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -45,7 +45,7 @@ fn modification_times(path: &Path) -> [Option<SystemTime>; 2] {
 }
 
 fn read_files(mut files: Files, path: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
-    if !starts_with(&mut files.database, sqlite_header::MAGIC)? {
+    if !starts_with(&mut files.database, sqlite_damage::MAGIC)? {
         return Ok(trireme_import::read_snapshot(files.database)?);
     }
 

@@ -17,7 +17,7 @@ use rusqlite::limits::Limit;
 use rusqlite::{Connection, ErrorCode, OpenFlags, PrepFlags, Row, Statement};
 use trireme_import::{Damage, Error, ForeignFile, State};
 
-use super::sqlite_header;
+use super::sqlite_damage;
 
 /// The table has one row for each revision, and the row ID is the revision. A scan without an index has that order.
 const REVISIONS_QUERY: &str = "SELECT rowid, name, deleted, value FROM kine NOT INDEXED";
@@ -37,9 +37,9 @@ const TIMEOUT_CHECK_INSTRUCTIONS: i32 = 100;
 ///
 /// `wal` is the database's write-ahead log, which has the most recent transactions.
 pub fn read(database: File, wal: Option<File>) -> Result<BTreeMap<String, Vec<u8>>> {
-    sqlite_header::verify(&database, wal.as_ref())?;
+    sqlite_damage::verify(&database, wal.as_ref())?;
     if let Some(wal) = &wal
-        && sqlite_header::may_wal_be_incomplete(&database, wal)?
+        && sqlite_damage::may_wal_be_incomplete(&database, wal)?
     {
         eprintln!(
             "warning: the -wal file is empty, truncated or damaged; if it is a copy, copy it again, or recent changes are lost"
@@ -285,7 +285,7 @@ mod tests {
             let copy = NamedTempFile::new().unwrap();
             std::fs::write(&copy, wal).unwrap();
             let database = File::open(&path).unwrap();
-            sqlite_header::may_wal_be_incomplete(&database, copy.as_file()).unwrap()
+            sqlite_damage::may_wal_be_incomplete(&database, copy.as_file()).unwrap()
         };
 
         execute(&format!(

@@ -68,25 +68,25 @@ fn value_message(value: &Value) -> v1::Object {
     }
 }
 
-/// The parts of an object that a client wants to receive.
+/// Whether a client wants to receive `metadata.managedFields`.
 #[derive(Clone, Copy)]
-enum Detail {
-    Whole,
-    WithoutManagedFields,
+enum ManagedFields {
+    Include,
+    Omit,
 }
 
-impl Detail {
-    fn of<T>(request: &Request<T>) -> Detail {
+impl ManagedFields {
+    fn of<T>(request: &Request<T>) -> ManagedFields {
         match request.metadata().contains_key(OMIT_MANAGED_FIELDS_HEADER) {
-            true => Detail::WithoutManagedFields,
-            false => Detail::Whole,
+            true => ManagedFields::Omit,
+            false => ManagedFields::Include,
         }
     }
 
-    fn select(self, object: v1::Object) -> v1::Object {
+    fn apply_to(self, object: v1::Object) -> v1::Object {
         let shortened = match self {
-            Detail::Whole => None,
-            Detail::WithoutManagedFields => meta::cut_managed_fields(&object.json),
+            ManagedFields::Include => None,
+            ManagedFields::Omit => meta::cut_managed_fields(&object.json),
         };
         shortened.map_or(object, |json| v1::Object { json: json.into() })
     }
@@ -385,7 +385,11 @@ fn network_view_message(kind: &Kind, document: &Document) -> Result<v1::Object, 
     Ok(value_message(&network_view::of(kind, &object)))
 }
 
-fn event(watch: &OpenWatch, item: &Item, detail: Detail) -> Result<v1::WatchEvent, Status> {
+fn event(
+    watch: &OpenWatch,
+    item: &Item,
+    managed_fields: ManagedFields,
+) -> Result<v1::WatchEvent, Status> {
     let kind = &watch.watcher.kind;
     let (event_type, object) = match item {
         Item::Initial(document) if watch.is_network_view => {
@@ -420,7 +424,7 @@ fn event(watch: &OpenWatch, item: &Item, detail: Detail) -> Result<v1::WatchEven
     };
     Ok(v1::WatchEvent {
         r#type: event_type.into(),
-        object: Some(detail.select(object)),
+        object: Some(managed_fields.apply_to(object)),
     })
 }
 
@@ -479,7 +483,7 @@ impl Resources for Service {
         let topology_only = request
             .metadata()
             .contains_key(trireme_proto::NODE_TOPOLOGY_HEADER);
-        let detail = Detail::of(&request);
+        let managed_fields = ManagedFields::of(&request);
         let (mut call, request) = self.call("watch", request);
         // A watch holds its API Priority and Fairness seats only during initialization.
         let result = self.open_watch(&mut call, request, topology_only).await;
@@ -492,7 +496,7 @@ impl Resources for Service {
                 let items = watch.watcher.next().await?;
                 let events: Vec<Result<v1::WatchEvent, GrpcStatus>> = items
                     .iter()
-                    .map(|item| event(watch, item, detail).map_err(|error| status(&error)))
+                    .map(|item| event(watch, item, managed_fields).map_err(|error| status(&error)))
                     .collect();
                 Some((futures_util::stream::iter(events), state))
             });
@@ -530,13 +534,15 @@ impl Resources for Service {
         &self,
         request: Request<v1::PatchRequest>,
     ) -> Result<Response<v1::Object>, GrpcStatus> {
-        let detail = Detail::of(&request);
+        let managed_fields = ManagedFields::of(&request);
         let (mut call, request) = self.call("patch", request);
         let arrival = call.enqueue(&request.resource, &request.namespace);
         let result = self
             .run_with_limits(arrival, patch(&mut call, request))
             .await;
-        Ok(call.finish(result)?.map(|object| detail.select(object)))
+        Ok(call
+            .finish(result)?
+            .map(|object| managed_fields.apply_to(object)))
     }
 
     async fn apply(

@@ -156,7 +156,7 @@ async fn event(
             })
         }
         _ => {
-            let event = super::event(watch, &item, super::Detail::Whole)?;
+            let event = super::event(watch, &item, super::ManagedFields::Include)?;
             let object: Value = encoding::parse(&event.object.unwrap_or_default()).await?;
             let resource_version = if matches!(item, Item::Initial(_)) {
                 ""
