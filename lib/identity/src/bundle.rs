@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use rustls_pki_types::CertificateDer;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::ParsedExtension;
 use x509_parser::parse_x509_certificate;
 
 use crate::der;
@@ -54,6 +56,33 @@ pub(crate) fn without_ancestors(
     others.cloned().collect()
 }
 
+/// Moves the roots of a chain behind its other certificates. The leaf stays first.
+///
+/// After a rotation, a chain has the new CA both as a root, which join tokens pin, and cross-signed by its predecessor.
+/// OpenSSL tries only the first of them, so a client that trusts the predecessor needs the cross-signed one first.
+pub(crate) fn move_roots_last(chain: &mut [CertificateDer<'static>]) {
+    if let Some((_leaf, issuers)) = chain.split_first_mut() {
+        issuers.sort_by_key(|der| {
+            parse_x509_certificate(der).is_ok_and(|(_, certificate)| is_root(&certificate))
+        });
+    }
+}
+
+/// Also compares the key IDs, because a CA can have the same name as the predecessor that has cross-signed it.
+fn is_root(certificate: &X509Certificate<'_>) -> bool {
+    let mut own_key = None;
+    let mut issuer_key = None;
+    for extension in certificate.iter_extensions() {
+        match extension.parsed_extension() {
+            ParsedExtension::SubjectKeyIdentifier(id) => own_key = Some(id),
+            ParsedExtension::AuthorityKeyIdentifier(id) => issuer_key = id.key_identifier.as_ref(),
+            _ => {}
+        }
+    }
+    certificate.issuer().as_raw() == certificate.subject().as_raw()
+        && (issuer_key.is_none() || issuer_key == own_key)
+}
+
 #[cfg(test)]
 mod tests {
     use rustls_pki_types::UnixTime;
@@ -79,6 +108,19 @@ mod tests {
             };
             assert!(accepts(&intermediate));
             assert!(!accepts(&company));
+        }
+    }
+
+    #[test]
+    fn cross_signed_ca_precedes_the_roots() {
+        for next_name in ["next", "first"] {
+            let first = CertificateAuthority::generate("first").unwrap();
+            let issued = first.rotate(next_name).unwrap().issue(&Subject::default());
+            let mut chain = certificates(&issued.unwrap().certificate_pem).unwrap();
+            let [leaf, next, cross_signed, previous] = chain.clone().try_into().unwrap();
+
+            move_roots_last(&mut chain);
+            assert_eq!(chain, [leaf, cross_signed, next, previous]);
         }
     }
 }

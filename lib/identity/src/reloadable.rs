@@ -8,6 +8,7 @@ use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
+use crate::bundle::move_roots_last;
 use crate::ca::Credential;
 use crate::parse::{AuthorityError, certificates, private_key};
 use crate::revocation::CertificateId;
@@ -27,7 +28,8 @@ impl fmt::Debug for ReloadableCertificate {
 }
 
 fn read(credential: &Credential) -> Result<(Arc<CertifiedKey>, Validity), AuthorityError> {
-    let chain = certificates(&credential.certificate_pem)?;
+    let mut chain = certificates(&credential.certificate_pem)?;
+    move_roots_last(&mut chain);
     let key = private_key(&credential.key_pem)?;
     let validity = Validity::of(&credential.certificate_pem)?;
     let key = CertifiedKey::from_der(chain, key, &crate::crypto_provider())?;

@@ -88,3 +88,20 @@ fn company_ca_is_used_at_bootstrap_and_in_a_rotation() -> Result<()> {
         )
     })
 }
+
+#[test]
+fn openssl_verifies_servers_with_the_previous_and_the_new_ca() -> Result<()> {
+    with_rig(|rig| {
+        rig.start(1, &["--bootstrap"])?;
+        let admin = |ca_file| status(rig, ca_file, "s1/tls/admin.pem", "s1/tls/admin-key.pem");
+        for _ in 0..2 {
+            shell(rig.scratch(), "cp s1/tls/ca.pem previous.pem")?;
+            for flags in [&[][..], &["--finish"]] {
+                rig.run(1, &[&["certificates", "rotate"][..], flags].concat())?;
+                ensure!(admin("previous.pem")? == "200");
+                ensure!(admin("s1/tls/ca.pem")? == "200");
+            }
+        }
+        Ok(())
+    })
+}
