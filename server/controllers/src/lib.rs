@@ -26,6 +26,7 @@ mod encoding;
 mod image;
 mod labels;
 mod local_path;
+mod node;
 mod node_affinity;
 pub mod planted;
 mod pod;

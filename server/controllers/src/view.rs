@@ -11,6 +11,7 @@ mod event;
 mod get;
 mod group;
 mod index;
+mod node_health;
 mod node_heartbeat;
 mod object;
 mod pod_metrics;
@@ -21,7 +22,7 @@ mod template;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -57,6 +58,7 @@ pub use trireme_reconcile::Change;
 pub use usage::{HostPort, NodeUsage, PodDemand};
 
 use index::Indexes;
+use node_health::NodeHealth;
 use node_heartbeat::Heartbeats;
 use pod_metrics::PodMetrics;
 use usage::Usage;
@@ -100,6 +102,8 @@ pub struct View {
     pub(crate) index: Indexes,
     pub(crate) usage: Usage,
     pub(crate) heartbeats: Heartbeats,
+    /// Computed on demand. Every change of the time, a Node, a Lease or a heartbeat clears it.
+    node_health: OnceLock<NodeHealth>,
     /// The nodes whose Node object does not exist although pods are still bound to them. The value is the time at which
     /// this cache first observed the node to be missing.
     absent_nodes: BTreeMap<String, Timestamp>,
@@ -132,6 +136,7 @@ impl View {
             index: Indexes::default(),
             usage: Usage::default(),
             heartbeats: Heartbeats::default(),
+            node_health: OnceLock::new(),
             absent_nodes: BTreeMap::new(),
             assumed: BTreeMap::new(),
             failed_bindings: BTreeMap::new(),
@@ -175,7 +180,10 @@ impl View {
     /// Sets the time that controllers and the scheduler use as "now". That time never moves backwards, so an earlier
     /// value is ignored.
     pub fn set_now(&mut self, now: Timestamp) {
-        self.now = self.now.max(now);
+        if now > self.now {
+            self.now = now;
+            self.node_health.take();
+        }
     }
 
     /// Applies one change, and returns the object as it was before and after the change. Both are `None` if the change
@@ -190,6 +198,7 @@ impl View {
                 let before = self.remove(kind, &key);
                 if let Some(before) = &before {
                     self.heartbeats.remove(before, &key);
+                    self.invalidate_node_health(before);
                     self.track_absent_node(before);
                 }
                 if kind == kinds::POD {
@@ -236,6 +245,7 @@ impl View {
         }
         self.usage.add(&key, &object);
         self.heartbeats.observe(&key, &object, self.now);
+        self.invalidate_node_health(&object);
         self.objects.insert(key.clone(), object.clone());
         self.track_absent_node(&object);
         self.record_scale_event(&key, &object);

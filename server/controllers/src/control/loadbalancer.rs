@@ -18,10 +18,10 @@ use trireme_model::kinds::{self, Kind};
 use trireme_model::metallb::{self, ADDRESS_FROM_POOL, PORTS_ERROR};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 
-use super::nodelifecycle::ready_status;
 use super::servicecondition::{DesiredCondition, conditions};
 use super::{Controller, backend};
 use crate::encoding::object_value;
+use crate::node::ready_status;
 use crate::view::{Object, View, in_namespace};
 
 use pool::Allocation;

@@ -19,6 +19,9 @@ use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Subresourc
 
 use super::Controller;
 use crate::encoding::{object_value, truncate_to_seconds};
+use crate::node::{
+    NO_EXECUTE, NOT_READY, UNREACHABLE, condition, no_execute_taint, ready_status, zone_of,
+};
 use crate::pod::{is_finished, is_ready};
 use crate::view::{NODE_LEASE_NAMESPACE, Object, View};
 
@@ -29,11 +32,8 @@ const NAME: &str = "node-lifecycle-controller";
 /// Delay before a node is evaluated again while the eviction of its pods is postponed.
 const RECHECK_INTERVAL: SignedDuration = SignedDuration::from_secs(1);
 
-const NOT_READY: &str = "node.kubernetes.io/not-ready";
-const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 const NO_SCHEDULE: &str = "NoSchedule";
-const NO_EXECUTE: &str = "NoExecute";
 
 /// Node conditions that block scheduling when true, each with its `NoSchedule` taint.
 const CONDITION_TAINTS: [(&str, &str); 4] = [
@@ -50,32 +50,6 @@ const CONDITION_TAINTS: [(&str, &str); 4] = [
 const HEARTBEAT_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 
 pub(crate) struct NodeLifecycleController;
-
-fn condition<'a>(node: &'a Node, type_: &str) -> Option<&'a str> {
-    let conditions = node.status.as_ref()?.conditions.as_ref()?;
-    let found = conditions
-        .iter()
-        .find(|condition| condition.type_ == type_)?;
-    Some(found.status.as_str())
-}
-
-pub(super) fn ready_status(node: &Node) -> Option<&str> {
-    condition(node, "Ready")
-}
-
-/// Returns the time since the node's last heartbeat.
-pub(super) fn heartbeat_age(view: &View, node: &Node) -> SignedDuration {
-    let name = node.metadata.name.as_deref().unwrap_or_default();
-    match view.heartbeats.last_seen(name) {
-        Some(seen) => view.now().duration_since(seen),
-        None => SignedDuration::ZERO,
-    }
-}
-
-fn grace_period(view: &View, node: &Node) -> SignedDuration {
-    view.heartbeats
-        .grace_period(node.metadata.name.as_deref().unwrap_or_default())
-}
 
 impl Controller for NodeLifecycleController {
     fn name(&self) -> &'static str {
@@ -115,17 +89,17 @@ impl Controller for NodeLifecycleController {
         let Some(node) = view.node(&key.name) else {
             return plan;
         };
-        let age = heartbeat_age(view, node);
-        let unreachable = age >= grace_period(view, node);
+        let age = view.heartbeat_age(&key.name);
+        let grace_period = view.heartbeats.grace_period(&key.name);
+        let unreachable = age >= grace_period;
         if !unreachable {
-            plan.requeue(grace_period(view, node) - age);
+            plan.requeue(grace_period - age);
         }
 
-        // `Disruption::of` scans all nodes to decide whether pod evictions must be delayed or stopped. That is
-        // expensive, so call it only if this node is unhealthy.
+        // `Disruption::of` may scan all nodes, so call it only if this node is unhealthy.
         let unhealthy = unreachable || ready_status(node) != Some("True");
         let disruption = if unhealthy {
-            Disruption::of(view, node)
+            Disruption::of(view, &key.name, &zone_of(node))
         } else {
             Disruption::NONE
         };
@@ -197,7 +171,7 @@ fn mark_unknown(view: &View, node: &Arc<Node>, plan: &mut Plan) -> bool {
         NAME,
         format!(
             "node {name} sent no heartbeat for {} s",
-            grace_period(view, node).as_secs()
+            view.heartbeats.grace_period(&name).as_secs()
         ),
         Action::UpdateStatus {
             kind: kinds::NODE.clone(),
@@ -300,14 +274,6 @@ fn desired_taints(
         desired.push((UNSCHEDULABLE, NO_SCHEDULE));
     }
     desired
-}
-
-/// Returns the `NoExecute` taint that this controller set on the node, if any.
-fn no_execute_taint(node: &Node) -> Option<&Taint> {
-    let taints = node.spec.as_ref()?.taints.as_ref()?;
-    taints
-        .iter()
-        .find(|taint| taint.effect == NO_EXECUTE && is_managed_taint(taint))
 }
 
 fn patch_taints(

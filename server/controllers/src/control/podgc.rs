@@ -159,7 +159,7 @@ fn is_out_of_service(node: &Arc<Node>) -> bool {
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_ref());
     let tainted =
         taints.is_some_and(|taints| taints.iter().any(|taint| taint.key == OUT_OF_SERVICE));
-    let ready = super::nodelifecycle::ready_status(node);
+    let ready = crate::node::ready_status(node);
     tainted && ready != Some("True")
 }
 

@@ -15,12 +15,12 @@ use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
 use super::deployment::resolve_int_or_percent;
 use super::history::{Collision, HASH_LABEL, History, history};
-use super::nodelifecycle::ready_status;
 use super::ownership::matching_workloads;
 use super::pod_control::Parent;
 use super::replicas::workloads_for_pod;
 use super::{Controller, is_namespace_terminating};
 use crate::encoding::{nonzero, object_value};
+use crate::node::ready_status;
 use crate::planted::{self, Bug};
 use crate::pod::{Pod, availability, is_finished, is_ready, is_terminating, node_of, phase_of};
 use crate::view::{Object, View};

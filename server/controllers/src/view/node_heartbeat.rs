@@ -97,14 +97,24 @@ impl View {
         self.objects.nodes.len()
     }
 
+    /// Returns the time since the node's last heartbeat.
+    pub(crate) fn heartbeat_age(&self, node: &str) -> SignedDuration {
+        match self.heartbeats.last_seen(node) {
+            Some(seen) => self.now.duration_since(seen),
+            None => SignedDuration::ZERO,
+        }
+    }
+
     /// Sets the time without a heartbeat after which a node is unreachable.
     pub fn set_node_grace_period(&mut self, period: SignedDuration) {
         self.heartbeats.min_grace_period = period;
+        self.node_health.take();
     }
 
     /// Gives every node a full grace period. Call this after the control plane was unable to observe heartbeats.
     pub fn restart_node_grace_periods(&mut self) {
         self.heartbeats.restarted = Some(self.now);
+        self.node_health.take();
     }
 
     /// Records a heartbeat that the leader received at the time `at` outside the store. Unknown nodes are ignored.
@@ -113,6 +123,7 @@ impl View {
             return;
         };
         status.seen = status.seen.max(at);
+        self.node_health.take();
         // After a silence of all nodes, the first heartbeat does not mean that the other nodes have failed.
         if self.heartbeats.are_all_silent(at) {
             self.restart_node_grace_periods();

@@ -14,7 +14,7 @@ use trireme_model::quantity::Quantity;
 use trireme_reconcile::EventRecord;
 
 use super::{DesiredEndpoints, identity};
-use crate::control::nodelifecycle::ready_status;
+use crate::node::ready_status;
 use crate::view::{Object, View};
 
 /// The deprecated and the current name of the topology mode annotation.

@@ -3,9 +3,8 @@
 //! Kubernetes node lifecycle controller.
 
 use jiff::SignedDuration;
-use k8s_openapi::api::core::v1::Node;
 
-use super::{grace_period, heartbeat_age, no_execute_taint, ready_status};
+use crate::node::Zone;
 use crate::view::View;
 
 /// A zone is partially disrupted if more than this many of its nodes are unhealthy, and those nodes make up at least
@@ -23,7 +22,7 @@ const EVICTION_INTERVAL: SignedDuration = SignedDuration::from_secs(10);
 const SECONDARY_EVICTION_INTERVAL: SignedDuration = SignedDuration::from_secs(100);
 /// Maximum number of eviction intervals before an unhealthy node that waits for its pods to be evicted is checked
 /// again. Its turn may come earlier than computed, because the nodes ahead of it may recover.
-const MAX_QUEUE_INTERVALS: i32 = 3;
+const MAX_QUEUE_INTERVALS: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Disruption {
@@ -33,19 +32,6 @@ pub(super) struct Disruption {
     zone_disrupted: bool,
     /// Time until the rate limit may allow evicting this node's pods, or zero if the eviction is already allowed.
     pub eviction_delay: SignedDuration,
-}
-
-fn zone_of(node: &Node) -> (Option<&String>, Option<&String>) {
-    let label = |name: &str| {
-        node.metadata
-            .labels
-            .as_ref()
-            .and_then(|labels| labels.get(name))
-    };
-    (
-        label("topology.kubernetes.io/region"),
-        label("topology.kubernetes.io/zone"),
-    )
 }
 
 impl Disruption {
@@ -61,62 +47,41 @@ impl Disruption {
         ..Disruption::NONE
     };
 
-    pub fn of(view: &View, node: &Node) -> Disruption {
-        // Fast path for the case in which no node has a recent heartbeat. Every node is then reconciled each second, so
-        // avoid scanning all other nodes each time.
+    /// Returns the disruption that applies to an unhealthy node in this zone.
+    pub fn of(view: &View, node: &str, zone: &Zone) -> Disruption {
         if view.heartbeats.are_all_silent(view.now()) {
             return Disruption::FULL;
         }
-
-        let zone = zone_of(node);
-        let mut has_heartbeat = false;
-        let mut healthy_in_zone = 0usize;
-        let mut in_zone = 0usize;
-        let mut last_eviction = None;
-        let mut ahead = 0;
+        let health = view.node_health();
+        let Some(zone) = health.zones.get(zone) else {
+            return Disruption::NONE;
+        };
 
         // Nodes can have different grace periods. Only a heartbeat from well after this node's last one shows that the
         // control plane was not cut off at that time.
-        let own_age = heartbeat_age(view, node);
-        let own_period = grace_period(view, node);
+        let own_age = view.heartbeat_age(node);
+        let own_period = view.heartbeats.grace_period(node);
         let is_later = |age| own_age < own_period || age < own_age - own_period / 2;
-        for other in view.nodes() {
-            let age = heartbeat_age(view, other);
-            let grace_period = grace_period(view, other);
-            // With half of the grace period, a silence of all nodes is detected before any of them is unreachable.
-            has_heartbeat |=
-                age < grace_period / 2 && is_later(age) && ready_status(other) == Some("True");
-            if zone_of(other) == zone {
-                in_zone += 1;
-                let healthy = age < grace_period && ready_status(other) == Some("True");
-                healthy_in_zone += usize::from(healthy);
-                if let Some(taint) = no_execute_taint(other) {
-                    let added = taint.time_added.as_ref().map(|at| at.0);
-                    // Find the time of the latest eviction in the zone from the `NoExecute` taints. Ignore timestamps
-                    // in the future, because a previous leader's clock may have been ahead.
-                    last_eviction = last_eviction.max(added.filter(|at| *at <= view.now()));
-                } else if !healthy && ready_status(other).is_some() {
-                    ahead += i32::from(other.metadata.name < node.metadata.name);
-                }
-            }
-        }
+        let has_heartbeat = health.newest_heartbeat_age.is_some_and(is_later);
 
-        let unhealthy = in_zone - healthy_in_zone;
-        let disrupted = healthy_in_zone > 0
+        let unhealthy = zone.nodes - zone.healthy_nodes;
+        let disrupted = zone.healthy_nodes > 0
             && unhealthy > MAX_UNHEALTHY_NODES
-            && unhealthy * 100 >= in_zone * UNHEALTHY_PERCENT;
+            && unhealthy * 100 >= zone.nodes * UNHEALTHY_PERCENT;
         let interval = if disrupted {
             SECONDARY_EVICTION_INTERVAL
         } else {
             EVICTION_INTERVAL
         };
 
-        let passed =
-            last_eviction.map_or(interval, |at| view.now().duration_since(at).min(interval));
+        let since_eviction = zone.last_eviction.map(|at| view.now().duration_since(at));
+        let passed = since_eviction.map_or(interval, |passed| passed.min(interval));
+        let queue = zone.awaiting_eviction.iter().take(MAX_QUEUE_INTERVALS);
+        let ahead = queue.filter(|other| other.as_str() < node).count();
         Disruption {
             full_disruption: !has_heartbeat,
-            zone_disrupted: disrupted && in_zone <= SMALL_ZONE_NODES,
-            eviction_delay: interval - passed + EVICTION_INTERVAL * ahead.min(MAX_QUEUE_INTERVALS),
+            zone_disrupted: disrupted && zone.nodes <= SMALL_ZONE_NODES,
+            eviction_delay: interval - passed + EVICTION_INTERVAL * ahead as i32,
         }
     }
 
