@@ -4,6 +4,7 @@
 
 mod apps;
 mod certificate;
+mod compact_json;
 mod crd;
 mod dra;
 mod endpoints;

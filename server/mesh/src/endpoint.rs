@@ -30,7 +30,7 @@ pub struct Endpoint {
 
 fn identity_of(view: &View, pod: &Pod, port: u32) -> Option<String> {
     mtls::accepts_mtls(view, pod, port)
-        .then(|| mtls::identity(view, &pod.namespace, &pod.service_account))
+        .then(|| mtls::identity(view, &pod.key.namespace, &pod.service_account))
 }
 
 /// Returns the endpoints that accept new connections, in a deterministic order. The cost depends only on the size of
@@ -165,7 +165,7 @@ fn service_entry_endpoints(view: &View, service: &Service, port: &Port) -> Vec<E
                 labels: pod.labels.clone(),
                 locality: locality_of(view, pod),
                 weight: 1,
-                workload: workload_of(&pod.workload, &pod.namespace, Some(&*pod.labels)),
+                workload: workload_of(&pod.workload, &pod.key.namespace, Some(&*pod.labels)),
                 node: pod.node.clone(),
                 identity: identity_of(view, pod, target),
             });

@@ -146,8 +146,8 @@ pub fn workloads(view: &View) -> Vec<Workload> {
     });
     let mut all: Vec<Workload> = pods
         .map(|pod| Workload {
-            name: pod.name.clone(),
-            ..Workload::router(&pod.namespace, (*pod.labels).clone())
+            name: pod.key.name.clone(),
+            ..Workload::router(&pod.key.namespace, (*pod.labels).clone())
         })
         .collect();
     all.extend(ingress::workload(view));

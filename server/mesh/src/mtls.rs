@@ -149,7 +149,7 @@ pub(crate) fn peer_authentication<'a>(
 /// Returns true if a pod accepts mTLS on a port.
 pub fn accepts_mtls(view: &View, pod: &Pod, port: u32) -> bool {
     let workload_port = WorkloadPort {
-        namespace: &pod.namespace,
+        namespace: &pod.key.namespace,
         labels: &pod.labels,
         pod: Some(pod),
         port,

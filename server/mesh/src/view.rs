@@ -423,8 +423,11 @@ impl View {
         pod: Option<core::Pod>,
         endpoints_changed: &mut BTreeSet<ObjectKey>,
     ) -> Invalidation {
-        let after = pod.map(|pod| Arc::new(self.share_with_replicas(key, Pod::read(&pod))));
         let before = self.pods.get(key).cloned();
+        // All versions of a pod share the key under which it is stored.
+        let key = &before.as_ref().map_or(key, |pod| &pod.key).clone();
+        let after = pod.map(|pod| Pod::read(key.clone(), &pod));
+        let after = after.map(|pod| Arc::new(self.share_with_replicas(key, pod)));
         if before == after {
             return Invalidation::default();
         }

@@ -49,5 +49,5 @@ pub fn is_used(view: &View, waypoint: &ObjectKey) -> bool {
         || view
             .pods
             .values()
-            .any(|pod| is_named(named_in(&pod.labels, &pod.namespace)))
+            .any(|pod| is_named(named_in(&pod.labels, &pod.key.namespace)))
 }

@@ -26,7 +26,7 @@ pub(super) struct Cluster<'a> {
     pub view: &'a View,
     pub seed: u64,
     pub nodes: Vec<NodeState<'a>>,
-    pub demands: &'a BTreeMap<ObjectKey, PodDemand>,
+    pub demands: &'a BTreeMap<ObjectKey, Arc<PodDemand>>,
     pub schedulers: &'a Schedulers,
     /// The node at which the next pod's search starts, so that sampling covers all nodes in round-robin order.
     pub next_start: usize,

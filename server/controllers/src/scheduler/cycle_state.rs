@@ -48,7 +48,7 @@ impl<'a> CycleState<'a> {
     pub fn of(cluster: &mut Cluster<'_>, pod: &'a Arc<Pod>) -> Option<CycleState<'a>> {
         let spec = pod.spec.as_deref()?;
         let demand = match cluster.demands.get(&ObjectKey::of(&pod.metadata)) {
-            Some(demand) => demand.clone(),
+            Some(demand) => PodDemand::clone(demand),
             None => PodDemand::of(pod),
         };
         let tolerations = spec.tolerations.as_deref().unwrap_or_default();

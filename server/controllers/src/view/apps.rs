@@ -137,8 +137,6 @@ fn with_template(mut workload: Value, template: Option<&CompactTemplate>) -> Val
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use serde_json::json;
     use trireme_model::kinds;
 
@@ -216,7 +214,7 @@ mod tests {
                 view.replica_set(&key).unwrap().template(),
             ]
             .map(|template| template.unwrap().spec.clone().unwrap());
-            assert!(Arc::ptr_eq(&one, &other));
+            assert!(one.is_shared_with(&other));
         }
     }
 }

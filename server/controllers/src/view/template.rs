@@ -1,7 +1,6 @@
 //! The cached form of the pod template of a Deployment or ReplicaSet.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -9,10 +8,11 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use trireme_model::typed::Typed;
 
+use super::compact_json::CompactJson;
 use crate::encoding::object_value;
 use crate::labels::Labels;
 
-/// A pod template as JSON text, which takes a seventh of the memory. Most templates are only compared and written back.
+/// A pod template as JSON, which takes a small part of the memory. Most templates are only compared and written back.
 ///
 /// The text is encoded from the typed template. It can therefore be decoded, and two texts are equal exactly if their
 /// typed templates are.
@@ -20,16 +20,16 @@ use crate::labels::Labels;
 pub struct CompactTemplate {
     metadata: Option<Box<str>>,
     /// Shared by a Deployment and its ReplicaSets, whose templates differ in a label.
-    pub(super) spec: Option<Arc<str>>,
+    pub(super) spec: Option<CompactJson>,
 }
 
 impl From<&PodTemplateSpec> for CompactTemplate {
     fn from(template: &PodTemplateSpec) -> Self {
         let value = object_value(template);
-        let encode = |field: &str| serde_json::to_string(value.get(field)?).ok();
+        let metadata = value.get("metadata").map(Value::to_string);
         Self {
-            metadata: encode("metadata").as_deref().map(Box::from),
-            spec: encode("spec").as_deref().map(Arc::from),
+            metadata: metadata.as_deref().map(Box::from),
+            spec: value.get("spec").map(CompactJson::new),
         }
     }
 }
@@ -65,13 +65,11 @@ impl CompactTemplate {
 
     pub(super) fn to_value(&self) -> Value {
         let mut fields = Map::new();
-        for (name, text) in [
-            ("metadata", self.metadata.as_deref()),
-            ("spec", self.spec.as_deref()),
-        ] {
-            if let Some(value) = text.and_then(|text| text.parse().ok()) {
-                fields.insert(name.to_owned(), value);
-            }
+        if let Some(metadata) = self.metadata.as_ref().and_then(|text| text.parse().ok()) {
+            fields.insert("metadata".to_owned(), metadata);
+        }
+        if let Some(spec) = &self.spec {
+            fields.insert("spec".to_owned(), spec.decode());
         }
         Value::Object(fields)
     }

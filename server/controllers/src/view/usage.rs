@@ -184,8 +184,8 @@ pub(crate) struct Usage {
     pub allocatable: BTreeMap<String, Resources>,
     /// Images by their normalized name.
     pub images: BTreeMap<String, ImageSpread>,
-    /// The parsed requests of every pending or running pod, cached so that they are parsed only once.
-    pub demands: BTreeMap<ObjectKey, PodDemand>,
+    /// The parsed requests of every pending or running pod, cached so that they are parsed only once. Replicas share them.
+    pub demands: BTreeMap<ObjectKey, Arc<PodDemand>>,
 }
 
 fn images_of(node: &Node) -> impl Iterator<Item = (String, i64)> {
@@ -207,6 +207,7 @@ impl Usage {
                 if let Some(node) = node_of(pod) {
                     self.nodes.entry(node.to_owned()).or_default().add(&demand);
                 }
+                let demand = self.share_with_replicas(key, demand);
                 self.demands.insert(key.clone(), demand);
             }
             Object::Node(node) => {
@@ -224,6 +225,17 @@ impl Usage {
             }
             _ => {}
         }
+    }
+
+    /// Returns the demand of an adjacent pod if it is equal. A workload's pods have adjacent keys.
+    fn share_with_replicas(&self, key: &ObjectKey, demand: PodDemand) -> Arc<PodDemand> {
+        let adjacent = [
+            self.demands.range::<ObjectKey, _>(..key).next_back(),
+            self.demands.range::<ObjectKey, _>(key..).next(),
+        ];
+        let mut others = adjacent.into_iter().flatten().map(|(_, other)| other);
+        let equal = others.find(|other| ***other == demand).cloned();
+        equal.unwrap_or_else(|| Arc::new(demand))
     }
 
     pub fn remove(&mut self, key: &ObjectKey, object: &Object) {

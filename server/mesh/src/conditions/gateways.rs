@@ -192,7 +192,7 @@ fn credentials(
             .pods
             .values()
             .filter(|pod| selects(selector, &pod.labels))
-            .map(|pod| pod.namespace.as_str())
+            .map(|pod| pod.key.namespace.as_str())
             .collect();
         namespaces.dedup();
         for namespace in namespaces {
@@ -261,7 +261,7 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
                         continue;
                     };
                     let both = view.pods.values().find(|pod| {
-                        pod.namespace == key.namespace
+                        pod.key.namespace == key.namespace
                             && selects(&selector.labels, &pod.labels)
                             && selects(&other_selector.labels, &pod.labels)
                     });
@@ -272,7 +272,7 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
                             "ConflictingSidecarWorkloadSelectors",
                             format!(
                                 "Sidecar {other} also selects pod {}; the older Sidecar takes precedence",
-                                pod.name
+                                pod.key.name
                             ),
                         );
                     }

@@ -181,7 +181,7 @@ fn handshake(
 ) -> Result<bool, MtlsConflict> {
     let view = mesh.view();
     let workload_port = WorkloadPort {
-        namespace: &pod.namespace,
+        namespace: &pod.key.namespace,
         labels: &pod.labels,
         pod: Some(pod),
         port,
@@ -204,7 +204,7 @@ fn handshake(
         (ClientMtls::Auto, _) => Ok(mtls::accepts_mtls(view, pod, port)),
         (ClientMtls::Always(rule), None) => Err(MtlsConflict::ServerWithoutSidecar {
             rule: rule.to_owned(),
-            pod: pod.name.clone(),
+            pod: pod.key.name.clone(),
         }),
         (ClientMtls::Always(rule), Some(Mode::Plain)) => Err(MtlsConflict::DisabledByServer {
             rule: rule.to_owned(),

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1 as core;
 use trireme_model::ambient::{self, PROXY_CONTAINER};
 use trireme_model::istio::proxy_config::{OVERRIDES_ANNOTATION, Overrides};
+use trireme_reconcile::ObjectKey;
 
 use crate::locality::{LOCALITY_LABEL, Locality};
 use crate::workload::Workload;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Pod {
-    pub name: String,
-    pub namespace: String,
+    pub key: ObjectKey,
     /// Shared between the replicas of a workload. The map is larger than the rest of this struct.
     pub labels: Arc<BTreeMap<String, String>>,
     pub address: String,
@@ -52,11 +52,10 @@ fn ports(text: &str) -> Box<[u32]> {
 }
 
 impl Pod {
-    pub fn read(pod: &core::Pod) -> Pod {
+    pub fn read(key: ObjectKey, pod: &core::Pod) -> Pod {
         let labels = pod.metadata.labels.clone().unwrap_or_default();
         let spec = pod.spec.as_ref();
         let status = pod.status.as_ref();
-        let name = pod.metadata.name.clone().unwrap_or_default();
         let containers = || {
             let init = spec.and_then(|spec| spec.init_containers.as_ref());
             let main = spec.map(|spec| &spec.containers);
@@ -96,8 +95,7 @@ impl Pod {
             .any(|condition| condition.type_ == "Ready" && condition.status == "True");
         Pod {
             workload: ambient::workload_name(&pod.metadata).to_owned(),
-            name,
-            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+            key,
             node: spec
                 .and_then(|spec| spec.node_name.clone())
                 .unwrap_or_default(),
