@@ -1,6 +1,6 @@
 //! Converts openraft's result of a membership change to the response that servers exchange.
 
-use openraft::errors::{ClientWriteError, RaftError};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 
 use crate::protocol::describe;
 use crate::protocol::entry::Types;
@@ -22,11 +22,39 @@ pub fn change_response<T>(result: Result<T, ChangeError>) -> ChangeResponse {
         Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_))) => {
             ChangeResponse::NotLeader { leader: None }
         }
+        // A new leader can change the membership only after it has committed an entry of its own term, so the caller must
+        // retry.
+        Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
+            ChangeMembershipError::UncommittedLeaderLog(_),
+        ))) => ChangeResponse::NotLeader { leader: None },
         Err(RaftError::APIError(error)) => ChangeResponse::Rejected {
             reason: describe::write(&error),
         },
         Err(RaftError::Fatal(error)) => ChangeResponse::Stopped {
             reason: error.to_string(),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::errors::UncommittedLeaderLog;
+    use openraft::vote::leader_id_std::CommittedLeaderId;
+
+    use super::*;
+    use crate::protocol::entry::LogId;
+
+    #[test]
+    fn a_change_is_retried_until_a_new_leader_has_committed_an_entry() {
+        let uncommitted = UncommittedLeaderLog {
+            committed: None,
+            leader_log_id: LogId::new(CommittedLeaderId::new(4), 13),
+        };
+        let error = ClientWriteError::ChangeMembershipError(uncommitted.into());
+        let response = change_response::<()>(Err(RaftError::APIError(error)));
+        assert!(
+            matches!(response, ChangeResponse::NotLeader { .. }),
+            "{response}"
+        );
     }
 }
