@@ -68,19 +68,24 @@ pub(crate) fn move_roots_last(chain: &mut [CertificateDer<'static>]) {
     }
 }
 
-/// Also compares the key IDs, because a CA can have the same name as the predecessor that has cross-signed it.
+pub(crate) fn subject_key_id<'a>(certificate: &X509Certificate<'a>) -> Option<&'a [u8]> {
+    let mut extensions = certificate.iter_extensions();
+    extensions.find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0),
+        _ => None,
+    })
+}
+
+/// Returns true for a self-signed certificate. Also compares the key IDs, because a CA can have the same name as the
+/// predecessor that has cross-signed it.
 fn is_root(certificate: &X509Certificate<'_>) -> bool {
-    let mut own_key = None;
-    let mut issuer_key = None;
-    for extension in certificate.iter_extensions() {
-        match extension.parsed_extension() {
-            ParsedExtension::SubjectKeyIdentifier(id) => own_key = Some(id),
-            ParsedExtension::AuthorityKeyIdentifier(id) => issuer_key = id.key_identifier.as_ref(),
-            _ => {}
-        }
-    }
+    let mut extensions = certificate.iter_extensions();
+    let issuer_key = extensions.find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::AuthorityKeyIdentifier(id) => Some(id.key_identifier.as_ref()?.0),
+        _ => None,
+    });
     certificate.issuer().as_raw() == certificate.subject().as_raw()
-        && (issuer_key.is_none() || issuer_key == own_key)
+        && (issuer_key.is_none() || issuer_key == subject_key_id(certificate))
 }
 
 #[cfg(test)]

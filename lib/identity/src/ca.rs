@@ -13,8 +13,8 @@ use rcgen::{
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
     PublicKeyData, SanType, SerialNumber,
 };
-use x509_parser::extensions::ParsedExtension;
 
+use crate::bundle::subject_key_id;
 use crate::parse::{AuthorityError, with_first_certificate};
 use crate::trust::TrustStore;
 use crate::{der, key_format, revocation};
@@ -93,11 +93,7 @@ impl CertificateAuthority {
         let mut parameters = root("");
         parameters.use_authority_key_identifier_extension = true;
         let key_id = with_first_certificate(&other.certificate_pem, |certificate| {
-            let mut extensions = certificate.iter_extensions();
-            extensions.find_map(|extension| match extension.parsed_extension() {
-                ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
-                _ => None,
-            })
+            subject_key_id(certificate).map(<[u8]>::to_vec)
         })?;
         if let Some(id) = key_id {
             parameters.key_identifier_method = KeyIdMethod::PreSpecified(id);

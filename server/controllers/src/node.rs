@@ -5,6 +5,8 @@ use k8s_openapi::api::core::v1::{Node, Taint};
 pub(crate) const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub(crate) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 pub(crate) const NO_EXECUTE: &str = "NoExecute";
+pub(crate) const REGION_LABEL: &str = "topology.kubernetes.io/region";
+pub(crate) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// The region and the zone of a node.
 pub(crate) type Zone = [Option<String>; 2];
@@ -22,11 +24,7 @@ pub(crate) fn ready_status(node: &Node) -> Option<&str> {
 }
 
 pub(crate) fn zone_of(node: &Node) -> Zone {
-    [
-        "topology.kubernetes.io/region",
-        "topology.kubernetes.io/zone",
-    ]
-    .map(|label| node.metadata.labels.as_ref()?.get(label).cloned())
+    [REGION_LABEL, ZONE_LABEL].map(|label| node.metadata.labels.as_ref()?.get(label).cloned())
 }
 
 /// Returns the `NoExecute` taint that the node lifecycle controller set on the node, if any.

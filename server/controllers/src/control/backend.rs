@@ -11,6 +11,7 @@ use trireme_model::validate::name::qualified;
 use trireme_reconcile::ObjectKey;
 
 use crate::labels::{Labels, map_selects};
+use crate::node::ZONE_LABEL;
 use crate::pod::{Pod, is_finished, is_ready, is_terminating, node_of};
 use crate::view::{Object, View};
 
@@ -112,11 +113,7 @@ pub(super) fn hostname(pod: &Pod, service: &Service) -> Option<String> {
 /// Returns the topology zone of the pod's node.
 pub(super) fn zone(view: &View, pod: &Pod) -> Option<String> {
     let node = view.node(node_of(pod)?)?;
-    node.metadata
-        .labels
-        .as_ref()?
-        .get("topology.kubernetes.io/zone")
-        .cloned()
+    node.metadata.labels.as_ref()?.get(ZONE_LABEL).cloned()
 }
 
 fn addresses(pod: &Pod) -> Vec<IpAddr> {
@@ -215,7 +212,7 @@ fn same_endpoint_state(one: &Pod, other: &Pod) -> bool {
 
 fn zone_label(object: Option<&Object>) -> Option<String> {
     let labels = object?.metadata().labels.as_ref()?;
-    labels.get("topology.kubernetes.io/zone").cloned()
+    labels.get(ZONE_LABEL).cloned()
 }
 
 /// Returns the Services that a pod or node change may affect.

@@ -15,16 +15,16 @@ use super::cluster::Cluster;
 use super::node_state::Domains;
 use super::tally::{Scope, TallyId};
 use crate::labels::{map_selects, match_nothing, selects};
+use crate::node::ZONE_LABEL;
 use crate::pod::Pod;
 use crate::view::controller_of;
 use crate::{node_affinity, toleration};
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
-const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// The topology key and `maxSkew` of each of kube-scheduler's default topology spread constraints. They apply to pods
 /// that specify no constraints.
-const DEFAULT_CONSTRAINTS: [(&str, i32); 2] = [(HOSTNAME, 3), (ZONE, 5)];
+const DEFAULT_CONSTRAINTS: [(&str, i32); 2] = [(HOSTNAME, 3), (ZONE_LABEL, 5)];
 
 /// A `DoNotSchedule` constraint with its pod counts.
 pub(super) struct HardSpread {

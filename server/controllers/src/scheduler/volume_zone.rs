@@ -1,16 +1,15 @@
 //! The `VolumeZone` plugin: keeps a pod in the zones and regions that the labels of its PVs name.
 
+use crate::node::{REGION_LABEL, ZONE_LABEL};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-const ZONE: &str = "topology.kubernetes.io/zone";
-const REGION: &str = "topology.kubernetes.io/region";
 /// Each label, with the one that replaces it on a node that does not have it.
 const LABELS: [(&str, &str); 4] = [
-    (ZONE, ZONE),
-    (REGION, REGION),
-    ("failure-domain.beta.kubernetes.io/zone", ZONE),
-    ("failure-domain.beta.kubernetes.io/region", REGION),
+    (ZONE_LABEL, ZONE_LABEL),
+    (REGION_LABEL, REGION_LABEL),
+    ("failure-domain.beta.kubernetes.io/zone", ZONE_LABEL),
+    ("failure-domain.beta.kubernetes.io/region", REGION_LABEL),
 ];
 /// Separates the zones of a volume that is in several.
 const SEPARATOR: &str = "__";
@@ -52,14 +51,14 @@ mod tests {
     fn a_volume_is_usable_only_in_its_zones() {
         let legacy_zone = LABELS[2].0;
         for (of_volume, of_node, expected) in [
-            ((ZONE, "a"), (ZONE, "a"), true),
-            ((ZONE, "a"), (ZONE, "b"), false),
-            ((ZONE, "a__b"), (ZONE, "b"), true),
-            ((legacy_zone, "a"), (ZONE, "a"), true),
-            ((legacy_zone, "a"), (ZONE, "b"), false),
-            ((ZONE, "a"), (REGION, "north"), false),
-            ((ZONE, "a"), ("rack", "1"), true),
-            (("rack", "1"), (ZONE, "a"), true),
+            ((ZONE_LABEL, "a"), (ZONE_LABEL, "a"), true),
+            ((ZONE_LABEL, "a"), (ZONE_LABEL, "b"), false),
+            ((ZONE_LABEL, "a__b"), (ZONE_LABEL, "b"), true),
+            ((legacy_zone, "a"), (ZONE_LABEL, "a"), true),
+            ((legacy_zone, "a"), (ZONE_LABEL, "b"), false),
+            ((ZONE_LABEL, "a"), (REGION_LABEL, "north"), false),
+            ((ZONE_LABEL, "a"), ("rack", "1"), true),
+            (("rack", "1"), (ZONE_LABEL, "a"), true),
         ] {
             let volume = PersistentVolume {
                 metadata: labelled(&[of_volume]),

@@ -14,7 +14,7 @@ use trireme_model::quantity::Quantity;
 use trireme_reconcile::EventRecord;
 
 use super::{DesiredEndpoints, identity};
-use crate::node::ready_status;
+use crate::node::{ZONE_LABEL, ready_status};
 use crate::view::{Object, View};
 
 /// The deprecated and the current name of the topology mode annotation.
@@ -22,7 +22,6 @@ const MODE_ANNOTATIONS: [&str; 2] = [
     "service.kubernetes.io/topology-aware-hints",
     "service.kubernetes.io/topology-mode",
 ];
-const ZONE: &str = "topology.kubernetes.io/zone";
 /// Nodes with one of these labels are control plane nodes and do not count towards a zone's CPU.
 const CONTROL_PLANE_LABELS: [&str; 2] = [
     "node-role.kubernetes.io/control-plane",
@@ -73,7 +72,7 @@ fn weight_of(node: &Node) -> Option<(Option<String>, i128)> {
     if CONTROL_PLANE_LABELS.iter().any(has) || ready_status(node) != Some("True") {
         return None;
     }
-    let zone = labels.and_then(|labels| labels.get(ZONE)).cloned();
+    let zone = labels.and_then(|labels| labels.get(ZONE_LABEL)).cloned();
     let allocatable = node
         .status
         .as_ref()
