@@ -248,7 +248,7 @@ fn a_killed_agent_takes_the_children_of_its_plugins_with_it() -> Result<()> {
 
         let command_line = format!("/proc/{}/cmdline", child()?.trim().trim_end_matches('.'));
         let is_running = || std::fs::read(&command_line).is_ok_and(|line| !line.is_empty());
-        // The command line is empty for a moment while the child executes `sleep`.
+        // The command line is empty during the child's `execve`, so wait until it shows the program.
         wait_for_text("sleep", || Ok(std::fs::read_to_string(&command_line)?))?;
         lab.cluster.stop_machine(NODE, Signal::SIGKILL)?;
         wait_for("the end of the plugin's child", || {
