@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use trireme_model::kinds::Kind as ObjectKind;
+use trireme_model::kinds::{self, Kind as ObjectKind};
 use trireme_proxy_xds::Kind;
 use trireme_proxy_xds::node::NodeIdError;
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
@@ -66,7 +66,19 @@ impl Mesh {
     /// every ConfigMap except the one that holds the MeshConfig.
     pub fn reads(kind: &ObjectKind, namespace: &str, name: &str) -> bool {
         use crate::mesh_config::{CONFIG_MAP, NAMESPACE};
-        kind != trireme_model::kinds::CONFIG_MAP || (namespace, name) == (NAMESPACE, CONFIG_MAP)
+        kind != kinds::CONFIG_MAP || (namespace, name) == (NAMESPACE, CONFIG_MAP)
+    }
+
+    /// Returns true for the watched kinds that change with every rollout. Only proxies, route explanations and the kinds in
+    /// [`Mesh::depends_on_workloads`] need them.
+    pub fn is_workload_kind(kind: &ObjectKind) -> bool {
+        [kinds::POD, kinds::ENDPOINT_SLICE, kinds::DEPLOYMENT].contains(&kind)
+    }
+
+    /// Returns true if the status of such an object may depend on workloads. Every cluster has a GatewayClass, whose
+    /// status does not.
+    pub fn depends_on_workloads(kind: &ObjectKind) -> bool {
+        (kind.is_istio() && kind != kinds::GATEWAY_CLASS) || kind == kinds::INGRESS
     }
 
     pub fn view(&self) -> &View {

@@ -3,12 +3,17 @@
 //! The informer passes object changes to [`MeshSource::apply`], which wakes the streams. A stream regenerates the
 //! affected resources of its workload only when it is ready to send. Work is therefore done at most once per change and
 //! workload, and never for a client that is not reading.
+//!
+//! The informer omits the [workloads](Mesh::is_workload_kind) until something needs them, because they are most of the
+//! mesh's cost. From then on, it keeps them until the server stops.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockWriteGuard};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tonic::Extensions;
 use trireme_mesh::secret::Requester;
 use trireme_mesh::{
@@ -71,14 +76,23 @@ struct Shared {
     /// Wakes the xDS streams when the mesh configuration changes. The value is the generation, a counter that increases
     /// with each batch of changes.
     changes: watch::Sender<u64>,
+    /// Triggered by the first use of the workloads.
+    needs_workloads: CancellationToken,
+}
+
+/// The watched kinds that have been listed. An object of another kind may exist in the cluster although the mesh lacks it.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Loaded {
+    #[default]
+    Nothing,
+    AllButWorkloads,
+    All,
 }
 
 #[derive(Default)]
 struct State {
     mesh: Mesh,
-    /// True once the initial list of every watched kind has been loaded. Until then, an object that is missing from
-    /// `mesh` may exist in the cluster but not have been loaded yet.
-    complete: bool,
+    loaded: Loaded,
     generation: u64,
     /// For each recent batch of object changes, its generation number and the xDS resources that it made stale. The
     /// newest batch is last.
@@ -128,6 +142,9 @@ impl MeshSource {
         let mut state = trireme_sync::write(&self.shared.state);
         let mut all = Invalidation::default();
         for (kind, change) in batch {
+            if Mesh::depends_on_workloads(kind) {
+                self.shared.needs_workloads.cancel();
+            }
             match state.mesh.update(kind, change) {
                 Ok(invalidation) => all.merge(invalidation),
                 Err(error) => {
@@ -157,8 +174,26 @@ impl MeshSource {
     /// Records that the initial list of all watched objects has been loaded. xDS streams only receive configuration
     /// after this call.
     pub fn complete(&self) {
+        self.set_loaded(Loaded::All);
+    }
+
+    /// Records that all watched objects except the workloads have been loaded.
+    pub fn complete_without_workloads(&self) {
+        self.set_loaded(Loaded::AllButWorkloads);
+    }
+
+    pub fn needs_workloads(&self) -> bool {
+        self.shared.needs_workloads.is_cancelled()
+    }
+
+    /// Waits until [`MeshSource::needs_workloads`] returns true.
+    pub async fn until_workloads_are_needed(&self) {
+        self.shared.needs_workloads.cancelled().await;
+    }
+
+    fn set_loaded(&self, loaded: Loaded) {
         let mut state = trireme_sync::write(&self.shared.state);
-        state.complete = true;
+        state.loaded = loaded;
         let generation = state.generation;
         drop(state);
         self.shared.changes.send_replace(generation);
@@ -173,6 +208,8 @@ impl MeshSource {
             discarded: generation,
             ..State::default()
         };
+        drop(state);
+        self.shared.changes.send_replace(generation);
     }
 
     /// Serializes updates with long reads on other threads. Both hold the returned guard, so that an update waits for a
@@ -181,15 +218,41 @@ impl MeshSource {
         self.shared.update_lock.clone().lock_owned().await
     }
 
-    /// Calls a function with the mesh, for example to explain a route or compute conditions. Returns `None` until the
-    /// initial list is complete.
+    /// Calls a function with the whole mesh. Returns `None` until the informer has loaded the workloads, which this call
+    /// requests.
+    pub fn with_workloads<R>(&self, inspect: impl FnOnce(&Mesh) -> R) -> Option<R> {
+        self.shared.needs_workloads.cancel();
+        let state = trireme_sync::read(&self.shared.state);
+        (state.loaded == Loaded::All).then(|| inspect(&state.mesh))
+    }
+
+    /// Calls a function with the mesh, which lacks the workloads unless one of its objects depends on them. Returns `None`
+    /// until the initial list is complete.
     pub fn with<R>(&self, inspect: impl FnOnce(&Mesh) -> R) -> Option<R> {
         let state = trireme_sync::read(&self.shared.state);
-        state.complete.then(|| inspect(&state.mesh))
+        let is_ready = match state.loaded {
+            Loaded::Nothing => false,
+            Loaded::AllButWorkloads => !self.needs_workloads(),
+            Loaded::All => true,
+        };
+        is_ready.then(|| inspect(&state.mesh))
     }
 }
 
 impl Source for MeshSource {
+    /// Waits only for the workloads, which come from the local replica. The initial list needs a quorum, so until it is
+    /// complete, a client is better off with another server.
+    fn prepare(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            self.shared.needs_workloads.cancel();
+            let mut changes = self.shared.changes.subscribe();
+            while trireme_sync::read(&self.shared.state).loaded == Loaded::AllButWorkloads {
+                // `self` owns the sender, so this cannot fail.
+                _ = changes.changed().await;
+            }
+        })
+    }
+
     fn workload(&self, node: &Node) -> Result<Arc<dyn Workload>, SourceError> {
         self.connect_workload(node, None)
     }
@@ -231,7 +294,7 @@ impl MeshSource {
         principal: Option<Principal>,
     ) -> Result<Arc<dyn Workload>, SourceError> {
         let state = trireme_sync::read(&self.shared.state);
-        if !state.complete {
+        if state.loaded != Loaded::All {
             return Err(SourceError::NotReady(
                 "the server has not finished loading the cluster's objects; retry later".to_owned(),
             ));
@@ -320,7 +383,7 @@ impl Workload for ConnectedWorkload {
 
     fn with_view(&self, visit: &mut dyn FnMut(&mut dyn View)) {
         let state = trireme_sync::read(&self.shared.state);
-        if !state.complete {
+        if state.loaded != Loaded::All {
             // The watched objects are being listed again, so the mesh is incomplete. Send nothing, because objects that
             // have not been loaded yet would look as if they had been deleted.
             return;

@@ -80,7 +80,7 @@ impl Ads {
             .max_encoding_message_size(usize::MAX)
     }
 
-    fn open<W: Wire>(
+    async fn open<W: Wire>(
         &self,
         request: Request<Streaming<W::Request>>,
     ) -> Result<Responses<W>, Status> {
@@ -90,6 +90,7 @@ impl Ads {
             ))
         })?;
         let (_, extensions, requests) = request.into_parts();
+        self.source.prepare().await;
         let mut clock_steps = self.clock_steps.get_or_init(clock_steps::monitor).clone();
         clock_steps.mark_unchanged();
         let stream = OpenStream::<W> {
@@ -120,6 +121,7 @@ impl AggregatedDiscoveryService for Ads {
         request: Request<Streaming<discovery::DiscoveryRequest>>,
     ) -> Result<tonic::Response<Self::StreamAggregatedResourcesStream>, Status> {
         self.open::<StateOfTheWorld>(request)
+            .await
             .map(tonic::Response::new)
     }
 
@@ -127,7 +129,7 @@ impl AggregatedDiscoveryService for Ads {
         &self,
         request: Request<Streaming<discovery::DeltaDiscoveryRequest>>,
     ) -> Result<tonic::Response<Self::DeltaAggregatedResourcesStream>, Status> {
-        self.open::<Delta>(request).map(tonic::Response::new)
+        self.open::<Delta>(request).await.map(tonic::Response::new)
     }
 }
 

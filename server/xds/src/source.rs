@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
+use futures_util::future::BoxFuture;
 use prost::{Message, Name};
 use tokio::sync::watch;
 use tonic::Extensions;
@@ -92,6 +93,10 @@ pub enum SourceError {
 
 /// The interface through which the xDS server obtains the configuration for each proxy (xDS `Node`) that connects.
 pub trait Source: Send + Sync + 'static {
+    /// Loads whatever the source holds only once it has clients. Each stream awaits this before it reads a request.
+    fn prepare(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
     /// Returns the handle that provides xDS configuration for the proxy `node`, without any information about the
     /// authenticated client.
     fn workload(&self, node: &Node) -> Result<Arc<dyn Workload>, SourceError>;

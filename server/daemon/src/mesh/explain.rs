@@ -9,7 +9,7 @@ use trireme_mesh::explain::{Explanation, Request, route};
 use trireme_mesh::{Mesh, Workload};
 use trireme_proto::v1::{ExplainRouteReply, ExplainRouteRequest};
 use trireme_proxy_core::head::RequestHead;
-use trireme_server_xds::MeshSource;
+use trireme_server_xds::{MeshSource, Source};
 
 use crate::mesh::read_off_runtime;
 
@@ -18,6 +18,7 @@ pub async fn explain(
     query: ExplainRouteRequest,
 ) -> Result<ExplainRouteReply, Status> {
     let request = request(&query)?;
+    source.prepare().await;
     let result = read_off_runtime(source, move |mesh| {
         let workload = workload(mesh, &query)?;
         let explanation = route(mesh, &workload, &request);
