@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use trireme_sync::lock;
 
-const TICK: Duration = Duration::from_millis(10);
-/// Writes are aligned while the current or the previous window has `BUSY_WRITES`, which is two for each tick.
+const TICK: Duration = Duration::from_millis(20);
+/// Writes are aligned while the current or the previous window has `BUSY_WRITES`, which is four for each tick.
 const WINDOW: Duration = Duration::from_millis(200);
 const BUSY_WRITES: u32 = 40;
 
@@ -74,11 +74,11 @@ mod tests {
 
     #[test]
     fn many_writes_share_a_few_ticks() {
-        let delayed = delayed(&CommitTicks::new(), Instant::now(), TICK / 10);
+        let delayed = delayed(&CommitTicks::new(), Instant::now(), TICK / 20);
         assert!(delayed.len() > 900);
         assert!(delayed.iter().all(|(time, tick)| *tick - *time <= TICK));
         let ticks: BTreeSet<Instant> = delayed.iter().map(|(_, tick)| *tick).collect();
-        assert!(ticks.len() <= 100, "{}", ticks.len());
+        assert!(ticks.len() <= 50, "{}", ticks.len());
     }
 
     #[test]

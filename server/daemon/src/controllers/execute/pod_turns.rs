@@ -11,8 +11,8 @@ use trireme_controllers::{Action, Plan};
 use trireme_model::kinds::POD;
 
 /// The number of pods that the plans with a turn may create between them.
-const MAX_PODS: usize = 32;
-/// A larger plan counts as this many pods, so that at least four plans run.
+const MAX_PODS: usize = 64;
+/// A larger plan counts as this many pods, so that at least eight plans run.
 const MAX_PODS_PER_PLAN: usize = 8;
 /// A plan continues without its turn after this time, so that a large plan or a hanging webhook does not block the others.
 const MAX_TURN: Duration = Duration::from_secs(1);
@@ -69,13 +69,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_plans_with_pods_wait_for_earlier_plans() {
         let duration = MAX_TURN / 10;
-        let delays = delays(&[10, 10, 10, 10, 10, 0], duration).await;
-        assert_eq!(delays[3..], [Duration::ZERO, duration, Duration::ZERO]);
+        let delays = delays(&[10, 10, 10, 10, 10, 10, 10, 10, 10, 0], duration).await;
+        assert_eq!(delays[7..], [Duration::ZERO, duration, Duration::ZERO]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn hanging_plans_give_up_their_turns() {
-        let delays = delays(&[10; 5], MAX_TURN * 100).await;
-        assert_eq!(delays[4], MAX_TURN);
+        let delays = delays(&[10; 9], MAX_TURN * 100).await;
+        assert_eq!(delays[8], MAX_TURN);
     }
 }
