@@ -21,6 +21,7 @@ use crate::fleet::{Fleet, TIMEOUT, listen, put, value, wait_until};
 struct Faults {
     is_stalled: AtomicBool,
     latency_ms: AtomicU64,
+    pending_writes: AtomicU64,
 }
 
 /// A store whose syncs block the log writer thread according to its [`Faults`].
@@ -29,6 +30,7 @@ struct FaultyEngine(RocksEngine, Arc<Faults>);
 impl Engine for FaultyEngine {
     fn persist(&self, batch: Vec<Write>, done: Done) {
         let faults = self.1.clone();
+        faults.pending_writes.fetch_add(1, Ordering::Relaxed);
         let delayed = move |result| {
             let latency_ms = faults.latency_ms.load(Ordering::Relaxed);
             std::thread::sleep(Duration::from_millis(latency_ms));
@@ -38,6 +40,7 @@ impl Engine for FaultyEngine {
                 std::thread::sleep(Duration::from_millis(10));
             }
             done(result);
+            faults.pending_writes.fetch_sub(1, Ordering::Relaxed);
         };
         self.0.persist(batch, Box::new(delayed));
     }
@@ -198,12 +201,26 @@ async fn a_leader_with_a_stalled_disk_steps_down_and_recovers() {
 async fn leadership_stays_when_all_disks_stall() {
     let (mut fleet, disks) = start_three().await;
     let term = fleet.at(1).status().term;
+    // A write that only the leader has yet to finish would make its disk look like the only stalled one.
+    let last_index = fleet.at(1).status().last_log_index;
+    for (id, disk) in &disks {
+        wait_until(fleet.at(*id), "the disk is idle", |status| {
+            status.applied_index >= last_index && disk.pending_writes.load(Ordering::Relaxed) == 0
+        })
+        .await;
+    }
     for disk in disks.values() {
         disk.is_stalled.store(true, Ordering::Relaxed);
     }
     let recovery = async {
         wait_until(fleet.at(1), "the stall is reported", |status| {
             status.alarms == [Alarm::DiskStalled]
+        })
+        .await;
+        // So would a follower that recovers first.
+        disks[&1].is_stalled.store(false, Ordering::Relaxed);
+        wait_until(fleet.at(1), "the leader has recovered", |status| {
+            status.alarms.is_empty()
         })
         .await;
         for disk in disks.values() {
