@@ -143,7 +143,7 @@ impl MeshSource {
         let mut all = Invalidation::default();
         for (kind, change) in batch {
             if Mesh::depends_on_workloads(kind) {
-                self.shared.needs_workloads.cancel();
+                self.request_workloads();
             }
             match state.mesh.update(kind, change) {
                 Ok(invalidation) => all.merge(invalidation),
@@ -180,6 +180,11 @@ impl MeshSource {
     /// Records that all watched objects except the workloads have been loaded.
     pub fn complete_without_workloads(&self) {
         self.set_loaded(Loaded::AllButWorkloads);
+    }
+
+    /// Makes the informer load the workloads, unless it has already.
+    fn request_workloads(&self) {
+        self.shared.needs_workloads.cancel();
     }
 
     pub fn needs_workloads(&self) -> bool {
@@ -221,9 +226,8 @@ impl MeshSource {
     /// Calls a function with the whole mesh. Returns `None` until the informer has loaded the workloads, which this call
     /// requests.
     pub fn with_workloads<R>(&self, inspect: impl FnOnce(&Mesh) -> R) -> Option<R> {
-        self.shared.needs_workloads.cancel();
-        let state = trireme_sync::read(&self.shared.state);
-        (state.loaded == Loaded::All).then(|| inspect(&state.mesh))
+        self.request_workloads();
+        self.with(inspect)
     }
 
     /// Calls a function with the mesh, which lacks the workloads unless one of its objects depends on them. Returns `None`
@@ -244,7 +248,7 @@ impl Source for MeshSource {
     /// complete, a client is better off with another server.
     fn prepare(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            self.shared.needs_workloads.cancel();
+            self.request_workloads();
             let mut changes = self.shared.changes.subscribe();
             while trireme_sync::read(&self.shared.state).loaded == Loaded::AllButWorkloads {
                 // `self` owns the sender, so this cannot fail.

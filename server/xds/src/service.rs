@@ -90,7 +90,8 @@ impl Ads {
             ))
         })?;
         let (_, extensions, requests) = request.into_parts();
-        self.source.prepare().await;
+        let preparing = self.closing.run_until_cancelled(self.source.prepare());
+        preparing.await.ok_or_else(shutting_down)?;
         let mut clock_steps = self.clock_steps.get_or_init(clock_steps::monitor).clone();
         clock_steps.mark_unchanged();
         let stream = OpenStream::<W> {
@@ -107,6 +108,10 @@ impl Ads {
         };
         Ok(Box::pin(unfold(stream, OpenStream::step)))
     }
+}
+
+fn shutting_down() -> Status {
+    Status::unavailable("the server is shutting down")
 }
 
 type Responses<W> = Pin<Box<dyn Stream<Item = Result<<W as Wire>::Response, Status>> + Send>>;
@@ -256,7 +261,7 @@ impl<W: Wire> OpenStream<W> {
                 Ok(()) = self.clock_steps.changed() => Some(Status::unavailable(
                     "the server's clock was changed; reconnect to get a new certificate",
                 )),
-                () = self.ads.closing.cancelled() => Some(Status::unavailable("the server is shutting down")),
+                () = self.ads.closing.cancelled() => Some(shutting_down()),
             };
             if let Some(failure) = failure {
                 self.ended = true;
