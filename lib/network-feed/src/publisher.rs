@@ -96,7 +96,7 @@ impl Publisher {
     pub(crate) fn shards_for(&self, namespaces: &BTreeSet<String>) -> BTreeSet<ShardId> {
         let mut shards = BTreeSet::new();
         for namespace in namespaces {
-            let id = ShardId::Namespace(namespace.as_str().into());
+            let id = ShardId::namespace(namespace);
             shards.insert(self.table.shared_id(id));
             let imports = self.imports.get(namespace).into_iter();
             shards.extend(imports.flat_map(BTreeMap::keys).cloned());
@@ -180,8 +180,7 @@ impl Publisher {
         let uses = shards.entry(ShardId::of(set)).or_default();
         *uses += 1;
         if *uses == 1 {
-            self.changed_imports
-                .insert(ShardId::Namespace(namespace.into()));
+            self.changed_imports.insert(ShardId::namespace(namespace));
         }
     }
 
@@ -194,8 +193,7 @@ impl Publisher {
             Some(uses) if *uses > 1 => *uses -= 1,
             _ => {
                 shards.remove(&shard);
-                self.changed_imports
-                    .insert(ShardId::Namespace(namespace.into()));
+                self.changed_imports.insert(ShardId::namespace(namespace));
             }
         }
         if shards.is_empty() {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -15,12 +16,13 @@ const CLUSTER_SHARDS: u64 = 256;
 const MAX_LOG_BATCHES: usize = 1024;
 const MAX_LOG_BYTES: usize = 16 << 20;
 
-/// Clones share their content, because each subscription has dozens.
+/// Clones share their content, because each subscription has dozens. Every subscription looks them up in every batch, so
+/// a hash of the content comes first and decides most comparisons.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ShardId {
     Cluster(u64),
-    Namespace(Arc<str>),
-    PeerSet(Arc<Key>),
+    Namespace { hash: u64, name: Arc<str> },
+    PeerSet { hash: u64, key: Arc<Key> },
 }
 
 impl ShardId {
@@ -29,8 +31,18 @@ impl ShardId {
             RecordKind::Node | RecordKind::Service | RecordKind::EndpointSlice => {
                 ShardId::Cluster(RecordHasher::new(&encode(key)).key() % CLUSTER_SHARDS)
             }
-            _ if key.namespace.is_empty() => ShardId::PeerSet(Arc::new(key.clone())),
-            _ => ShardId::Namespace(key.namespace.as_str().into()),
+            _ if key.namespace.is_empty() => ShardId::PeerSet {
+                hash: local_hash((&key.name, &key.qualifier)),
+                key: Arc::new(key.clone()),
+            },
+            _ => ShardId::namespace(&key.namespace),
+        }
+    }
+
+    pub fn namespace(name: &str) -> ShardId {
+        ShardId::Namespace {
+            hash: local_hash(name),
+            name: name.into(),
         }
     }
 
@@ -39,13 +51,20 @@ impl ShardId {
     }
 }
 
+/// Returns a hash that may differ between releases.
+fn local_hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
+}
+
 /// The name of the shard in updates and digests. Nodes do not interpret it.
 impl fmt::Display for ShardId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ShardId::Cluster(number) => write!(f, "{number}"),
-            ShardId::Namespace(name) => write!(f, "/{name}"),
-            ShardId::PeerSet(key) => write!(f, "{};{};{}", key.kind, key.name, key.qualifier),
+            ShardId::Namespace { name, .. } => write!(f, "/{name}"),
+            ShardId::PeerSet { key, .. } => {
+                write!(f, "{};{};{}", key.kind, key.name, key.qualifier)
+            }
         }
     }
 }
