@@ -117,6 +117,11 @@ pub trait Controller: Send + Sync {
         Vec::new()
     }
 
+    /// Returns true if traffic waits for this controller's writes, so that they may be batched only briefly.
+    fn is_latency_sensitive(&self) -> bool {
+        false
+    }
+
     fn reconcile(&self, view: &View, key: &ObjectKey, seed: u64) -> Plan;
 }
 

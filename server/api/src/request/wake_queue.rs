@@ -4,9 +4,6 @@ use std::pin::pin;
 
 use tokio::sync::Notify;
 
-/// Number of streams that are woken before the runtime serves other clients. Their writes take a few milliseconds.
-const STREAMS_PER_TURN: u32 = 16;
-
 /// The streams that wait for new data, in the order of their arrival.
 ///
 /// A woken stream holds nothing that others wait for, so a client that has stopped reading delays no other.
@@ -24,11 +21,12 @@ impl WakeQueue {
         }
     }
 
-    /// Wakes all waiting streams, a few at a time. `streams` must not be less than their number.
-    pub async fn run_round(&self, streams: u32) {
+    /// Wakes all waiting streams, and lets the runtime serve other clients after each `streams_per_turn`. `streams` must not
+    /// be less than their number.
+    pub async fn run_round(&self, streams: u32, streams_per_turn: u32) {
         for woken in 1..=streams {
             self.0.notify_one();
-            if woken.is_multiple_of(STREAMS_PER_TURN) {
+            if woken.is_multiple_of(streams_per_turn) {
                 tokio::task::yield_now().await;
             }
         }

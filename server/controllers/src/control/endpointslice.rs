@@ -38,6 +38,10 @@ impl Controller for EndpointSliceController {
         NAME
     }
 
+    fn is_latency_sensitive(&self) -> bool {
+        true
+    }
+
     fn enqueue(
         &self,
         view: &View,

@@ -86,8 +86,7 @@ impl ControlLoop {
         mut view: View,
     ) -> ControlLoop {
         view.set_node_grace_period(node_grace_period.try_into().unwrap_or_default());
-        let queue = WorkQueue::new(Instant::now())
-            .with_metrics(controllers.iter().map(|controller| controller.name()));
+        let queue = WorkQueue::new(Instant::now()).with_controllers(&controllers);
         ControlLoop {
             executor,
             heartbeats,

@@ -6,11 +6,12 @@
 //! While many items are writing, a change waits for [`BATCH_DELAY`] before it is reconciled. Ten pods that become ready
 //! then cause one update of each status and EndpointSlice instead of ten. A quiet cluster has no such delay.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 use trireme_backoff::exponential;
+use trireme_controllers::Controller;
 use trireme_metrics::Labels;
 use trireme_state::Revision;
 
@@ -23,8 +24,11 @@ const MAX_PLANS_PER_CONTROLLER: usize = 16;
 /// Bounds of the exponential backoff of an item whose writes failed.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// An endpoint must reach all nodes within 2 s, and the network feed can add 600 ms to this delay.
+/// Most replicas of a workload become ready within this time of each other. A longer delay saves no CPU time.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
+/// The delay of a latency-sensitive controller. An endpoint must reach all nodes within 2 s, including the network feed's
+/// interval.
+const SHORT_BATCH_DELAY: Duration = Duration::from_millis(250);
 /// Long timers are rounded up to a common tick. The timers of thousands of nodes then wake the loop a few times per
 /// second, and fire in the order of their keys.
 const MIN_ALIGNED_DELAY: Duration = Duration::from_secs(5);
@@ -58,11 +62,13 @@ enum State {
 pub struct WorkQueue {
     /// The metric labels of each controller.
     labels: Vec<Labels>,
+    /// The indexes of the latency-sensitive controllers.
+    latency_sensitive: BTreeSet<usize>,
     now: Instant,
     created_at: Instant,
     states: HashMap<WorkItem, State>,
     ready: FairQueue,
-    batched: VecDeque<(Instant, WorkItem)>,
+    batched: BTreeSet<(Instant, WorkItem)>,
     /// The number of running plans of each controller.
     running: BTreeMap<usize, usize>,
     /// The items whose last writes the view does not include, by the revision of those writes.
@@ -87,9 +93,10 @@ impl WorkQueue {
             now,
             created_at: now,
             labels: Vec::new(),
+            latency_sensitive: BTreeSet::new(),
             states: HashMap::new(),
             ready: FairQueue::default(),
-            batched: VecDeque::new(),
+            batched: BTreeSet::new(),
             running: BTreeMap::new(),
             unobserved: BTreeSet::new(),
             timers: BTreeSet::new(),
@@ -103,14 +110,16 @@ impl WorkQueue {
         }
     }
 
-    /// Enables metrics, given the names of the controllers in order.
-    pub fn with_metrics<'a>(self, names: impl Iterator<Item = &'a str>) -> WorkQueue {
-        WorkQueue {
-            labels: names
-                .map(|name| Labels::of("name", name.trim_end_matches("-controller")))
-                .collect(),
-            ..self
+    /// Enables metrics, and the short delay of the latency-sensitive controllers.
+    pub fn with_controllers(mut self, controllers: &[Box<dyn Controller>]) -> WorkQueue {
+        for (index, controller) in controllers.iter().enumerate() {
+            let name = controller.name().trim_end_matches("-controller");
+            self.labels.push(Labels::of("name", name));
+            if controller.is_latency_sensitive() {
+                self.latency_sensitive.insert(index);
+            }
         }
+        self
     }
 
     pub fn set_now(&mut self, now: Instant) {
@@ -144,9 +153,12 @@ impl WorkQueue {
         if self.failures.contains_key(&item) && self.due.contains_key(&item) {
             self.states.remove(&item);
         } else if urgency == Urgency::MayBatch && self.is_busy() {
-            let until = self.now + BATCH_DELAY;
+            let until = match self.latency_sensitive.contains(&item.0) {
+                true => self.now + SHORT_BATCH_DELAY,
+                false => self.now + BATCH_DELAY,
+            };
             self.states.insert(item.clone(), State::Batched { until });
-            self.batched.push_back((until, item));
+            self.batched.insert((until, item));
         } else {
             self.states
                 .insert(item.clone(), State::Ready { since: self.now });
@@ -190,7 +202,7 @@ impl WorkQueue {
 
     /// Returns the next time at which [`release`](Self::release) has work even if the view does not change.
     pub fn next_due(&self) -> Option<Instant> {
-        let firsts = [self.timers.first(), self.batched.front()];
+        let firsts = [self.timers.first(), self.batched.first()];
         firsts.into_iter().flatten().map(|(due, _)| *due).min()
     }
 
@@ -219,9 +231,9 @@ impl WorkQueue {
 
         while self
             .batched
-            .front()
+            .first()
             .is_some_and(|(until, _)| *until <= self.now)
-            && let Some((until, item)) = self.batched.pop_front()
+            && let Some((until, item)) = self.batched.pop_first()
         {
             if self.states.get(&item) == Some(&State::Batched { until }) {
                 self.add(item, Urgency::Immediate);
@@ -381,5 +393,17 @@ mod tests {
         assert_eq!(next(&mut queue, BATCH_DELAY / 2, 1), Some(item(1, 0)));
         assert_eq!(next(&mut queue, LOAD_WINDOW, 1), None);
         assert!(!queue.is_busy());
+    }
+
+    #[test]
+    fn a_latency_sensitive_item_overtakes_an_earlier_batch() {
+        let mut queue = WorkQueue::new(Instant::now());
+        queue.busy_until = queue.now + LOAD_WINDOW;
+        queue.latency_sensitive.insert(1);
+        queue.add(item(0, 0), Urgency::MayBatch);
+        queue.add(item(1, 0), Urgency::MayBatch);
+        assert_eq!(queue.next_due(), Some(queue.now + SHORT_BATCH_DELAY));
+        assert_eq!(next(&mut queue, SHORT_BATCH_DELAY, 0), Some(item(1, 0)));
+        assert_eq!(next(&mut queue, Duration::ZERO, 0), None);
     }
 }

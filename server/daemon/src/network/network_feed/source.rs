@@ -27,11 +27,14 @@ use crate::runtime::threads;
 use crate::storage::stored::{self, InformerError};
 
 /// A write to a socket takes tens of microseconds, so a batch then takes a small part of its interval.
-const INTERVAL_PER_STREAM: Duration = Duration::from_millis(1);
-/// An endpoint must reach all nodes within 2 s, and the controllers can add 500 ms to this interval.
-const TARGET_INTERVAL: Duration = Duration::from_millis(600);
-/// Beyond 2,400 streams, the interval grows again. With 5,000, the writes would otherwise take a third of the server's CPU time.
+const INTERVAL_PER_STREAM: Duration = Duration::from_millis(2);
+/// An endpoint must reach all nodes within 2 s. On a busy server, the writes of the pod and of its EndpointSlice can take
+/// a second of that.
+const TARGET_INTERVAL: Duration = Duration::from_millis(700);
+/// Beyond 2,800 streams, the interval grows again. With 5,000, the writes would otherwise take a third of the server's CPU time.
 const MIN_INTERVAL_PER_STREAM: Duration = Duration::from_micros(250);
+/// Number of streams that are woken before the runtime serves other clients. Their writes take a few milliseconds.
+const STREAMS_PER_TURN: u32 = 64;
 
 /// The large parts of objects that the feed does not use.
 const UNUSED_FIELDS: Skip<'static> = Skip(&[
@@ -161,7 +164,8 @@ fn wake_streams(batches: watch::Sender<()>, waiting: Arc<WakeQueue>) -> impl Fut
     let mut published = batches.subscribe();
     async move {
         while published.changed().await.is_ok() {
-            waiting.run_round(stream_count(&batches)).await;
+            let streams = stream_count(&batches);
+            waiting.run_round(streams, STREAMS_PER_TURN).await;
         }
     }
 }

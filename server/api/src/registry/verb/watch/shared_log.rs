@@ -30,6 +30,8 @@ const MIN_WATCHES: u32 = 32;
 const INTERVAL_PER_WATCH: Duration = Duration::from_micros(500);
 /// kube-proxy applies changes at most once per second, so it gains little from a shorter interval.
 const MAX_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of watches that are woken before the runtime serves other clients. Their writes take a few milliseconds.
+const WATCHES_PER_TURN: u32 = 16;
 /// Size limit of a log, in stored bytes. It equals that of the replica's event buffer, which all ranges share.
 const MAX_LOG_BYTES: usize = 8 << 20;
 /// How long a log keeps an event. A watch that keeps up needs it for one round.
@@ -140,7 +142,7 @@ impl Log {
         loop {
             self.appended.notified().await;
             let watches = self.watches.load(Ordering::Relaxed);
-            self.waiting.run_round(watches).await;
+            self.waiting.run_round(watches, WATCHES_PER_TURN).await;
             sleep(INTERVAL_PER_WATCH.saturating_mul(watches).min(MAX_INTERVAL)).await;
         }
     }
