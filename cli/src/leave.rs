@@ -37,13 +37,14 @@ const STATE_DIRECTORIES: [&str; 13] = [
     "volume-records",
 ];
 /// Files that contain the agent's state.
-const STATE_FILES: [&str; 13] = [
+const STATE_FILES: [&str; 14] = [
     "apparmor.profile",
     node_record::CGROUP_ROOT_FILE,
     "cpu_manager_state",
     "device-drivers.json",
     "devices.json",
     "ipv6.json",
+    "last-pod-ip.json",
     removal::TOKEN_FINGERPRINT_FILE,
     "pod-cidr.json",
     "tls/node.pem",

@@ -14,11 +14,11 @@ const RESERVED_BACK: u32 = 1;
 /// the start of the CIDR also keeps the text form of pod IPs short.
 const MAX_POOL_SIZE: u32 = 1 << 16;
 
-/// Allocates a node's pod IPs. The pool has no persistent state: the agent rebuilds it from the existing pods at
-/// startup.
+/// Allocates a node's pod IPs. At startup, the agent rebuilds the pool from the existing pods and the last allocated address.
 ///
 /// Allocation is round-robin, so a released address is reused as late as possible. A client that still sends packets to
-/// a deleted pod's IP is therefore unlikely to reach an unrelated pod.
+/// a deleted pod's IP is therefore unlikely to reach an unrelated pod, and outdated NetworkPolicy rules on another node
+/// are unlikely to admit one.
 #[derive(Debug, Clone)]
 pub struct AddressPool<A = Ipv4Addr> {
     range: Cidr<A>,
@@ -45,9 +45,13 @@ impl AddressPool {
 impl<A: Address> AddressPool<A> {
     /// Creates a pool of pod IPs for the CIDR `range`. `existing` lists the addresses that pods already use, each with
     /// its pod UID. An existing address outside `range` is tracked, but is not allocated again after it is released.
+    ///
+    /// Allocation continues after `last_allocated`. Without such an address in `range`, it continues after the highest one
+    /// in use.
     pub fn new(
         range: Cidr<A>,
         existing: impl IntoIterator<Item = (A, String)>,
+        last_allocated: Option<A>,
     ) -> Result<AddressPool<A>, PoolError> {
         let range = range.subnet();
         if range.prefix() > A::BITS - 2 {
@@ -55,10 +59,9 @@ impl<A: Address> AddressPool<A> {
             return Err(PoolError::TooSmall { range });
         }
         let used: BTreeMap<A, String> = existing.into_iter().collect();
-        // Continue allocating after the highest address in use. The last allocated address is not persisted, so this is
-        // the best available approximation of round-robin order.
-        let highest = used.keys().rev().find(|address| range.contains(**address));
-        let offset = highest.map(|address| address.to_integer() - range.network().to_integer());
+        let mut candidates = last_allocated.iter().chain(used.keys().rev());
+        let last = candidates.find(|address| range.contains(**address));
+        let offset = last.map(|address| address.to_integer() - range.network().to_integer());
         let next = offset.map_or(0, |offset| offset.min(MAX_POOL_SIZE.into()) as u32 + 1);
         Ok(AddressPool { range, used, next })
     }
@@ -134,7 +137,7 @@ mod tests {
 
     #[test]
     fn released_address_is_reused_last() {
-        let mut pool = AddressPool::new(range("10.42.0.0/29"), []).unwrap();
+        let mut pool = AddressPool::new(range("10.42.0.0/29"), [], None).unwrap();
         assert_eq!(pool.capacity(), 5);
         let first = pool.allocate("a").unwrap();
         assert_eq!(first, Ipv4Addr::new(10, 42, 0, 2));
@@ -161,7 +164,7 @@ mod tests {
     fn new_pool_skips_existing_pods() {
         let existing = Ipv4Addr::new(10, 42, 0, 5);
         let mut pool =
-            AddressPool::new(range("10.42.0.0/29"), [(existing, "a".to_owned())]).unwrap();
+            AddressPool::new(range("10.42.0.0/29"), [(existing, "a".to_owned())], None).unwrap();
         assert_eq!(pool.address_of("a"), Some(existing));
         assert_eq!(pool.allocate("b").unwrap(), Ipv4Addr::new(10, 42, 0, 6));
         assert_eq!(pool.allocate("c").unwrap(), Ipv4Addr::new(10, 42, 0, 2));
@@ -169,7 +172,7 @@ mod tests {
 
     #[test]
     fn paired_ipv6_addresses_are_unique() {
-        let mut pool = AddressPool::new(range("10.42.3.0/24"), []).unwrap();
+        let mut pool = AddressPool::new(range("10.42.3.0/24"), [], None).unwrap();
         let ipv6_cidr: Cidr<Ipv6Addr> = "fd42:0:0:3::/64".parse().unwrap();
         let mut found = Vec::new();
         for pod in 0..pool.capacity() {
@@ -190,7 +193,7 @@ mod tests {
 
     #[test]
     fn reserved_addresses_are_never_allocated() {
-        let mut pool = AddressPool::new(range("10.42.3.0/24"), []).unwrap();
+        let mut pool = AddressPool::new(range("10.42.3.0/24"), [], None).unwrap();
         let mut all: Vec<_> = (0..pool.capacity())
             .map(|pod| pool.allocate(&pod.to_string()).unwrap())
             .collect();
@@ -200,7 +203,7 @@ mod tests {
         assert_eq!(all[0], Ipv4Addr::new(10, 42, 3, 2));
         assert_eq!(all[252], Ipv4Addr::new(10, 42, 3, 254));
         assert_eq!(
-            AddressPool::new(range("10.42.3.0/31"), []).unwrap_err(),
+            AddressPool::new(range("10.42.3.0/31"), [], None).unwrap_err(),
             PoolError::TooSmall {
                 range: "10.42.3.0/31".to_owned()
             }
@@ -211,9 +214,10 @@ mod tests {
     fn ipv6_pool_uses_start_of_cidr() {
         let ip = |text: &str| text.parse::<Ipv6Addr>().unwrap();
         let range: Cidr<Ipv6Addr> = "fd42:0:0:3::/64".parse().unwrap();
-        let mut pool = AddressPool::new(range, []).unwrap();
+        let mut pool = AddressPool::new(range, [], None).unwrap();
         assert_eq!(pool.allocate("a"), Ok(ip("fd42:0:0:3::2")));
-        let mut pool = AddressPool::new(range, [(ip("fd42:0:0:3::fffd"), "a".to_owned())]).unwrap();
+        let mut pool =
+            AddressPool::new(range, [(ip("fd42:0:0:3::fffd"), "a".to_owned())], None).unwrap();
         assert_eq!(pool.allocate("b"), Ok(ip("fd42:0:0:3::fffe")));
         assert_eq!(pool.allocate("c"), Ok(ip("fd42:0:0:3::2")));
     }

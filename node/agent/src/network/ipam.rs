@@ -3,12 +3,16 @@
 use super::{NodeNetwork, ipv6};
 use crate::host::checkpoint;
 use k8s_openapi::api::core::v1::Node;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use trireme_model::cidr::ADDITIONAL_CIDRS_ANNOTATION;
 use trireme_network::{Address, AddressPool, Addresses, Cidr, NetworkError, PoolError};
 use trireme_sync::lock;
+
+/// The checkpoint of the last allocated pod IP, in the node's data directory.
+const LAST_ADDRESS_FILE: &str = "last-pod-ip.json";
 
 /// The reason that no IP address could be allocated to a pod.
 #[derive(Debug, thiserror::Error)]
@@ -70,15 +74,16 @@ impl NodeNetwork {
     pub async fn allocate(&self, uid: &str) -> Result<Addresses, IpamError> {
         let range = self.pod_cidr().await;
         let ipv6 = *self.ipv6.borrow();
+        let data = &self.context.config.data;
         let Some(range) = range else {
             let range = ipv6.ok_or(IpamError::NoPodCidr)?.pods;
             let mut pool = lock(&self.ipv6_pool);
-            let allocated = self.pool_of(&mut pool, range)?.allocate(uid);
+            let allocated = allocate_and_record(self.pool_of(&mut pool, range)?, uid, data);
             return Ok(allocated?.into());
         };
         let mut pool = lock(&self.pool);
         let pool = self.pool_of(&mut pool, range)?;
-        let ipv4 = pool.allocate(uid)?;
+        let ipv4 = allocate_and_record(pool, uid, data)?;
         let (first, second) = match ipv6.and_then(|ipv6| pool.paired_ipv6(ipv4, ipv6.pods)) {
             Some(ipv6) if self.context.config.internal_ip.is_ipv6() => {
                 (ipv6.into(), Some(ipv4.into()))
@@ -102,7 +107,8 @@ impl NodeNetwork {
         let allocated = existing
             .into_iter()
             .filter_map(|a| Some((A::select(&a.address?)?, a.pod_uid)));
-        let pool = AddressPool::new(range, allocated)?;
+        let last = last_allocated(&self.context.config.data);
+        let pool = AddressPool::new(range, allocated, last)?;
         Ok(cached.insert(pool))
     }
 
@@ -115,6 +121,27 @@ impl NodeNetwork {
             pool.release(uid);
         }
     }
+}
+
+/// Returns the pod's address. Checkpoints a new one, so that a restarted agent does not reuse a recently released address.
+fn allocate_and_record<A: Address>(
+    pool: &mut AddressPool<A>,
+    uid: &str,
+    data: &Path,
+) -> Result<A, PoolError> {
+    if let Some(address) = pool.address_of(uid) {
+        return Ok(address);
+    }
+    let address = pool.allocate(uid)?;
+    let ip: IpAddr = address.into();
+    if let Err(error) = checkpoint::write_json(&data.join(LAST_ADDRESS_FILE), &ip) {
+        tracing::warn!(%error, "failed to checkpoint the last allocated pod IP");
+    }
+    Ok(address)
+}
+
+fn last_allocated<A: Address>(data: &Path) -> Option<A> {
+    checkpoint::read_json(&data.join(LAST_ADDRESS_FILE)).and_then(A::from_ip)
 }
 
 /// Returns the node's IPv4 pod CIDR, whether it is primary or secondary.
@@ -163,5 +190,35 @@ pub(crate) async fn watch_pod_cidrs(
             changed = node.changed() => if changed.is_err() { return },
             () = shutdown.cancelled() => return,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use super::*;
+
+    /// Allocates the addresses of 20 short-lived pods beside one that stays, with a restart before each.
+    fn assert_restarts_do_not_reuse_addresses<A: Address>(range: Cidr<A>) {
+        let data = tempfile::tempdir().unwrap();
+        let data = data.path();
+        let mut pool = AddressPool::new(range, [], None).unwrap();
+        let staying = allocate_and_record(&mut pool, "staying", data).unwrap();
+        let mut seen = vec![staying];
+        for pod in 0..20 {
+            let existing = [(staying, "staying".to_owned())];
+            let mut pool = AddressPool::new(range, existing, last_allocated(data)).unwrap();
+            let address = allocate_and_record(&mut pool, &pod.to_string(), data).unwrap();
+            assert!(!seen.contains(&address), "{address:?} was reused");
+            seen.push(address);
+            assert_eq!(allocate_and_record(&mut pool, "staying", data), Ok(staying));
+        }
+    }
+
+    #[test]
+    fn restarts_do_not_reuse_released_addresses() {
+        assert_restarts_do_not_reuse_addresses::<Ipv4Addr>("10.42.1.0/24".parse().unwrap());
+        assert_restarts_do_not_reuse_addresses::<Ipv6Addr>("fd42:0:0:1::/64".parse().unwrap());
     }
 }
