@@ -165,6 +165,22 @@ async fn diverge(fleet: &mut Fleet, id: u64, value: &'static str) {
     fleet.start(id).await;
 }
 
+/// Returns the leader once it has raised the divergence alarm. A restarted server can cause an election meanwhile.
+async fn leader_with_divergence(fleet: &Fleet) -> u64 {
+    let polling = async {
+        loop {
+            let leader = fleet.leader().await;
+            let alarms = fleet.at(leader).status().alarms;
+            if alarms.contains(&Alarm::Divergence) {
+                return leader;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let leader = tokio::time::timeout(TIMEOUT, polling).await;
+    leader.expect("timed out waiting for the divergence alarm")
+}
+
 async fn damage_found_on(fleet: &Fleet, id: u64) -> String {
     match tokio::time::timeout(TIMEOUT, fleet.at(id).failed()).await {
         Ok(Failure::Damaged(cause)) => cause,
@@ -190,10 +206,9 @@ async fn divergence_without_an_agreeing_quorum_only_raises_an_alarm() {
     let mut fleet = fleet_with_a_key().await;
     fleet.kill(2).await;
     diverge(&mut fleet, 3, "wrong").await;
-    let leader = fleet.leader().await;
+    let leader = leader_with_divergence(&fleet).await;
     let has_alarm =
         |status: &trireme_raft::ReplicaStatus| status.alarms.contains(&Alarm::Divergence);
-    wait_until(fleet.at(leader), "the alarm is raised", has_alarm).await;
     // The correct copy is unknown, so neither server is healthy. The follower keeps serving requests.
     assert!(!fleet.at(leader).health().is_ready());
     let follower = fleet.at(if leader == 1 { 3 } else { 1 });
@@ -218,13 +233,9 @@ async fn undecided_divergence_ends_when_one_member_is_left() {
     fleet.at(1).remove(2).await.unwrap();
     fleet.kill(2).await;
     diverge(&mut fleet, 3, "wrong").await;
-    let leader = fleet.leader().await;
+    let leader = leader_with_divergence(&fleet).await;
     let other = if leader == 1 { 3 } else { 1 };
     let replica = fleet.at(leader);
-    wait_until(replica, "the alarm is raised", |status| {
-        status.alarms.contains(&Alarm::Divergence)
-    })
-    .await;
     replica.remove(other).await.unwrap();
     wait_until(replica, "the integrity check passes", |_| {
         let health = replica.health();

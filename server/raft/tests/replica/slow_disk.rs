@@ -238,8 +238,9 @@ async fn leadership_stays_when_all_disks_stall() {
 async fn leadership_leaves_a_slow_disk_only_for_a_clearly_faster_one() {
     let (mut fleet, disks) = start_three().await;
     let term = fleet.at(1).status().term;
+    // An idle server stops measuring its disk at 100 ms, and a transferee must be four times as fast as the leader.
     for disk in disks.values() {
-        disk.latency_ms.store(300, Ordering::Relaxed);
+        disk.latency_ms.store(400, Ordering::Relaxed);
     }
     // The alarm takes longer than a transfer would, so it marks the end of the period without a transfer.
     let is_slow = |id| fleet.at(id).status().alarms == [Alarm::DiskSlow];
@@ -247,7 +248,7 @@ async fn leadership_leaves_a_slow_disk_only_for_a_clearly_faster_one() {
     assert_eq!(fleet.at(1).status().term, term);
     let measurements = fleet.at(1).measurements();
     assert!(measurements.sync_counts[9..].iter().sum::<u64>() >= 3);
-    assert!(measurements.sync_total >= Duration::from_millis(900));
+    assert!(measurements.sync_total >= Duration::from_millis(1200));
 
     // No more writes follow, so server 3 has to notice by itself that its disk has recovered.
     disks[&3].latency_ms.store(0, Ordering::Relaxed);
