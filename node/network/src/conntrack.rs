@@ -1,4 +1,4 @@
-//! Deletes the conntrack entries that would lead clients to removed endpoints. It uses ctnetlink directly, so the
+//! Deletes the conntrack entries of removed endpoints and of reused pod IPs. It uses ctnetlink directly, so the
 //! `conntrack` tool is not required.
 
 use std::collections::BTreeSet;
@@ -34,18 +34,23 @@ const IPS_DST_NAT: u32 = 1 << 5;
 /// Selects the entries of a protocol in which the bits of `status_mask` equal `status`.
 #[derive(Clone, Copy)]
 struct Selector {
-    protocol: Protocol,
+    /// `None` selects all protocols.
+    protocol: Option<Protocol>,
     status: u32,
     status_mask: u32,
 }
 
-const ALL_UDP: Selector = Selector {
-    protocol: Protocol::Udp,
+const ALL: Selector = Selector {
+    protocol: None,
     status: 0,
     status_mask: 0,
 };
+const ALL_UDP: Selector = Selector {
+    protocol: Some(Protocol::Udp),
+    ..ALL
+};
 const UNANSWERED_TCP: Selector = Selector {
-    protocol: Protocol::Tcp,
+    protocol: Some(Protocol::Tcp),
     status: IPS_DST_NAT,
     status_mask: IPS_DST_NAT | IPS_SEEN_REPLY,
 };
@@ -60,7 +65,7 @@ pub struct Translation {
 }
 
 /// A conntrack entry. It holds the client's address and port, the destination before DNAT, and the source of the
-/// replies, which is the destination after DNAT.
+/// replies, which is the destination after DNAT. The ports are zero in a protocol without ports, such as ICMP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flow<A = Ipv4Addr> {
     pub client: A,
@@ -72,6 +77,10 @@ pub struct Flow<A = Ipv4Addr> {
 }
 
 impl<A: Address> Flow<A> {
+    fn has_end(&self, address: A) -> bool {
+        self.client == address || self.reply_source == address
+    }
+
     fn uses_any(&self, translations: &BTreeSet<Translation>) -> bool {
         [Some(self.destination.into()), None]
             .into_iter()
@@ -113,6 +122,15 @@ pub fn delete_unanswered_tcp(removed: &BTreeSet<Translation>) -> Result<usize, N
         deleted += delete::<Ipv6Addr>(UNANSWERED_TCP, &|flow| flow.uses_any(removed))?;
     }
     Ok(deleted)
+}
+
+/// Deletes all entries from or to a new pod's address, and returns their number. They belong to an earlier pod with that
+/// address, and NetworkPolicies do not filter the packets of an existing entry.
+pub fn delete_flows_of(address: IpAddr) -> Result<usize, NetworkError> {
+    match address {
+        IpAddr::V4(address) => delete(ALL, &|flow| flow.has_end(address)),
+        IpAddr::V6(address) => delete(ALL, &|flow| flow.has_end(address)),
+    }
 }
 
 fn delete<A: Address>(
@@ -198,7 +216,7 @@ struct Tuple<A> {
     destination_port: u16,
 }
 
-fn read_tuple<A: Address>(bytes: &[u8], protocol: Protocol) -> Option<Tuple<A>> {
+fn read_tuple<A: Address>(bytes: &[u8], protocol: Option<Protocol>) -> Option<Tuple<A>> {
     let part = |attribute_kind: u16| {
         attributes(bytes)
             .find(|(kind, _)| *kind == attribute_kind)
@@ -215,7 +233,8 @@ fn read_tuple<A: Address>(bytes: &[u8], protocol: Protocol) -> Option<Tuple<A>> 
             .find(|(kind, _)| *kind == attribute_kind)
             .map(|(_, value)| value)
     };
-    if number(CTA_PROTO_NUM)?.first() != Some(&protocol.number()) {
+    let protocol_number = *number(CTA_PROTO_NUM)?.first()?;
+    if protocol.is_some_and(|protocol| protocol.number() != protocol_number) {
         return None;
     }
 
@@ -228,7 +247,7 @@ fn read_tuple<A: Address>(bytes: &[u8], protocol: Protocol) -> Option<Tuple<A>> 
     Some(Tuple {
         source: address(CTA_IP_SRC)?,
         destination: address(CTA_IP_DST)?,
-        source_port: port(CTA_PROTO_SRC_PORT)?,
-        destination_port: port(CTA_PROTO_DST_PORT)?,
+        source_port: port(CTA_PROTO_SRC_PORT).unwrap_or(0),
+        destination_port: port(CTA_PROTO_DST_PORT).unwrap_or(0),
     })
 }

@@ -12,7 +12,7 @@ use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, Policy
 use trireme_network::table::Table;
 use trireme_network::{
     Affinity, Endpoint, Policies, PolicyRules, Protocol, ServiceRule, ServiceRules,
-    ServiceRulesConfig, run_in,
+    ServiceRulesConfig, conntrack, run_in,
 };
 
 use crate::lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, require_root, serve_tcp, serve_udp};
@@ -365,4 +365,51 @@ fn rules_survive_restart_and_keep_established_connections() {
     node.run(|| Table::Policies.replace(&script)).unwrap();
     assert!(is_closed());
     assert!(!node.run(|| Table::Policies.is_missing(&script)).unwrap());
+}
+
+#[test]
+fn a_reused_address_does_not_inherit_flows() {
+    if !require_root() {
+        return;
+    }
+    let mut lab = Lab::new();
+    let node = node(&mut lab);
+    let pods = [0, 1, 2].map(|pod| node.pod(&format!("p{pod}"), &address(pod).to_string()));
+    let arrives = |from: &UdpSocket, to: &UdpSocket, pod: usize| {
+        let port = to.local_addr().unwrap().port();
+        from.send_to(b"?", (address(pod), port)).unwrap();
+        to.recv(&mut [0; 9]).is_ok()
+    };
+    let mut kernel = PolicyRules::default();
+    let mut admit_only = |sources: &[&str]| {
+        let chains = (0..3).map(|pod| ingress_from(&address(pod).to_string(), sources));
+        let policies = Policies {
+            chains: chains.collect(),
+            ..Policies::default()
+        };
+        node.run(|| kernel.sync(&policies)).unwrap();
+    };
+
+    // Pod 0 is the client of one flow and the server of another. The third flow does not involve it.
+    admit_only(&["10.42.0.0/24"]);
+    let flows = [(0, 1), (1, 0), (1, 2)].map(|(from, to)| {
+        let client = open(&pods[from], 0);
+        let server = open(&pods[to], 53);
+        assert!(arrives(&client, &server, to));
+        assert!(arrives(&server, &client, from));
+        (client, server, to)
+    });
+    admit_only(&[]);
+    for (client, server, to) in &flows {
+        assert!(arrives(client, server, *to));
+    }
+
+    let deleted = node.run(|| conntrack::delete_flows_of(address(0).into()));
+    assert_eq!(deleted.unwrap(), 2);
+    let [inherited @ .., (client, server, to)] = &flows;
+    assert!(arrives(client, server, *to));
+    for (client, server, to) in inherited {
+        server.set_read_timeout(Some(DENIED_TIMEOUT)).unwrap();
+        assert!(!arrives(client, server, *to));
+    }
 }

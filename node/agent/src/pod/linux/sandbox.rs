@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
 use trireme_container::{ContainerError, Limits, SandboxSpec};
-use trireme_network::{Addresses, AnnotationError, NetworkError, namespace};
+use trireme_network::{Addresses, AnnotationError, NetworkError, conntrack, namespace};
 use trireme_node_lifecycle::EventRecord;
 
 /// A failure to create or remove a pod's sandbox and network.
@@ -190,7 +190,18 @@ async fn create_network(
     // NetworkPolicies must also apply before any container starts.
     network.policies.update_pod(pod, Some(addresses));
     network.policies.wait_until_enforced(pod).await?;
+    spawn_blocking(move || delete_inherited_flows(addresses)).await?;
     Ok((netns, addresses))
+}
+
+/// Keeps the flows of an earlier pod with the same addresses from bypassing the new pod's NetworkPolicies. A failure does not
+/// fail the pod, because no pod could start on a kernel without ctnetlink.
+fn delete_inherited_flows(addresses: Addresses) {
+    for address in addresses.iter() {
+        if let Err(error) = conntrack::delete_flows_of(address) {
+            tracing::warn!(%address, %error, "failed to delete the conntrack entries of a new pod's IP; old flows may bypass its NetworkPolicies");
+        }
+    }
 }
 
 /// Removes the network of an attempt that has called CNI plugins, because they cannot repeat ADD in the same namespace.
