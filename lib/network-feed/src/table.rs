@@ -32,7 +32,7 @@ impl ShardId {
                 ShardId::Cluster(RecordHasher::new(&encode(key)).key() % CLUSTER_SHARDS)
             }
             _ if key.namespace.is_empty() => ShardId::PeerSet {
-                hash: local_hash((&key.name, &key.qualifier)),
+                hash: ordering_hash((&key.name, &key.qualifier)),
                 key: Arc::new(key.clone()),
             },
             _ => ShardId::namespace(&key.namespace),
@@ -41,7 +41,7 @@ impl ShardId {
 
     pub fn namespace(name: &str) -> ShardId {
         ShardId::Namespace {
-            hash: local_hash(name),
+            hash: ordering_hash(name),
             name: name.into(),
         }
     }
@@ -51,8 +51,8 @@ impl ShardId {
     }
 }
 
-/// Returns a hash that may differ between releases.
-fn local_hash(value: impl Hash) -> u64 {
+/// Returns a hash that only orders the shards in memory, so it may differ between releases.
+fn ordering_hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 

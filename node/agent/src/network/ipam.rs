@@ -124,6 +124,9 @@ impl NodeNetwork {
 }
 
 /// Returns the pod's address. Checkpoints a new one, so that a restarted agent does not reuse a recently released address.
+///
+/// The checkpoint is not synced, because that would delay every pod's start. After a power failure, the latest addresses can
+/// therefore be reused.
 fn allocate_and_record<A: Address>(
     pool: &mut AddressPool<A>,
     uid: &str,

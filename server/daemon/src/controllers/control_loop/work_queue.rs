@@ -3,8 +3,8 @@
 //! An item is not reconciled again until its last plan has finished and the view includes that plan's writes. A stale
 //! view therefore cannot cause a controller to create an object twice.
 //!
-//! While many items are writing, a change waits for [`BATCH_DELAY`] before it is reconciled. Ten pods that become ready
-//! then cause one update of each status and EndpointSlice instead of ten. A quiet cluster has no such delay.
+//! While many items are writing, a change waits for [`BATCH_DELAY`] or [`SHORT_BATCH_DELAY`] before it is reconciled. Ten pods
+//! that become ready then cause one update of each status and EndpointSlice instead of ten. A quiet cluster has no such delay.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -24,7 +24,7 @@ const MAX_PLANS_PER_CONTROLLER: usize = 16;
 /// Bounds of the exponential backoff of an item whose writes failed.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// Most replicas of a workload become ready within this time of each other. A longer delay saves no CPU time.
+/// Most replicas of a workload become ready within this time of each other.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
 /// The delay of a latency-sensitive controller. An endpoint must reach all nodes within 2 s, including the network feed's
 /// interval.
@@ -208,12 +208,7 @@ impl WorkQueue {
 
     /// Releases the items that are due, and those whose writes the view now includes.
     pub fn release(&mut self, view_revision: Revision) {
-        while self
-            .unobserved
-            .first()
-            .is_some_and(|(written, _)| *written <= view_revision)
-            && let Some((_, item)) = self.unobserved.pop_first()
-        {
+        while let Some((_, item)) = pop_up_to(&mut self.unobserved, view_revision) {
             if let Some(State::Writing {
                 requeue: Some(urgency),
             }) = self.states.remove(&item)
@@ -222,19 +217,12 @@ impl WorkQueue {
             }
         }
 
-        while self.timers.first().is_some_and(|(due, _)| *due <= self.now)
-            && let Some((_, item)) = self.timers.pop_first()
-        {
+        while let Some((_, item)) = pop_up_to(&mut self.timers, self.now) {
             self.due.remove(&item);
             self.add(item, Urgency::Immediate);
         }
 
-        while self
-            .batched
-            .first()
-            .is_some_and(|(until, _)| *until <= self.now)
-            && let Some((until, item)) = self.batched.pop_first()
-        {
+        while let Some((until, item)) = pop_up_to(&mut self.batched, self.now) {
             if self.states.get(&item) == Some(&State::Batched { until }) {
                 self.add(item, Urgency::Immediate);
             }
@@ -297,6 +285,15 @@ impl WorkQueue {
         }
         self.recent_writers.insert(writer.clone());
     }
+}
+
+/// Removes the first entry, unless its time or revision is after `limit`.
+fn pop_up_to<T: Ord>(entries: &mut BTreeSet<(T, WorkItem)>, limit: T) -> Option<(T, WorkItem)> {
+    let (first, _) = entries.first()?;
+    if *first > limit {
+        return None;
+    }
+    entries.pop_first()
 }
 
 #[cfg(test)]
