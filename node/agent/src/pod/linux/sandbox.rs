@@ -194,8 +194,8 @@ async fn create_network(
     Ok((netns, addresses))
 }
 
-/// Keeps the flows of an earlier pod with the same addresses from bypassing the new pod's NetworkPolicies. A failure does not
-/// fail the pod, because no pod could start on a kernel without ctnetlink.
+/// Keeps the flows of an earlier pod with the same addresses from bypassing the new pod's NetworkPolicies. A failure is only
+/// logged, so that pods still start on a kernel without ctnetlink.
 fn delete_inherited_flows(addresses: Addresses) {
     for address in addresses.iter() {
         if let Err(error) = conntrack::delete_flows_of(address) {
