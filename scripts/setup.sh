@@ -129,7 +129,6 @@ group_build() {
 group_run() {
   need nftables nftables 'Service routing' has_program nft
   need iproute2 iproute 'inspects network namespaces' has_program ip
-  need conntrack conntrack-tools 'deletes UDP flows to removed endpoints' has_program conntrack
 }
 
 group_test() {
