@@ -77,7 +77,7 @@ pub struct Flow<A = Ipv4Addr> {
 }
 
 impl<A: Address> Flow<A> {
-    fn has_end(&self, address: A) -> bool {
+    fn is_from_or_to(&self, address: A) -> bool {
         self.client == address || self.reply_source == address
     }
 
@@ -128,8 +128,8 @@ pub fn delete_unanswered_tcp(removed: &BTreeSet<Translation>) -> Result<usize, N
 /// address, and NetworkPolicies do not filter the packets of an existing entry.
 pub fn delete_flows_of(address: IpAddr) -> Result<usize, NetworkError> {
     match address {
-        IpAddr::V4(address) => delete(ALL, &|flow| flow.has_end(address)),
-        IpAddr::V6(address) => delete(ALL, &|flow| flow.has_end(address)),
+        IpAddr::V4(address) => delete(ALL, &|flow| flow.is_from_or_to(address)),
+        IpAddr::V6(address) => delete(ALL, &|flow| flow.is_from_or_to(address)),
     }
 }
 

@@ -2,11 +2,15 @@
 //! on the same node and across nodes.
 
 use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use e2e::drift::shell;
 use e2e::{Cluster, Kubectl, Registry, eventually};
+use trireme_network::{conntrack, run_in};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const KUBECTL: &str = "1.37";
@@ -30,11 +34,11 @@ fn network_policies_control_reachability() -> Result<()> {
     let mirrors = mirrors.to_str().context("path is not valid UTF-8")?;
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "2", "--registries", mirrors])?;
     let kubectl = cluster.kubectl(KUBECTL)?;
-    check_all(&kubectl, &image).with_context(|| cluster.logs())?;
+    check_all(&cluster, &kubectl, &image).with_context(|| cluster.logs())?;
     cluster.down()
 }
 
-fn check_all(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let nodes = kubectl.json(&["get", "nodes"])?;
     let node = |number: usize| nodes["items"][number]["metadata"]["name"].as_str();
     let first = node(0).context("cluster has no node")?;
@@ -141,6 +145,15 @@ spec: {spec}
     let lookup = ["getent", "ahostsv4", "kubernetes.default.svc.cluster.local"];
     kubectl.ok(&[&["exec", "client", "--"][..], &lookup].concat())?;
 
+    // Leave conntrack entries for the next two addresses of the second node, as deleted pods would.
+    let guest = kubectl.json(&["get", "pod", "guest", "-n", "friends"])?;
+    let guest: Ipv4Addr = serde_json::from_value(guest["status"]["podIP"].clone())?;
+    let last = guest.max(address_of("client")?.parse()?);
+    let [next, unused] = [1, 2].map(|offset| Ipv4Addr::from_bits(last.to_bits() + offset));
+    let namespace = PathBuf::from(format!("/proc/{}/ns/net", cluster.pid_of(second)?));
+    leave_conntrack_entry(&namespace, next)?;
+    leave_conntrack_entry(&namespace, unused)?;
+
     // Create a pod that connects to `web` as soon as it starts. The connection must be blocked, because NetworkPolicies
     // must already apply to a new pod's first packet.
     let eager =
@@ -155,8 +168,26 @@ spec: {spec}
         "the first call was not blocked: {response:?}"
     );
 
+    // The new pod has not inherited the entry of its address.
+    ensure!(address_of("eager")? == next.to_string());
+    for (address, expected) in [(next, 0), (unused, 1)] {
+        let found = run_in(&namespace, || conntrack::delete_flows_of(address.into()))??;
+        ensure!(found == expected, "{address} has {found} conntrack entries");
+    }
+
     kubectl.ok(&["delete", "networkpolicy", "--all"])?;
     reach("without policies again", &all_pairs)
+}
+
+/// Gives the node an address for the duration of one TCP connection, whose conntrack entry then lasts two minutes.
+fn leave_conntrack_entry(namespace: &Path, address: Ipv4Addr) -> Result<()> {
+    shell(namespace, &format!("ip address add {address}/32 dev lo"))?;
+    run_in(namespace, || {
+        let listener = TcpListener::bind((address, 0))?;
+        let _client = TcpStream::connect(listener.local_addr()?)?;
+        listener.accept().map(drop)
+    })??;
+    shell(namespace, &format!("ip address del {address}/32 dev lo")).map(drop)
 }
 
 /// Connects from every client pod to every port of the pod `web`. Waits until the connections that succeed are exactly
