@@ -298,7 +298,7 @@ fn pop_up_to<T: Ord>(entries: &mut BTreeSet<(T, WorkItem)>, limit: T) -> Option<
 
 #[cfg(test)]
 mod tests {
-    use trireme_controllers::ObjectKey;
+    use trireme_controllers::{Configuration, ObjectKey, controllers};
 
     use super::*;
 
@@ -393,14 +393,18 @@ mod tests {
     }
 
     #[test]
-    fn a_latency_sensitive_item_overtakes_an_earlier_batch() {
-        let mut queue = WorkQueue::new(Instant::now());
+    fn an_endpoint_slice_overtakes_an_earlier_batch() {
+        let controllers = controllers(&Configuration::default());
+        let [deployment, slice] = ["deployment-controller", "endpointslice-controller"]
+            .map(|name| controllers.iter().position(|known| known.name() == name))
+            .map(|controller| item(controller.unwrap(), 0));
+        let mut queue = WorkQueue::new(Instant::now()).with_controllers(&controllers);
         queue.busy_until = queue.now + LOAD_WINDOW;
-        queue.latency_sensitive.insert(1);
-        queue.add(item(0, 0), Urgency::MayBatch);
-        queue.add(item(1, 0), Urgency::MayBatch);
+
+        queue.add(deployment, Urgency::MayBatch);
+        queue.add(slice.clone(), Urgency::MayBatch);
         assert_eq!(queue.next_due(), Some(queue.now + SHORT_BATCH_DELAY));
-        assert_eq!(next(&mut queue, SHORT_BATCH_DELAY, 0), Some(item(1, 0)));
+        assert_eq!(next(&mut queue, SHORT_BATCH_DELAY, 0), Some(slice));
         assert_eq!(next(&mut queue, Duration::ZERO, 0), None);
     }
 }
