@@ -32,6 +32,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a killed leader stays down. Scheduling must resume without it.
 const RESTART_DELAY: Duration = Duration::from_secs(15);
 const REBALANCE_INTERVAL: Duration = Duration::from_millis(2);
+/// A new cluster creates these objects shortly after it starts to serve. Trireme creates the Service after the default roles,
+/// one of which kube-proxy's identity needs.
+const INITIAL_OBJECTS: [(&str, &str); 3] = [
+    ("/api/v1/namespaces", "default"),
+    ("/api/v1/namespaces", "kube-node-lease"),
+    ("/api/v1/namespaces/default/services", "kubernetes"),
+];
 
 #[derive(Debug)]
 pub struct Phase {
@@ -75,8 +82,8 @@ struct Workload<'a> {
 
 pub async fn run(mut system: System, options: &Options) -> anyhow::Result<Report> {
     let admin = system.admin(0)?;
-    for namespace in ["default", "kube-node-lease"] {
-        let path = format!("/api/v1/namespaces?fieldSelector=metadata.name%3D{namespace}");
+    for (collection, name) in INITIAL_OBJECTS {
+        let path = format!("{collection}?fieldSelector=metadata.name%3D{name}");
         while admin.list(&path).await?.is_empty() {
             sleep(POLL_INTERVAL).await;
         }
