@@ -150,9 +150,9 @@ spec: {spec}
     let guest: Ipv4Addr = serde_json::from_value(guest["status"]["podIP"].clone())?;
     let last = guest.max(address_of("client")?.parse()?);
     let [next, unused] = [1, 2].map(|offset| Ipv4Addr::from_bits(last.to_bits() + offset));
-    let namespace = PathBuf::from(format!("/proc/{}/ns/net", cluster.pid_of(second)?));
-    leave_conntrack_entry(&namespace, next)?;
-    leave_conntrack_entry(&namespace, unused)?;
+    let netns: PathBuf = serde_json::from_value(cluster.machine(second)?["namespace"].clone())?;
+    leave_conntrack_entry(&netns, next)?;
+    leave_conntrack_entry(&netns, unused)?;
 
     // Create a pod that connects to `web` as soon as it starts. The connection must be blocked, because NetworkPolicies
     // must already apply to a new pod's first packet.
@@ -171,7 +171,7 @@ spec: {spec}
     // The new pod has not inherited the entry of its address.
     ensure!(address_of("eager")? == next.to_string());
     for (address, expected) in [(next, 0), (unused, 1)] {
-        let found = run_in(&namespace, || conntrack::delete_flows_of(address.into()))??;
+        let found = run_in(&netns, || conntrack::delete_flows_of(address.into()))??;
         ensure!(found == expected, "{address} has {found} conntrack entries");
     }
 
@@ -180,14 +180,14 @@ spec: {spec}
 }
 
 /// Gives the node an address for the duration of one TCP connection, whose conntrack entry then lasts two minutes.
-fn leave_conntrack_entry(namespace: &Path, address: Ipv4Addr) -> Result<()> {
-    shell(namespace, &format!("ip address add {address}/32 dev lo"))?;
-    run_in(namespace, || {
+fn leave_conntrack_entry(netns: &Path, address: Ipv4Addr) -> Result<()> {
+    shell(netns, &format!("ip address add {address}/32 dev lo"))?;
+    run_in(netns, || {
         let listener = TcpListener::bind((address, 0))?;
         let _client = TcpStream::connect(listener.local_addr()?)?;
         listener.accept().map(drop)
     })??;
-    shell(namespace, &format!("ip address del {address}/32 dev lo")).map(drop)
+    shell(netns, &format!("ip address del {address}/32 dev lo")).map(drop)
 }
 
 /// Connects from every client pod to every port of the pod `web`. Waits until the connections that succeed are exactly
