@@ -34,8 +34,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(15);
 const REBALANCE_INTERVAL: Duration = Duration::from_millis(2);
 /// A new cluster creates these objects shortly after it starts to serve. Trireme creates the Service after the default roles,
 /// one of which kube-proxy's identity needs.
-const INITIAL_OBJECTS: [(&str, &str); 3] = [
-    ("/api/v1/namespaces", "default"),
+const INITIAL_OBJECTS: [(&str, &str); 2] = [
     ("/api/v1/namespaces", "kube-node-lease"),
     ("/api/v1/namespaces/default/services", "kubernetes"),
 ];
