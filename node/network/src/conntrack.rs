@@ -1,4 +1,4 @@
-//! Deletes the conntrack entries of removed endpoints and of reused pod IPs. It uses ctnetlink directly, so the
+//! Deletes the conntrack entries of removed endpoints and peers, and of reused pod IPs. It uses ctnetlink directly, so the
 //! `conntrack` tool is not required.
 
 use std::collections::BTreeSet;
@@ -77,11 +77,15 @@ pub struct Flow<A = Ipv4Addr> {
 }
 
 impl<A: Address> Flow<A> {
+    pub(crate) fn has_dnat(&self) -> bool {
+        self.destination != self.reply_source || self.destination_port != self.reply_source_port
+    }
+
     fn is_from_or_to(&self, address: A) -> bool {
         self.client == address || self.reply_source == address
     }
 
-    fn uses_any(&self, translations: &BTreeSet<Translation>) -> bool {
+    pub(crate) fn uses_any(&self, translations: &BTreeSet<Translation>) -> bool {
         [Some(self.destination.into()), None]
             .into_iter()
             .any(|address| {

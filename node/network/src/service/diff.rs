@@ -29,18 +29,33 @@ impl<A: Address> Difference<A> {
         self.removed.iter().chain(&self.added)
     }
 
-    /// Returns the removed TCP endpoints, without those that only get another index.
-    pub fn removed_tcp_endpoints(&self) -> BTreeSet<Translation> {
-        let mut removed = BTreeSet::new();
-        removed.extend(self.removed.iter().filter_map(tcp_translation));
-        for translation in self.added.iter().filter_map(tcp_translation) {
-            removed.remove(&translation);
+    /// Returns the removed endpoints, without those that only get another index.
+    pub fn removed_endpoints(&self) -> RemovedEndpoints {
+        let of = |protocol| {
+            let translation = |element| translation(element, protocol);
+            let mut removed = BTreeSet::from_iter(self.removed.iter().filter_map(translation));
+            for kept in self.added.iter().filter_map(translation) {
+                removed.remove(&kept);
+            }
+            removed
+        };
+        RemovedEndpoints {
+            tcp: of(Protocol::Tcp),
+            udp: of(Protocol::Udp),
         }
-        removed
     }
 }
 
-fn tcp_translation<A: Address>(element: &(Key<A>, Value<A>)) -> Option<Translation> {
+#[derive(Default)]
+pub(super) struct RemovedEndpoints {
+    pub tcp: BTreeSet<Translation>,
+    pub udp: BTreeSet<Translation>,
+}
+
+fn translation<A: Address>(
+    element: &(Key<A>, Value<A>),
+    protocol: Protocol,
+) -> Option<Translation> {
     let (
         Key::Endpoint(frontend, _) | Key::MarkedEndpoint(frontend, _),
         Value::Endpoint(address, port),
@@ -48,7 +63,7 @@ fn tcp_translation<A: Address>(element: &(Key<A>, Value<A>)) -> Option<Translati
     else {
         return None;
     };
-    (frontend.protocol == Protocol::Tcp).then(|| Translation {
+    (frontend.protocol == protocol).then(|| Translation {
         address: frontend.address.map(Into::into),
         port: frontend.port,
         endpoint: SocketAddr::new(address.into(), port),

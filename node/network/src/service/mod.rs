@@ -37,6 +37,7 @@ use crate::elements::{self, Element, MAX_BATCH_ELEMENTS};
 use crate::table::Table;
 use crate::{Address, Cidr, NetworkError, nft};
 use desired::{Desired, Frontend, Key, Value};
+use diff::RemovedEndpoints;
 use element::element;
 pub use table::Script;
 use table::{Chains, TABLE};
@@ -257,7 +258,11 @@ impl<A: Address> ServiceRules<A> {
         if let Some(Applied { desired, .. }) = &self.applied
             && desired.elements.keys().any(Key::is_udp)
         {
-            self.clear_stale_conntrack(&desired.elements, &mut SyncReport::default());
+            self.clear_stale_conntrack(
+                &desired.elements,
+                &BTreeSet::new(),
+                &mut SyncReport::default(),
+            );
         }
     }
 
@@ -267,11 +272,11 @@ impl<A: Address> ServiceRules<A> {
             chains,
         }) = self.applied.take()
         else {
-            return self.rebuild(Desired::new(rules), BTreeSet::new());
+            return self.rebuild(Desired::new(rules), RemovedEndpoints::default());
         };
         let source_filters = desired.source_filters.clone();
         let difference = desired.update(rules);
-        let removed_tcp_endpoints = difference.removed_tcp_endpoints();
+        let removed_endpoints = difference.removed_endpoints();
         let removed = &difference.removed;
         let added = &difference.added;
         let needed = Chains::for_all(added.iter().filter_map(|(_, value)| value.chain()));
@@ -279,7 +284,7 @@ impl<A: Address> ServiceRules<A> {
             || !chains.covers(&needed)
             || source_filters != desired.source_filters
         {
-            return self.rebuild(desired, removed_tcp_endpoints);
+            return self.rebuild(desired, removed_endpoints);
         }
 
         if (!removed.is_empty() || !added.is_empty())
@@ -289,18 +294,18 @@ impl<A: Address> ServiceRules<A> {
             // The incremental update failed, most likely because another process modified the nftables table. Rebuild
             // the whole table.
             tracing::warn!(%error, "failed to update Service maps, rebuilding the table");
-            return self.rebuild(desired, removed_tcp_endpoints);
+            return self.rebuild(desired, removed_endpoints);
         }
 
         let mut report = SyncReport {
             added: added.len(),
             removed: removed.len(),
-            removed_tcp_endpoints,
+            removed_tcp_endpoints: removed_endpoints.tcp,
             conflicts: desired.conflicts.clone(),
             ..SyncReport::default()
         };
         if difference.all().any(|(key, _)| key.is_udp()) {
-            self.clear_stale_conntrack(&desired.elements, &mut report);
+            self.clear_stale_conntrack(&desired.elements, &removed_endpoints.udp, &mut report);
         }
         self.applied = Some(Applied { desired, chains });
         Ok(report)
@@ -309,7 +314,7 @@ impl<A: Address> ServiceRules<A> {
     fn rebuild(
         &mut self,
         desired: Desired<A>,
-        removed_tcp_endpoints: BTreeSet<Translation>,
+        removed_endpoints: RemovedEndpoints,
     ) -> Result<SyncReport, NetworkError> {
         let elements = &desired.elements;
         let source_filters = &desired.source_filters;
@@ -347,13 +352,12 @@ impl<A: Address> ServiceRules<A> {
         let mut report = SyncReport {
             rebuilt: true,
             added: elements.len(),
-            removed_tcp_endpoints,
+            removed_tcp_endpoints: removed_endpoints.tcp,
             conflicts: desired.conflicts.clone(),
             ..SyncReport::default()
         };
-        if elements.keys().any(Key::is_udp) {
-            self.clear_stale_conntrack(elements, &mut report);
-        }
+        // The previous table may have had UDP Services even if this one has none.
+        self.clear_stale_conntrack(elements, &removed_endpoints.udp, &mut report);
         self.applied = Some(Applied { desired, chains });
         Ok(report)
     }
@@ -363,27 +367,13 @@ impl<A: Address> ServiceRules<A> {
     fn clear_stale_conntrack(
         &self,
         elements: &BTreeMap<Key<A>, Value<A>>,
+        removed: &BTreeSet<Translation>,
         report: &mut SyncReport,
     ) {
         let stale = |flow: &Flow<A>| {
-            let front = |address| Frontend {
-                address,
-                protocol: Protocol::Udp,
-                port: flow.destination_port,
+            let Some(frontend) = self.udp_frontend(elements, flow) else {
+                return self.has_lost_frontend(flow, removed);
             };
-            let mut frontend = front(Some(flow.destination));
-            let is_service = elements.contains_key(&Key::Frontend(frontend))
-                || elements.contains_key(&Key::HostPort(frontend))
-                || self.config.service_cidr.contains(flow.destination);
-            if !is_service {
-                frontend = front(None);
-                // Treat a flow as a node port flow if it is addressed to the node's IP, or if it has been DNATed.
-                let is_node_port_flow = flow.destination == self.config.node_ip
-                    || flow.destination != flow.reply_source;
-                if !is_node_port_flow || !elements.contains_key(&Key::Frontend(frontend)) {
-                    return false;
-                }
-            }
             let reply_endpoint = Value::Endpoint(flow.reply_source, flow.reply_source_port);
             let indexed =
                 elements.range(Key::Endpoint(frontend, 0)..=Key::Endpoint(frontend, u32::MAX));
@@ -400,6 +390,43 @@ impl<A: Address> ServiceRules<A> {
                 report.flush_failed = Some(error.to_string());
             }
         }
+    }
+
+    /// Returns the frontend that serves the destination of a UDP flow.
+    fn udp_frontend(
+        &self,
+        elements: &BTreeMap<Key<A>, Value<A>>,
+        flow: &Flow<A>,
+    ) -> Option<Frontend<A>> {
+        let [exact, node_port] = [Some(flow.destination), None].map(|address| Frontend {
+            address,
+            protocol: Protocol::Udp,
+            port: flow.destination_port,
+        });
+        if elements.contains_key(&Key::Frontend(exact))
+            || elements.contains_key(&Key::HostPort(exact))
+        {
+            return Some(exact);
+        }
+        // The node's other addresses are unknown, so DNAT identifies the flows to them.
+        let may_be_for_node = flow.destination == self.config.node_ip
+            || (flow.has_dnat() && !self.config.service_cidr.contains(flow.destination));
+        (may_be_for_node && elements.contains_key(&Key::Frontend(node_port))).then_some(node_port)
+    }
+
+    /// Returns true if a flow without a frontend belongs to a removed one, and not to other software.
+    fn has_lost_frontend(&self, flow: &Flow<A>, removed: &BTreeSet<Translation>) -> bool {
+        if self.config.service_cidr.contains(flow.destination) {
+            return !self.delegation.services;
+        }
+        // `removed` lacks the changes from before the agent started. Unless it delegates a duty, only this table DNATs to pods.
+        let is_delegated = self.delegation.services || self.delegation.pod_network;
+        let mut pod_cidrs = self
+            .additional_cidrs
+            .iter()
+            .chain([&self.config.cluster_cidr]);
+        let leads_to_pod = pod_cidrs.any(|cidr| cidr.contains(flow.reply_source));
+        flow.has_dnat() && (flow.uses_any(removed) || (leads_to_pod && !is_delegated))
     }
 }
 
