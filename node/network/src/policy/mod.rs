@@ -21,6 +21,7 @@ mod table;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
+use crate::conntrack::{self, Flow};
 use crate::elements::{self, Element, MAX_BATCH_ELEMENTS};
 use crate::nft;
 use crate::{Address, Cidr, NetworkError, Protocol};
@@ -112,7 +113,7 @@ pub enum Ports {
 
 impl<A: Address> Policies<A> {
     /// Returns true if the NetworkPolicies allow a new connection from `from` to `to` on the given protocol and port.
-    /// Tests use this function as the reference against which they compare the nftables rules in the kernel.
+    /// It gives the same result as the nftables rules in the kernel.
     pub fn allows(&self, from: A, to: A, protocol: Protocol, port: u16) -> bool {
         from == to
             || self.chains.iter().all(|chain| {
@@ -198,13 +199,16 @@ impl<A: Address> PolicyRules<A> {
             false => (String::new(), BTreeMap::new()),
         };
         let applied = self.applied.take();
-        let report = match applied.filter(|applied| applied.rules == rules) {
+        let report = match applied.as_ref().filter(|applied| applied.rules == rules) {
             Some(applied) => match update_elements(&applied.elements, &elements) {
                 Some(report) => report,
                 None => rebuild(&rules, &elements)?,
             },
             None => rebuild(&rules, &elements)?,
         };
+        if let Some(applied) = applied {
+            delete_denied_flows(policies, &former_peers(&applied.elements, &elements));
+        }
         self.applied = Some(Applied { rules, elements });
         Ok(report)
     }
@@ -221,6 +225,35 @@ impl PolicyRules {
     pub fn clear() -> Result<(), NetworkError> {
         let both = table::REMOVE.to_owned() + &Ipv6Addr::translate_rules(table::REMOVE.to_owned());
         nft::apply("the removal of the NetworkPolicy rules", &both)
+    }
+}
+
+/// Returns the addresses that have left a set of peers or of named ports.
+fn former_peers<A: Address>(
+    old: &BTreeMap<Key<A>, Option<usize>>,
+    new: &BTreeMap<Key<A>, Option<usize>>,
+) -> BTreeSet<A> {
+    let removed = old.keys().filter(|key| !new.contains_key(key));
+    let peers = removed.filter_map(|key| match key {
+        Key::Member(_, address) | Key::Port(_, address, _) => Some(*address),
+        Key::Isolated(..) | Key::Hairpin(_) | Key::Pod(..) => None,
+    });
+    peers.collect()
+}
+
+/// Deletes the UDP flows of former peers that the policies now deny. Such a flow lasts as long as its client keeps sending,
+/// and would admit the next pod with the peer's address.
+fn delete_denied_flows<A: Address>(policies: &Policies<A>, former_peers: &BTreeSet<A>) {
+    if former_peers.is_empty() {
+        return;
+    }
+    let is_denied = |flow: &Flow<A>| {
+        let (from, to) = (flow.client, flow.reply_source);
+        (former_peers.contains(&from) || former_peers.contains(&to))
+            && !policies.allows(from, to, Protocol::Udp, flow.reply_source_port)
+    };
+    if let Err(error) = conntrack::delete_stale_udp(is_denied) {
+        tracing::warn!(%error, "failed to delete the UDP conntrack entries of removed peers; their flows may bypass NetworkPolicies");
     }
 }
 

@@ -367,6 +367,13 @@ fn rules_survive_restart_and_keep_established_connections() {
     assert!(!node.run(|| Table::Policies.is_missing(&script)).unwrap());
 }
 
+/// Sends a datagram to the socket `to`, which is in the given pod.
+fn arrives(from: &UdpSocket, to: &UdpSocket, pod: usize) -> bool {
+    let port = to.local_addr().unwrap().port();
+    from.send_to(b"?", (address(pod), port)).unwrap();
+    to.recv(&mut [0; 9]).is_ok()
+}
+
 #[test]
 fn a_reused_address_does_not_inherit_flows() {
     if !require_root() {
@@ -375,11 +382,6 @@ fn a_reused_address_does_not_inherit_flows() {
     let mut lab = Lab::new();
     let node = node(&mut lab);
     let pods = [0, 1, 2].map(|pod| node.pod(&format!("p{pod}"), &address(pod).to_string()));
-    let arrives = |from: &UdpSocket, to: &UdpSocket, pod: usize| {
-        let port = to.local_addr().unwrap().port();
-        from.send_to(b"?", (address(pod), port)).unwrap();
-        to.recv(&mut [0; 9]).is_ok()
-    };
     let mut kernel = PolicyRules::default();
     let mut admit_only = |sources: &[&str]| {
         let chains = (0..3).map(|pod| ingress_from(&address(pod).to_string(), sources));
@@ -411,5 +413,63 @@ fn a_reused_address_does_not_inherit_flows() {
     for (client, server, to) in inherited {
         server.set_read_timeout(Some(DENIED_TIMEOUT)).unwrap();
         assert!(!arrives(client, server, *to));
+    }
+}
+
+#[test]
+fn udp_flows_end_when_their_peer_leaves_the_selector() {
+    if !require_root() {
+        return;
+    }
+    for direction in [Direction::Ingress, Direction::Egress] {
+        let mut lab = Lab::new();
+        let node = node(&mut lab);
+        let pods = [0, 1, 2].map(|pod| node.pod(&format!("p{pod}"), &address(pod).to_string()));
+        let mut kernel = PolicyRules::default();
+        // Isolates pod 0. The second group is not allowed.
+        let mut sync = |allowed: &[usize], others: &[usize]| {
+            let peers = Peers {
+                groups: vec![0],
+                blocks: Vec::new(),
+            };
+            let policy = Policy {
+                pods: [address(0)].into(),
+                allowed: vec![AllowRule {
+                    peers: Some(peers),
+                    ports: None,
+                }],
+            };
+            let groups = [allowed, others].map(|pods| pods.iter().copied().map(address).collect());
+            let policies = Policies {
+                chains: vec![PolicyChain {
+                    direction,
+                    policies: vec![policy],
+                }],
+                groups: groups.into(),
+                ports: Vec::new(),
+            };
+            node.run(|| kernel.sync(&policies)).unwrap();
+        };
+
+        sync(&[1, 2], &[2]);
+        let [leaving, staying] = [1, 2].map(|peer| {
+            let (from, to) = match direction {
+                Direction::Ingress => (peer, 0),
+                Direction::Egress => (0, peer),
+            };
+            let client = open(&pods[from], 0);
+            let server = open(&pods[to], 0);
+            assert!(arrives(&client, &server, to));
+            assert!(arrives(&server, &client, from));
+            (client, server, from, to)
+        });
+        sync(&[2], &[1]);
+
+        // Only an existing entry admits a reply.
+        let (client, server, from, _) = staying;
+        assert!(arrives(&server, &client, from));
+        let (client, server, _, to) = leaving;
+        server.set_read_timeout(Some(DENIED_TIMEOUT)).unwrap();
+        assert!(!arrives(&client, &server, to), "{direction:?}");
     }
 }
