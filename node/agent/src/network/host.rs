@@ -271,7 +271,7 @@ impl HostNetwork {
         }
     }
 
-    /// Returns `own`, which is `None` before the first sync and after a failed one, or else the last script that was applied.
+    /// Returns `own`, or else the last script that was applied. `own` is `None` before the first sync, and after a failed Service sync.
     fn latest_script(&self, checkpoint: Checkpoint, own: Option<impl Display>) -> Option<String> {
         let mut inherited = lock(&self.inherited_scripts);
         if let Some(own) = own {

@@ -18,14 +18,14 @@
 mod ranges;
 mod table;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use crate::conntrack::{self, Flow};
 use crate::elements::{self, Element, MAX_BATCH_ELEMENTS};
 use crate::nft;
 use crate::{Address, Cidr, NetworkError, Protocol};
-use table::Key;
+use table::{Elements, Key};
 
 /// The network policies that apply to this node's pods, for one IP family.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -170,9 +170,10 @@ pub struct PolicyReport {
 /// Manages the NetworkPolicy table of one IP family in the current network namespace.
 #[derive(Debug)]
 pub struct PolicyRules<A = Ipv4Addr> {
-    /// The NetworkPolicy rules and set elements that were last written to the kernel. `None` before the first sync and
-    /// after a failed one.
+    /// The rules and set elements of the last successful sync.
     applied: Option<Applied<A>>,
+    /// True after a failed sync, because the kernel's table may then differ from `applied`.
+    must_rebuild: bool,
 }
 
 #[derive(Debug)]
@@ -180,12 +181,15 @@ struct Applied<A> {
     /// The nft script that declares the NetworkPolicy table's chains and sets, without the set elements. Empty if the
     /// table does not exist.
     rules: String,
-    elements: BTreeMap<Key<A>, Option<usize>>,
+    elements: Elements<A>,
 }
 
 impl<A> Default for PolicyRules<A> {
     fn default() -> PolicyRules<A> {
-        PolicyRules { applied: None }
+        PolicyRules {
+            applied: None,
+            must_rebuild: false,
+        }
     }
 }
 
@@ -196,24 +200,29 @@ impl<A: Address> PolicyRules<A> {
         let mut all = policies.chains.iter().flat_map(|chain| &chain.policies);
         let (rules, elements) = match all.any(|policy| !policy.pods.is_empty()) {
             true => (table::rules(policies), table::elements(policies)),
-            false => (String::new(), BTreeMap::new()),
+            false => (String::new(), Elements::new()),
         };
-        let applied = self.applied.take();
-        let report = match applied.as_ref().filter(|applied| applied.rules == rules) {
-            Some(applied) => match update_elements(&applied.elements, &elements) {
-                Some(report) => report,
-                None => rebuild(&rules, &elements)?,
-            },
-            None => rebuild(&rules, &elements)?,
+        let (removed, updated) = match &self.applied {
+            Some(applied) => {
+                let removed = difference(&applied.elements, &elements);
+                let updated = match applied.rules == rules && !self.must_rebuild {
+                    true => update_elements(&removed, &difference(&elements, &applied.elements)),
+                    false => None,
+                };
+                (removed, updated)
+            }
+            None => (Elements::new(), None),
         };
-        if let Some(applied) = applied {
-            delete_denied_flows(policies, &former_peers(&applied.elements, &elements));
-        }
+        let result = updated.map_or_else(|| rebuild(&rules, &elements), Ok);
+        self.must_rebuild = result.is_err();
+        let report = result?;
+
         self.applied = Some(Applied { rules, elements });
+        delete_denied_flows(policies, &removed.keys().filter_map(Key::peer).collect());
         Ok(report)
     }
 
-    /// Returns the nft script that recreates the table of the last sync.
+    /// Returns the nft script that recreates the table of the last successful sync.
     pub fn script(&self) -> Option<String> {
         let Applied { rules, elements } = self.applied.as_ref()?;
         Some(table::script(rules, elements))
@@ -228,17 +237,13 @@ impl PolicyRules {
     }
 }
 
-/// Returns the addresses that have left a set of peers or of named ports.
-fn former_peers<A: Address>(
-    old: &BTreeMap<Key<A>, Option<usize>>,
-    new: &BTreeMap<Key<A>, Option<usize>>,
-) -> BTreeSet<A> {
-    let removed = old.keys().filter(|key| !new.contains_key(key));
-    let peers = removed.filter_map(|key| match key {
-        Key::Member(_, address) | Key::Port(_, address, _) => Some(*address),
-        Key::Isolated(..) | Key::Hairpin(_) | Key::Pod(..) => None,
-    });
-    peers.collect()
+/// Returns the elements that `other` lacks, or has with another value.
+fn difference<A: Address>(elements: &Elements<A>, other: &Elements<A>) -> Elements<A> {
+    elements
+        .iter()
+        .filter(|(key, value)| other.get(key) != Some(value))
+        .map(|(key, value)| (*key, *value))
+        .collect()
 }
 
 /// Deletes the UDP flows of former peers that the policies now deny. Such a flow lasts as long as its client keeps sending,
@@ -257,22 +262,8 @@ fn delete_denied_flows<A: Address>(policies: &Policies<A>, former_peers: &BTreeS
     }
 }
 
-/// Updates the sets of the NetworkPolicy nftables table from the `old` elements to the `new` ones, changing only those
-/// that differ. Returns `None` if the whole table must be rebuilt instead.
-fn update_elements<A: Address>(
-    old: &BTreeMap<Key<A>, Option<usize>>,
-    new: &BTreeMap<Key<A>, Option<usize>>,
-) -> Option<PolicyReport> {
-    let difference = |one: &BTreeMap<Key<A>, Option<usize>>,
-                      other: &BTreeMap<Key<A>, Option<usize>>| {
-        let is_new = |(key, value): &(&Key<A>, &Option<usize>)| other.get(key) != Some(value);
-        let missing = one.iter().filter(is_new);
-        missing
-            .map(|(key, value)| table::element(key, *value))
-            .collect::<Vec<Element>>()
-    };
-    let removed = difference(old, new);
-    let added = difference(new, old);
+/// Changes the sets of the table. Returns `None` if the whole table must be rebuilt instead.
+fn update_elements<A: Address>(removed: &Elements<A>, added: &Elements<A>) -> Option<PolicyReport> {
     let report = PolicyReport {
         added: added.len(),
         removed: removed.len(),
@@ -285,7 +276,13 @@ fn update_elements<A: Address>(
         return None;
     }
 
-    match elements::change::<A>(table::TABLE, &removed, &added) {
+    let encode = |elements: &Elements<A>| -> Vec<Element> {
+        elements
+            .iter()
+            .map(|(key, value)| table::element(key, *value))
+            .collect()
+    };
+    match elements::change::<A>(table::TABLE, &encode(removed), &encode(added)) {
         Ok(()) => Some(report),
         Err(error) => {
             tracing::warn!(%error, "failed to update NetworkPolicy sets, rebuilding the table");
@@ -294,10 +291,7 @@ fn update_elements<A: Address>(
     }
 }
 
-fn rebuild<A: Address>(
-    rules: &str,
-    elements: &BTreeMap<Key<A>, Option<usize>>,
-) -> Result<PolicyReport, NetworkError> {
+fn rebuild<A: Address>(rules: &str, elements: &Elements<A>) -> Result<PolicyReport, NetworkError> {
     nft::apply("the NetworkPolicy rules", &table::script(rules, elements))?;
     Ok(PolicyReport {
         added: elements.len(),

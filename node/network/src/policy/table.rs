@@ -36,7 +36,18 @@ pub(super) enum Key<A> {
     Port(usize, A, u16),
 }
 
-impl<A> Key<A> {
+/// The elements of all sets and maps. The value of a map's element is the index of a chain.
+pub(super) type Elements<A> = BTreeMap<Key<A>, Option<usize>>;
+
+impl<A: Copy> Key<A> {
+    /// Returns the address of an element in a set of peers or of named ports.
+    pub(super) fn peer(&self) -> Option<A> {
+        match self {
+            Key::Member(_, address) | Key::Port(_, address, _) => Some(*address),
+            Key::Isolated(..) | Key::Hairpin(_) | Key::Pod(..) => None,
+        }
+    }
+
     fn set(&self) -> String {
         match self {
             Key::Isolated(Direction::Ingress, _) => "ingress".to_owned(),
@@ -49,7 +60,7 @@ impl<A> Key<A> {
     }
 }
 
-pub(super) fn elements<A: Address>(policies: &Policies<A>) -> BTreeMap<Key<A>, Option<usize>> {
+pub(super) fn elements<A: Address>(policies: &Policies<A>) -> Elements<A> {
     let mut elements = BTreeMap::new();
     for (number, chain) in policies.chains.iter().enumerate() {
         for (policy, of) in chain.policies.iter().enumerate() {
@@ -91,10 +102,7 @@ pub(super) fn element<A: Address>(key: &Key<A>, chain: Option<usize>) -> Element
 }
 
 /// Returns a script that replaces the whole table, or only deletes it if `rules` is empty.
-pub(super) fn script<A: Address>(
-    rules: &str,
-    elements: &BTreeMap<Key<A>, Option<usize>>,
-) -> String {
+pub(super) fn script<A: Address>(rules: &str, elements: &Elements<A>) -> String {
     let mut script = format!("{REMOVE}{rules}");
     let mut open: Option<String> = None;
     for (key, chain) in elements {

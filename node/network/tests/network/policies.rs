@@ -421,13 +421,17 @@ fn udp_flows_end_when_their_peer_leaves_the_selector() {
     if !require_root() {
         return;
     }
-    for direction in [Direction::Ingress, Direction::Egress] {
+    for (direction, has_failed_sync) in [
+        (Direction::Ingress, false),
+        (Direction::Egress, false),
+        (Direction::Egress, true),
+    ] {
         let mut lab = Lab::new();
         let node = node(&mut lab);
         let pods = [0, 1, 2].map(|pod| node.pod(&format!("p{pod}"), &address(pod).to_string()));
         let mut kernel = PolicyRules::default();
-        // Isolates pod 0. The second group is not allowed.
-        let mut sync = |allowed: &[usize], others: &[usize]| {
+        // Isolates pod 0, and allows the first group.
+        let mut sync = |groups: &[&[usize]]| {
             let peers = Peers {
                 groups: vec![0],
                 blocks: Vec::new(),
@@ -439,19 +443,19 @@ fn udp_flows_end_when_their_peer_leaves_the_selector() {
                     ports: None,
                 }],
             };
-            let groups = [allowed, others].map(|pods| pods.iter().copied().map(address).collect());
+            let addresses = |pods: &&[usize]| pods.iter().copied().map(address).collect();
             let policies = Policies {
                 chains: vec![PolicyChain {
                     direction,
                     policies: vec![policy],
                 }],
-                groups: groups.into(),
+                groups: groups.iter().map(addresses).collect(),
                 ports: Vec::new(),
             };
-            node.run(|| kernel.sync(&policies)).unwrap();
+            node.run(|| kernel.sync(&policies))
         };
 
-        sync(&[1, 2], &[2]);
+        sync(&[&[1, 2], &[2]]).unwrap();
         let [leaving, staying] = [1, 2].map(|peer| {
             let (from, to) = match direction {
                 Direction::Ingress => (peer, 0),
@@ -463,7 +467,12 @@ fn udp_flows_end_when_their_peer_leaves_the_selector() {
             assert!(arrives(&server, &client, from));
             (client, server, from, to)
         });
-        sync(&[2], &[1]);
+        if has_failed_sync {
+            // nft rejects the rule, because its group does not exist.
+            sync(&[]).unwrap_err();
+        }
+        let report = sync(&[&[2], &[1]]).unwrap();
+        assert_eq!(report.rebuilt, has_failed_sync);
 
         // Only an existing entry admits a reply.
         let (client, server, from, _) = staying;
