@@ -372,7 +372,9 @@ impl<A: Address> ServiceRules<A> {
     ) {
         let stale = |flow: &Flow<A>| {
             let Some(frontend) = self.udp_frontend(elements, flow) else {
-                return self.has_lost_frontend(flow, removed);
+                // A rebuild may replace a table of unknown content, such as that of the previous agent.
+                return self.has_lost_frontend(flow, removed)
+                    || (report.rebuilt && self.is_forwarded_to_pod(flow));
             };
             let reply_endpoint = Value::Endpoint(flow.reply_source, flow.reply_source_port);
             let indexed =
@@ -419,14 +421,19 @@ impl<A: Address> ServiceRules<A> {
         if self.config.service_cidr.contains(flow.destination) {
             return !self.delegation.services;
         }
-        // `removed` lacks the changes from before the agent started. Unless it delegates a duty, only this table DNATs to pods.
-        let is_delegated = self.delegation.services || self.delegation.pod_network;
+        flow.has_dnat() && flow.uses_any(removed)
+    }
+
+    /// Returns true if a flow is DNATed to a pod, and neither a CNI plugin nor another Service proxy can have done that.
+    fn is_forwarded_to_pod(&self, flow: &Flow<A>) -> bool {
+        if self.delegation.services || self.delegation.pod_network {
+            return false;
+        }
         let mut pod_cidrs = self
             .additional_cidrs
             .iter()
             .chain([&self.config.cluster_cidr]);
-        let leads_to_pod = pod_cidrs.any(|cidr| cidr.contains(flow.reply_source));
-        flow.has_dnat() && (flow.uses_any(removed) || (leads_to_pod && !is_delegated))
+        flow.has_dnat() && pod_cidrs.any(|cidr| cidr.contains(flow.reply_source))
     }
 }
 

@@ -410,6 +410,11 @@ fn ipv6_udp_flows_follow_endpoint_changes() {
     let report = sync("fd42::4");
     assert_eq!((report.flushed_flows, report.flush_failed), (1, None));
     assert_eq!(query(), "c");
+
+    // The Service is deleted while the agent is down.
+    let no_services: [ServiceRule<Ipv6Addr>; 0] = [];
+    let report = two.one.run(|| rules(0).sync(&no_services)).unwrap();
+    assert_eq!((report.flushed_flows, report.flush_failed), (1, None));
 }
 
 #[test]

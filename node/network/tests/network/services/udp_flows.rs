@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
-use std::slice::from_ref;
+use std::process::Command;
 
 use trireme_network::{Delegation, Endpoint, Protocol, ServiceRule, run_in};
 
@@ -57,9 +57,19 @@ fn udp_flows_end_with_their_service() {
         external_ips: vec![two.first.node_ip],
         ..service("echo", "10.43.0.10", &[("10.42.0.3", true)])
     };
+    let host_port = ServiceRule {
+        protocol: Protocol::Udp,
+        cluster_ips: Vec::new(),
+        host_ips: vec![two.first.node_ip],
+        port: 81,
+        external_local: true,
+        ..service("pod", "10.43.0.10", &[("10.42.0.3", true)])
+    };
+    let services = [echo, host_port];
     let clients = [
         (&two.a, "10.43.0.10", 80),
         (&two.outside, "10.99.0.2", 80),
+        (&two.outside, "10.99.0.2", 81),
         (&two.outside, "10.99.0.2", 30080),
         (&two.a, "10.42.0.3", 8080),
     ];
@@ -75,18 +85,18 @@ fn udp_flows_end_with_their_service() {
     ] {
         let start = || rules(&two.first, "10.42.0.0/24").with_delegation(delegation);
         let mut kernel = start();
-        two.first.run(|| kernel.sync(from_ref(&echo))).unwrap();
+        two.first.run(|| kernel.sync(&services)).unwrap();
         let sockets = clients.map(|(at, to, port)| connect_udp(at, to, port));
-        assert_eq!(sockets.each_ref().map(is_answered), [true; 4]);
+        assert_eq!(sockets.each_ref().map(is_answered), [true; 5]);
 
         if restarts {
             kernel = start();
         }
         let report = two.first.run(|| kernel.sync::<ServiceRule>(&[])).unwrap();
         // The flow that does not use the Service keeps its entry.
-        assert_eq!(report.flushed_flows, 3, "{delegation:?}, {restarts}");
+        assert_eq!(report.flushed_flows, 4, "{delegation:?}, {restarts}");
         let answered = sockets.each_ref().map(is_answered);
-        assert_eq!(answered, [false, false, false, true]);
+        assert_eq!(answered, [false, false, false, false, true]);
     }
 }
 
@@ -111,6 +121,30 @@ fn udp_flows_of_another_service_proxy_are_kept() {
         services: true,
     });
     let report = two.first.run(|| kernel.sync::<ServiceRule>(&[])).unwrap();
+    assert_eq!((report.flushed_flows, report.flush_failed), (0, None));
+}
+
+#[test]
+fn an_update_keeps_the_udp_flows_of_other_dnat_rules() {
+    if !require_root() {
+        return;
+    }
+    let two = two_nodes();
+    let echo = |endpoint| ServiceRule {
+        protocol: Protocol::Udp,
+        ..service("echo", "10.43.0.10", &[(endpoint, true)])
+    };
+    let mut kernel = rules(&two.first, "10.42.0.0/24");
+    two.first.run(|| kernel.sync(&[echo("10.42.0.3")])).unwrap();
+
+    let script = "add table ip other
+        add chain ip other forwarding { type nat hook prerouting priority dstnat; }
+        add rule ip other forwarding udp dport 5000 dnat to 10.42.0.3:8080";
+    let added = two.first.run(|| Command::new("nft").arg(script).status());
+    assert!(added.unwrap().success());
+    assert!(is_answered(&connect_udp(&two.outside, "10.99.0.2", 5000)));
+
+    let report = two.first.run(|| kernel.sync(&[echo("10.42.0.4")])).unwrap();
     assert_eq!((report.flushed_flows, report.flush_failed), (0, None));
 }
 
