@@ -6,7 +6,6 @@ use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
-use std::time::Duration;
 
 use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain};
 use trireme_network::{
@@ -14,12 +13,11 @@ use trireme_network::{
     Protocol, ServiceRule, ServiceRules, ServiceRulesConfig, run_in, topology,
 };
 
-use crate::lab::{IO_TIMEOUT, Lab, Node, call, cidr, cidr6, ip, ip6, refused, require_root};
+use crate::lab::{
+    DENIED_TIMEOUT, IO_TIMEOUT, Lab, Node, call, cidr, cidr6, ip, ip6, refused, require_root,
+};
 
 const SERVICES: &str = "fd43::/112";
-/// Timeout for connections that are expected to fail. The timeout is long enough that an allowed local connection would
-/// succeed.
-const DENIED_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Serves TCP on an IPv6 port in a namespace, replying with `name` and the client's address.
 fn serve(namespace: &Path, port: u16, name: &'static str) {

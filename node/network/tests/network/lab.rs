@@ -11,6 +11,8 @@ use std::time::Duration;
 use trireme_network::{Cidr, PodNetwork, PodNetworkConfig, run_in, topology};
 
 pub const IO_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for connections that are expected to fail. It is long enough for an allowed local connection to succeed.
+pub const DENIED_TIMEOUT: Duration = Duration::from_millis(200);
 
 pub fn cidr(text: &str) -> Cidr {
     text.parse().unwrap()

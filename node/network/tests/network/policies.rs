@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
@@ -15,11 +14,10 @@ use trireme_network::{
     ServiceRulesConfig, conntrack, run_in,
 };
 
-use crate::lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, require_root, serve_tcp, serve_udp};
+use crate::lab::{
+    DENIED_TIMEOUT, IO_TIMEOUT, Lab, Node, call, cidr, ip, require_root, serve_tcp, serve_udp,
+};
 
-/// Timeout for connections that are expected to fail. The timeout is long enough that an allowed local connection would
-/// succeed.
-const DENIED_TIMEOUT: Duration = Duration::from_millis(200);
 const PORTS: [u16; 3] = [53, 80, 8080];
 
 fn address(pod: usize) -> Ipv4Addr {

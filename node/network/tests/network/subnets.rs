@@ -5,7 +5,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, U
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
-use std::time::Duration;
 
 use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain};
 use trireme_network::{
@@ -13,10 +12,8 @@ use trireme_network::{
     PolicyRules, Protocol, ServiceRule, ServiceRules, ServiceRulesConfig, run_in,
 };
 
-use crate::lab::{IO_TIMEOUT, Lab, Node, call, cidr, cidr6, ip, ip6, require_root};
+use crate::lab::{DENIED_TIMEOUT, IO_TIMEOUT, Lab, Node, call, cidr, cidr6, ip, ip6, require_root};
 
-/// Timeout for connections that are expected to fail.
-const DENIED_TIMEOUT: Duration = Duration::from_millis(200);
 /// Size of a large reply. It consists of many full-sized TCP segments, each of which exceeds the tunnel's MTU.
 const LARGE_REPLY_BYTES: usize = 200_000;
 

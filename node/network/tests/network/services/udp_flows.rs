@@ -7,7 +7,7 @@ use std::process::Command;
 use trireme_network::{Delegation, Endpoint, Protocol, ServiceRule, run_in};
 
 use super::{rules, service, two_nodes};
-use crate::lab::{IO_TIMEOUT, ip, require_root};
+use crate::lab::{DENIED_TIMEOUT, IO_TIMEOUT, ip, require_root};
 
 #[test]
 fn udp_flows_follow_endpoint_changes() {
@@ -95,8 +95,12 @@ fn udp_flows_end_with_their_service() {
         let report = two.first.run(|| kernel.sync::<ServiceRule>(&[])).unwrap();
         // The flow that does not use the Service keeps its entry.
         assert_eq!(report.flushed_flows, 4, "{delegation:?}, {restarts}");
-        let answered = sockets.each_ref().map(is_answered);
-        assert_eq!(answered, [false, false, false, false, true]);
+        let [ended @ .., direct] = &sockets;
+        assert!(is_answered(direct));
+        for socket in ended {
+            socket.set_read_timeout(Some(DENIED_TIMEOUT)).unwrap();
+            assert!(!is_answered(socket), "{socket:?}");
+        }
     }
 }
 
