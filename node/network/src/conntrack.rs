@@ -49,6 +49,11 @@ const ALL_UDP: Selector = Selector {
     protocol: Some(Protocol::Udp),
     ..ALL
 };
+const UNANSWERED_UDP_WITHOUT_DNAT: Selector = Selector {
+    protocol: Some(Protocol::Udp),
+    status: 0,
+    status_mask: IPS_DST_NAT | IPS_SEEN_REPLY,
+};
 const UNANSWERED_TCP: Selector = Selector {
     protocol: Some(Protocol::Tcp),
     status: IPS_DST_NAT,
@@ -104,6 +109,14 @@ pub fn delete_stale_udp<A: Address>(
     stale: impl Fn(&Flow<A>) -> bool,
 ) -> Result<usize, NetworkError> {
     delete(ALL_UDP, &stale)
+}
+
+/// Deletes the UDP entries that have neither DNAT nor a reply, and returns their number. They include the flows that began
+/// while the Service table was missing, which would otherwise never reach an endpoint.
+pub fn delete_untranslated_udp() -> Result<usize, NetworkError> {
+    let ipv4 = delete::<Ipv4Addr>(UNANSWERED_UDP_WITHOUT_DNAT, &|_| true)?;
+    let ipv6 = delete::<Ipv6Addr>(UNANSWERED_UDP_WITHOUT_DNAT, &|_| true)?;
+    Ok(ipv4 + ipv6)
 }
 
 /// Deletes the entries of the TCP connections that `removed` endpoints have never answered, and returns their number.

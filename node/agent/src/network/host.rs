@@ -21,7 +21,9 @@ use tokio::task::JoinSet;
 use trireme_network::dns::{self, Snapshot};
 use trireme_network::monitor::{Change, Monitor};
 use trireme_network::table::Table;
-use trireme_network::{NetworkError, NodeRoutes, PodNetwork, PolicyRules, ServiceRules, sysctl};
+use trireme_network::{
+    NetworkError, NodeRoutes, PodNetwork, PolicyRules, ServiceRules, conntrack, sysctl,
+};
 use trireme_sync::lock;
 
 pub(crate) const FIREWALL_CHECK: &str = "the host firewall rules";
@@ -371,15 +373,10 @@ impl HostNetwork {
 
         let script = self.latest_script(Checkpoint::Services, tables.script());
         self.restore_table(Table::Services, script, repairs)?;
-        if !repairs.is_empty() {
-            tables
-                .ipv4
-                .iter()
-                .for_each(ServiceRules::clear_untranslated_flows);
-            tables
-                .ipv6
-                .iter()
-                .for_each(ServiceRules::clear_untranslated_flows);
+        if !repairs.is_empty()
+            && let Err(error) = conntrack::delete_untranslated_udp()
+        {
+            tracing::warn!(%error, "failed to delete the UDP conntrack entries from before the repair; their flows may not reach Services");
         }
         Ok(())
     }

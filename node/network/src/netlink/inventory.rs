@@ -93,17 +93,29 @@ impl Netlink {
 
     /// Returns true if an interface has the address.
     pub fn has_address(&mut self, link: u32, address: IpAddr) -> Result<bool, NetworkError> {
+        Ok(self
+            .address_entries()?
+            .contains(&Entry::Address { link, address }))
+    }
+
+    /// Returns the addresses of all interfaces.
+    pub fn addresses(&mut self) -> Result<BTreeSet<IpAddr>, NetworkError> {
+        let entries = self.address_entries()?.into_iter();
+        let addresses = entries.filter_map(|entry| match entry {
+            Entry::Address { address, .. } => Some(address),
+            _ => None,
+        });
+        Ok(addresses.collect())
+    }
+
+    fn address_entries(&mut self) -> Result<Vec<Entry>, NetworkError> {
         let replies = self
             .request(
                 RouteNetlinkMessage::GetAddress(Default::default()),
                 NLM_F_DUMP,
             )
             .map_err(NetworkError::netlink("list the addresses"))?;
-        let wanted = Entry::Address { link, address };
-        Ok(replies
-            .iter()
-            .filter_map(read_entry)
-            .any(|entry| entry == wanted))
+        Ok(replies.iter().filter_map(read_entry).collect())
     }
 }
 
@@ -140,7 +152,8 @@ fn read_entry(reply: &Reply) -> Option<Entry> {
         }),
         libc::RTM_NEWADDR => Some(Entry::Address {
             link: number(&header[4..8])?,
-            address: address(libc::IFA_ADDRESS)?,
+            // On a point-to-point link, `IFA_ADDRESS` is the peer's address.
+            address: address(libc::IFA_LOCAL).or_else(|| address(libc::IFA_ADDRESS))?,
         }),
         libc::RTM_NEWNEIGH if is_permanent() => Some(Entry::Neighbour {
             link: number(&header[4..8])?,

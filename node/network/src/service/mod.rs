@@ -26,17 +26,18 @@ mod element;
 mod legacy;
 mod loopback;
 mod table;
+mod udp_flows;
 
 use std::borrow::Borrow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use crate::conntrack::{self, Flow, Translation};
+use crate::conntrack::Translation;
 use crate::elements::{self, Element, MAX_BATCH_ELEMENTS};
 use crate::table::Table;
 use crate::{Address, Cidr, NetworkError, nft};
-use desired::{Desired, Frontend, Key, Value};
+use desired::{Desired, Key, Value};
 use diff::RemovedEndpoints;
 use element::element;
 pub use table::Script;
@@ -253,19 +254,6 @@ impl<A: Address> ServiceRules<A> {
         Ok(self.applied.is_some() && Table::Services.exists::<A>()?)
     }
 
-    /// Deletes the conntrack entries of the UDP flows that began while the table was missing, and so reach no endpoint.
-    pub fn clear_untranslated_flows(&self) {
-        if let Some(Applied { desired, .. }) = &self.applied
-            && desired.elements.keys().any(Key::is_udp)
-        {
-            self.clear_stale_conntrack(
-                &desired.elements,
-                &BTreeSet::new(),
-                &mut SyncReport::default(),
-            );
-        }
-    }
-
     fn write(&mut self, rules: Vec<Arc<ServiceRule<A>>>) -> Result<SyncReport, NetworkError> {
         let Some(Applied {
             mut desired,
@@ -305,7 +293,7 @@ impl<A: Address> ServiceRules<A> {
             ..SyncReport::default()
         };
         if difference.all().any(|(key, _)| key.is_udp()) {
-            self.clear_stale_conntrack(&desired.elements, &removed_endpoints.udp, &mut report);
+            self.delete_stale_udp_flows(&desired.elements, &removed_endpoints.udp, &mut report);
         }
         self.applied = Some(Applied { desired, chains });
         Ok(report)
@@ -357,83 +345,9 @@ impl<A: Address> ServiceRules<A> {
             ..SyncReport::default()
         };
         // The previous table may have had UDP Services even if this one has none.
-        self.clear_stale_conntrack(elements, &removed_endpoints.udp, &mut report);
+        self.delete_stale_udp_flows(elements, &removed_endpoints.udp, &mut report);
         self.applied = Some(Applied { desired, chains });
         Ok(report)
-    }
-
-    /// Deletes conntrack entries that point to removed UDP endpoints. UDP has no connection teardown, so a client that
-    /// keeps its source port would otherwise reach the old endpoint for as long as it keeps sending.
-    fn clear_stale_conntrack(
-        &self,
-        elements: &BTreeMap<Key<A>, Value<A>>,
-        removed: &BTreeSet<Translation>,
-        report: &mut SyncReport,
-    ) {
-        let stale = |flow: &Flow<A>| {
-            let Some(frontend) = self.udp_frontend(elements, flow) else {
-                // A rebuild may replace a table of unknown content, such as that of the previous agent.
-                return self.has_lost_frontend(flow, removed)
-                    || (report.rebuilt && self.is_forwarded_to_pod(flow));
-            };
-            let reply_endpoint = Value::Endpoint(flow.reply_source, flow.reply_source_port);
-            let indexed =
-                elements.range(Key::Endpoint(frontend, 0)..=Key::Endpoint(frontend, u32::MAX));
-            let marked = elements
-                .range(Key::MarkedEndpoint(frontend, 0)..=Key::MarkedEndpoint(frontend, u32::MAX));
-            indexed
-                .chain(marked)
-                .all(|(_, endpoint)| *endpoint != reply_endpoint)
-        };
-        match conntrack::delete_stale_udp(stale) {
-            Ok(count) => report.flushed_flows = count,
-            Err(error) => {
-                tracing::warn!(%error, "failed to delete stale UDP conntrack entries; clients may keep sending to removed endpoints");
-                report.flush_failed = Some(error.to_string());
-            }
-        }
-    }
-
-    /// Returns the frontend that serves the destination of a UDP flow.
-    fn udp_frontend(
-        &self,
-        elements: &BTreeMap<Key<A>, Value<A>>,
-        flow: &Flow<A>,
-    ) -> Option<Frontend<A>> {
-        let [exact, node_port] = [Some(flow.destination), None].map(|address| Frontend {
-            address,
-            protocol: Protocol::Udp,
-            port: flow.destination_port,
-        });
-        if elements.contains_key(&Key::Frontend(exact))
-            || elements.contains_key(&Key::HostPort(exact))
-        {
-            return Some(exact);
-        }
-        // The node's other addresses are unknown, so DNAT identifies the flows to them.
-        let may_be_for_node = flow.destination == self.config.node_ip
-            || (flow.has_dnat() && !self.config.service_cidr.contains(flow.destination));
-        (may_be_for_node && elements.contains_key(&Key::Frontend(node_port))).then_some(node_port)
-    }
-
-    /// Returns true if a flow without a frontend belongs to a removed one, and not to other software.
-    fn has_lost_frontend(&self, flow: &Flow<A>, removed: &BTreeSet<Translation>) -> bool {
-        if self.config.service_cidr.contains(flow.destination) {
-            return !self.delegation.services;
-        }
-        flow.has_dnat() && flow.uses_any(removed)
-    }
-
-    /// Returns true if a flow is DNATed to a pod, and neither a CNI plugin nor another Service proxy can have done that.
-    fn is_forwarded_to_pod(&self, flow: &Flow<A>) -> bool {
-        if self.delegation.services || self.delegation.pod_network {
-            return false;
-        }
-        let mut pod_cidrs = self
-            .additional_cidrs
-            .iter()
-            .chain([&self.config.cluster_cidr]);
-        flow.has_dnat() && pod_cidrs.any(|cidr| cidr.contains(flow.reply_source))
     }
 }
 

@@ -384,11 +384,24 @@ fn ipv6_udp_flows_follow_endpoint_changes() {
         });
     }
 
+    // This flow begins before the node port exists.
+    for (node, last) in [(&two.one.namespace, 2), (&two.outside, 50)] {
+        let add = format!("-6 address add fd99::{last}/64 dev eth0 nodad");
+        stdout_of(node, "ip", &add);
+    }
+    let mut kernel = rules(0);
+    let no_services: [ServiceRule<Ipv6Addr>; 0] = [];
+    two.one.run(|| kernel.sync(&no_services)).unwrap();
+    let outside = open_udp(&two.outside, 0);
+    outside.connect("[fd99::2]:30080").unwrap();
+    outside.send(b"?").unwrap();
+    outside.recv(&mut [0; 10]).unwrap_err();
+
     let echo = |endpoint: &str| ServiceRule {
         protocol: Protocol::Udp,
+        node_port: Some(30080),
         ..service("fd43::10", &[endpoint])
     };
-    let mut kernel = rules(0);
     let mut sync = |endpoint: &str| {
         let expected = echo(endpoint);
         two.one.run(|| kernel.sync(&[expected])).unwrap()
@@ -404,13 +417,14 @@ fn ipv6_udp_flows_follow_endpoint_changes() {
     };
     sync("fd42::3");
     assert_eq!(query(), "b");
+    outside.send(b"?").unwrap();
+    outside.recv(&mut [0; 10]).unwrap();
 
     let report = sync("fd42::4");
-    assert_eq!((report.flushed_flows, report.flush_failed), (1, None));
+    assert_eq!((report.flushed_flows, report.flush_failed), (2, None));
     assert_eq!(query(), "c");
 
     // The Service is deleted while the agent is down.
-    let no_services: [ServiceRule<Ipv6Addr>; 0] = [];
     let report = two.one.run(|| rules(0).sync(&no_services)).unwrap();
     assert_eq!((report.flushed_flows, report.flush_failed), (1, None));
 }

@@ -4,10 +4,11 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 
-use trireme_network::{Delegation, Endpoint, Protocol, ServiceRule, run_in};
+use trireme_network::table::Table;
+use trireme_network::{Delegation, Endpoint, Protocol, ServiceRule, conntrack, run_in};
 
 use super::{rules, service, two_nodes};
-use crate::lab::{DENIED_TIMEOUT, IO_TIMEOUT, ip, require_root};
+use crate::lab::{DENIED_TIMEOUT, IO_TIMEOUT, Node, ip, require_root};
 
 #[test]
 fn udp_flows_follow_endpoint_changes() {
@@ -134,22 +135,103 @@ fn an_update_keeps_the_udp_flows_of_other_dnat_rules() {
         return;
     }
     let two = two_nodes();
-    let echo = |endpoint| ServiceRule {
+    let echo = |node_port, endpoint| ServiceRule {
         protocol: Protocol::Udp,
+        node_port: Some(node_port),
         ..service("echo", "10.43.0.10", &[(endpoint, true)])
     };
     let mut kernel = rules(&two.first, "10.42.0.0/24");
-    two.first.run(|| kernel.sync(&[echo("10.42.0.3")])).unwrap();
+    two.first
+        .run(|| kernel.sync(&[echo(30081, "10.42.0.3")]))
+        .unwrap();
 
     let script = "add table ip other
         add chain ip other forwarding { type nat hook prerouting priority dstnat; }
-        add rule ip other forwarding udp dport 5000 dnat to 10.42.0.3:8080";
-    let added = two.first.run(|| Command::new("nft").arg(script).status());
-    assert!(added.unwrap().success());
+        add rule ip other forwarding udp dport { 5000, 30080 } dnat to 10.42.0.3:8080";
+    run(&two.first, "nft", script);
     assert!(is_answered(&connect_udp(&two.outside, "10.99.0.2", 5000)));
+    // This flow has the number of the new node port, but its address is not the node's.
+    assert!(is_answered(&connect_udp(&two.a, "198.51.100.9", 30080)));
 
-    let report = two.first.run(|| kernel.sync(&[echo("10.42.0.4")])).unwrap();
+    let changed = echo(30080, "10.42.0.4");
+    let report = two.first.run(|| kernel.sync(&[changed])).unwrap();
+    assert!(!report.rebuilt);
     assert_eq!((report.flushed_flows, report.flush_failed), (0, None));
+}
+
+#[test]
+fn earlier_udp_flows_reach_a_new_port_on_every_address() {
+    if !require_root() {
+        return;
+    }
+    let two = two_nodes();
+    run(&two.first, "ip", "address add 10.99.0.77/24 dev eth0");
+    run(
+        &two.first,
+        "ip",
+        "address add 10.99.0.78 peer 10.98.0.1 dev eth0",
+    );
+    let mut kernel = rules(&two.first, "10.42.0.0/24");
+    two.first.run(|| kernel.sync::<ServiceRule>(&[])).unwrap();
+
+    let sockets = [
+        connect_udp(&two.outside, "10.99.0.2", 30080),
+        connect_udp(&two.outside, "10.99.0.77", 30080),
+        connect_udp(&two.outside, "10.99.0.78", 30080),
+        connect_udp(&two.first.namespace, "127.0.0.1", 30080),
+    ];
+    assert_eq!(sockets.each_ref().map(is_answered), [false; 4]);
+
+    let echo = ServiceRule {
+        protocol: Protocol::Udp,
+        node_port: Some(30080),
+        at_loopback: true,
+        ..service("echo", "10.43.0.10", &[("10.42.0.3", true)])
+    };
+    let report = two.first.run(|| kernel.sync(&[echo])).unwrap();
+    assert_eq!((report.flushed_flows, report.flush_failed), (4, None));
+    assert_eq!(sockets.each_ref().map(is_answered), [true; 4]);
+}
+
+#[test]
+fn udp_flows_from_before_a_repair_reach_their_service() {
+    if !require_root() {
+        return;
+    }
+    let two = two_nodes();
+    let echo = ServiceRule {
+        protocol: Protocol::Udp,
+        node_port: Some(30080),
+        ..service("echo", "10.43.0.10", &[("10.42.0.3", true)])
+    };
+    let mut kernel = rules(&two.first, "10.42.0.0/24");
+    two.first.run(|| kernel.sync(&[echo])).unwrap();
+    assert!(is_answered(&connect_udp(&two.a, "10.43.0.10", 80)));
+    assert!(is_answered(&connect_udp(&two.a, "10.42.0.3", 8080)));
+
+    // The firewall's rule keeps conntrack active.
+    let reload = "flush ruleset
+        add table ip firewall
+        add chain ip firewall input { type filter hook input priority filter; }
+        add rule ip firewall input ct state established accept";
+    run(&two.first, "nft", reload);
+    let socket = connect_udp(&two.outside, "10.99.0.2", 30080);
+    assert!(!is_answered(&socket));
+    let script = kernel.script().unwrap().to_string();
+    two.first.run(|| Table::Services.replace(&script)).unwrap();
+    assert!(!is_answered(&socket));
+
+    // The answered flows keep their entries.
+    assert_eq!(
+        two.first.run(conntrack::delete_untranslated_udp).unwrap(),
+        1
+    );
+    assert!(is_answered(&socket));
+}
+
+fn run(node: &Node, program: &str, arguments: &str) {
+    let status = node.run(|| Command::new(program).args(arguments.split(' ')).status());
+    assert!(status.unwrap().success(), "{program} {arguments}");
 }
 
 fn connect_udp(from: &Path, to: &str, port: u16) -> UdpSocket {
