@@ -27,7 +27,7 @@ const STATUS_BUGS_WITHIN: &str = "60";
 const REPLICA_BUGS_WITHIN: &str = "40";
 /// The planted bugs of the replica simulation, each with a part of the violation that it must cause. A bug without such
 /// a text can break several properties.
-const REPLICA_BUGS: [(&str, &str); 20] = [
+const REPLICA_BUGS: [(&str, &str); 19] = [
     ("old-id-reused", ""),
     ("damage-ignored", ""),
     ("wiped-unconfirmed", "no intact copy exists"),
@@ -36,7 +36,6 @@ const REPLICA_BUGS: [(&str, &str); 20] = [
     ("comparison-skipped", "did not all become intact voters"),
     ("promoted-early", "made no progress"),
     ("removal-unchecked", "unsafe membership changes"),
-    ("short-heartbeat-timeout", ""),
     ("fixed-timeouts", ""),
     ("fixed-lease", "made no progress"),
     ("only-voter-loses-quorum", "made no progress"),

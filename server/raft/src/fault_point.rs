@@ -31,15 +31,13 @@ pub enum FaultPoint {
     PromoteEarly,
     /// A planted bug: a voter is removed although the remaining voters have no quorum.
     RemoveUnchecked,
-    /// A planted bug: a heartbeat times out after one heartbeat interval, which can be shorter than the RTT.
-    ShortRpcTimeout,
     /// A planted bug: the election and dial timeouts do not adapt to the RTT.
     IgnoreRoundTrip,
     /// A planted bug: the time for which the leader accepts writes does not adapt to the RTT.
     FixedLease,
     /// A planted bug: the only voter reports a lost quorum when its learner stops responding.
     OnlyVoterNeedsAcks,
-    /// A planted bug: adding a learner during joint consensus keeps the removed voters as learners.
+    /// A planted bug: completing an interrupted membership change keeps the removed voters as learners.
     RetainRemovedVoters,
     /// A planted bug: a leader whose disk hangs keeps the leadership.
     SkipDiskTransfer,

@@ -32,8 +32,8 @@ impl World {
         )
     }
 
-    /// Adds a temporary voter, and cancels the request for its removal during joint consensus. Then adds a learner,
-    /// which must complete the removal.
+    /// Adds a temporary voter, and cancels the request for its removal during joint consensus. Then adds a learner.
+    /// The leader must still complete the removal.
     pub fn add_learner_during_removal(&mut self, learner: u64, voter: u64) -> Result<()> {
         self.add_machine(voter);
         self.add_learner(voter)?;

@@ -80,8 +80,6 @@ pub enum Bug {
     PromotedEarly,
     /// A voter is removed although the remaining voters have no quorum.
     RemovalUnchecked,
-    /// Heartbeats time out before a distant server can respond.
-    ShortHeartbeatTimeout,
     /// The timeouts do not adapt to the RTT.
     FixedTimeouts,
     /// The leader's lease expires before a distant quorum can renew it.
@@ -139,7 +137,6 @@ impl Bug {
         Some(match self {
             Bug::PromotedEarly => FaultPoint::PromoteEarly,
             Bug::RemovalUnchecked => FaultPoint::RemoveUnchecked,
-            Bug::ShortHeartbeatTimeout => FaultPoint::ShortRpcTimeout,
             Bug::FixedTimeouts => FaultPoint::IgnoreRoundTrip,
             Bug::FixedLease => FaultPoint::FixedLease,
             Bug::OnlyVoterLosesQuorum => FaultPoint::OnlyVoterNeedsAcks,

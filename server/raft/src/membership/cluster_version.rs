@@ -37,7 +37,6 @@ use trireme_state::{ClusterVersion, Command, FIRST_CLUSTER_VERSION, Meta};
 use crate::consensus::apply_waiter::ApplyWaiter;
 use crate::consensus::node::RaftNode;
 use crate::consensus::status::StatusReporter;
-use crate::fault_point::FaultPoint;
 use crate::membership::join_check::{JoinError, check_compatibility};
 use crate::membership::joint_consensus::RETAIN_REMOVED_VOTERS;
 use crate::membership::response::change_response;
@@ -343,11 +342,10 @@ impl ClusterVersions {
         let this_term = Precondition::CommittedLeaderId {
             committed_leader_id: term,
         };
-        let retain = RETAIN_REMOVED_VOTERS || FaultPoint::RetainRemovedVoters.fires();
         let added = change_response(
             self.node
                 .raft
-                .change_membership_if(new, retain, [this_term])
+                .change_membership_if(new, RETAIN_REMOVED_VOTERS, [this_term])
                 .await,
         );
         drop(adding);

@@ -13,11 +13,12 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 
 use crate::consensus::node::RaftNode;
+use crate::fault_point::FaultPoint;
 use crate::protocol::describe;
 use crate::protocol::entry::LogId;
 
-/// The `retain` argument of every membership change. Any change also completes an interrupted one, so even adding a
-/// learner can remove voters. Those voters must not stay as learners.
+/// The `retain` argument of every membership change. Removed voters must not stay as learners, also when a later change
+/// completes their interrupted removal.
 pub const RETAIN_REMOVED_VOTERS: bool = false;
 
 /// How often the leader checks for a membership change that is stuck in Raft joint consensus. A change is considered
@@ -45,11 +46,8 @@ pub async fn complete_joint_consensus(node: Arc<RaftNode>) {
             // Submit an empty change. It makes openraft exit joint consensus and switch to the new voter set of the
             // interrupted change.
             let second_step = ChangeMembers::AddVoterIds(BTreeSet::new());
-            match node
-                .raft
-                .change_membership(second_step, RETAIN_REMOVED_VOTERS)
-                .await
-            {
+            let retain = RETAIN_REMOVED_VOTERS || FaultPoint::RetainRemovedVoters.fires();
+            match node.raft.change_membership(second_step, retain).await {
                 Ok(_) => tracing::info!("completed an interrupted membership change"),
                 Err(error) => {
                     tracing::debug!(error = %describe::raft(&error, describe::write), "failed to complete an interrupted membership change")

@@ -9,7 +9,6 @@ use std::time::Duration;
 use openraft::{AsyncRuntime, Instant, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
 
-use crate::fault_point::FaultPoint;
 use crate::types::timing::HEARTBEAT_MIN_MS;
 
 /// Interval between openraft's periodic ticks, at which it checks its timeouts. It is half of the minimum heartbeat
@@ -19,15 +18,10 @@ const TICK_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MIN_MS / 2);
 /// interval. For example, openraft sleeps for one microsecond to batch the notifications of completed disk writes.
 const MIN_TICK_SLEEP: Duration = Duration::from_micros(10);
 
-/// Minimum timeout of openraft's RPCs.
+/// Minimum time after which openraft logs an RPC as failed. The RPC continues, and a late response still counts.
 ///
-/// openraft uses the heartbeat interval as the timeout of a heartbeat RPC, and has no separate setting. Without this
-/// minimum, a peer whose round-trip time exceeds the heartbeat interval could never confirm the leadership for a
-/// linearizable read.
-///
-/// The minimum also applies to vote and leader transfer RPCs. It does not delay elections, because a longer timeout for
-/// those RPCs only means that a later response can still be used. The value allows for a new connection to a distant
-/// peer, followed by a slow fsync on that peer.
+/// openraft allows a heartbeat only one heartbeat interval, and has no separate setting, so it would warn about every distant
+/// peer. The value allows for a new connection to such a peer, followed by a slow fsync.
 const MIN_RPC_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The async runtime that openraft uses. It behaves like Tokio's runtime, with two exceptions.
@@ -75,9 +69,6 @@ impl AsyncRuntime for CoarseTimerRuntime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        if FaultPoint::ShortRpcTimeout.fires() {
-            return TokioRuntime::timeout(duration, future);
-        }
         TokioRuntime::timeout(duration.max(MIN_RPC_TIMEOUT), future)
     }
 

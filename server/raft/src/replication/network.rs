@@ -114,8 +114,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Sends a vote or pre-vote request. Only openraft's own, longer timeout applies, because the response can wait for
-    /// the peer's disk.
+    /// Sends a vote or pre-vote request. It has no timeout, because the response can wait for the peer's disk. The
+    /// connection's keepalive ends it if the peer is unreachable.
     async fn vote_message(&self, message: VoteMessage) -> Result<VoteResponse<Types>, RpcError> {
         let mut client = self.link.client();
         let response = client.vote(payload(&message)).await.map_err(rpc_error)?;
