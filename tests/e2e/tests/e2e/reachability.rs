@@ -133,12 +133,15 @@ fn check_matrix(name: &str, plugins: Option<Vec<Value>>) -> Result<()> {
         count += check_all(&machines).context("after a reboot")?;
 
         let kubectl = &machines.server.kubectl;
-        let false_alarms = kubectl.ok(&[
+        let events = kubectl.ok(&[
             "get",
             "events",
+            "--no-headers",
             "--field-selector=reason=NetworkCheckFailed",
         ])?;
-        ensure!(false_alarms.is_empty(), "{false_alarms}");
+        // Debian 12's portmap expects IPv6 rules for an IPv4 pod: https://github.com/containernetworking/plugins/issues/819
+        let is_portmap_bug = |event: &str| event.contains("could not check ipv6 dnat");
+        ensure!(events.lines().all(is_portmap_bug), "{events}");
         println!("{name}: {count} combinations");
         Ok(())
     })
