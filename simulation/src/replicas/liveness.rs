@@ -20,7 +20,7 @@ const TRANSFER_MS: u64 = 10_000;
 /// Time within which the servers' health reports must reflect the lasting faults.
 const REPORT_MS: u64 = 20_000;
 /// Probability that the learner is added while another membership change is incomplete.
-const INTERRUPTED_REMOVAL_PROBABILITY: f64 = 0.25;
+const INTERRUPTED_SWAP_PROBABILITY: f64 = 0.25;
 const SLOW_LINK_BYTES_PER_S: u64 = 16_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -60,8 +60,12 @@ impl World {
         let cluster = self.cluster.clone();
         let learner = cluster.plan.servers + 1;
         self.add_machine(learner);
-        match self.random.random_bool(INTERRUPTED_REMOVAL_PROBABILITY) {
-            true => self.add_learner_during_removal(learner, learner + 1)?,
+        // The other servers must have a quorum without the reinstalled one.
+        match self.random.random_bool(INTERRUPTED_SWAP_PROBABILITY) && cluster.plan.minority() > 0 {
+            true => {
+                let machine = self.shuffled_servers()[0];
+                self.add_learner_during_swap(learner, machine)?;
+            }
             false => self.add_learner(learner)?,
         }
         self.stop(learner, true);

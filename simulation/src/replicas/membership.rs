@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use tokio::task::JoinHandle;
+use trireme_raft::repair::new_server_id;
 use trireme_raft::{Replica, ReplicaStatus};
 
 use super::world::World;
-use crate::machine::member;
+use crate::machine::{member, name};
 
 /// Time within which a healthy cluster must complete a membership change.
 pub const CHANGE_MS: u64 = 30_000;
@@ -32,19 +33,26 @@ impl World {
         )
     }
 
-    /// Adds a temporary voter, and cancels the request for its removal during joint consensus. Then adds a learner.
-    /// The leader must still complete the removal.
-    pub fn add_learner_during_removal(&mut self, learner: u64, voter: u64) -> Result<()> {
-        self.add_machine(voter);
-        self.add_learner(voter)?;
+    /// Reinstalls the server on `machine`. The swap of its old and new IDs needs joint consensus, during which the request
+    /// is cancelled and a learner is added. The leader must still complete the swap.
+    pub fn add_learner_during_swap(&mut self, learner: u64, machine: u64) -> Result<()> {
+        let (old_id, new_id) = (self.cluster.installed(machine)?.id, new_server_id());
+        self.stop(machine, true);
+        self.cluster.install(machine, new_id);
+        self.sim.bounce(name(machine));
+        let member = self.cluster.member(machine);
         self.change(
-            "a learner was not promoted",
-            |leader| async move { leader.promote(voter).await },
-            |status| status.voters.contains(&voter) && !status.in_joint_consensus,
+            "a reinstalled server was not added",
+            |leader| {
+                let member = member.clone();
+                async move { leader.add_learner(new_id, member).await }
+            },
+            |status| status.members.contains_key(&new_id),
         )?;
-        self.cluster.record.note("operator", "cancels a removal");
+
+        self.cluster.record.note("operator", "cancels a swap");
         self.change(
-            "a removal did not start",
+            "a swap did not start",
             |leader| async move {
                 let entered = async {
                     while !leader.status().in_joint_consensus {
@@ -54,18 +62,17 @@ impl World {
                 tokio::select! {
                     biased;
                     () = entered => {}
-                    _ = leader.remove(voter) => {}
+                    _ = leader.promote(new_id) => {}
                 }
             },
-            |status| status.in_joint_consensus || !status.members.contains_key(&voter),
+            |status| status.in_joint_consensus || status.voters.contains(&new_id),
         )?;
+
         self.add_learner(learner)?;
         self.wait(CHANGE_MS, "a removed voter stayed as a learner", |world| {
             let status = world.leader_status();
-            status.is_some_and(|status| !status.members.contains_key(&voter))
-        })?;
-        self.stop(voter, true);
-        Ok(())
+            status.is_some_and(|status| !status.members.contains_key(&old_id))
+        })
     }
 
     /// Repeats a request to the leader until the request has returned and the leader's status satisfies `is_done`.
