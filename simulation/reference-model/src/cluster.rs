@@ -337,7 +337,7 @@ impl World {
     /// Returns true if there is a legitimate reason why a controller's planned write (intent) changed nothing. There
     /// are two such reasons:
     ///
-    /// - The controller's cache was stale: another client has already deleted the object or written the same status.
+    /// - The controller's cache was stale: another client has already deleted the object or made the same change.
     /// - The API server has recalculated a quota's usage.
     fn is_superseded(&self, intent: &Intent) -> bool {
         match &intent.action {
@@ -352,16 +352,26 @@ impl World {
             }
             Action::UpdateStatus { kind, object } => {
                 let (_, key) = Self::id(kind, object);
-                let cached = self.view.get(kind, &key);
-                let cached = cached.and_then(|object| object.metadata().resource_version.clone());
-                let stored = self.get(kind, &key.namespace, &key.name);
-                let stored =
-                    stored.and_then(|object| object["metadata"]["resourceVersion"].as_str());
                 self.admission_plugins && kind == kinds::RESOURCE_QUOTA
-                    || cached.as_deref() != stored
+                    || self.is_cache_stale(kind, &key)
             }
+            Action::Patch {
+                kind,
+                namespace,
+                name,
+                ..
+            } => self.is_cache_stale(kind, &ObjectKey::new(namespace, name)),
             _ => false,
         }
+    }
+
+    /// Returns true if the controllers' cache has another version of an object than the API server.
+    fn is_cache_stale(&self, kind: &Kind, key: &ObjectKey) -> bool {
+        let cached = self.view.get(kind, key);
+        let cached = cached.and_then(|object| object.metadata().resource_version.clone());
+        let stored = self.get(kind, &key.namespace, &key.name);
+        let stored = stored.and_then(|object| object["metadata"]["resourceVersion"].as_str());
+        cached.as_deref() != stored
     }
 
     /// Records the event of a successful write, and counts the write if it changed an object.
